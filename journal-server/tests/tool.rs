@@ -171,9 +171,9 @@ fn a_missing_log_is_damage_but_a_torn_end_is_not() {
     let torn = data(3);
     let last = torn.segment(1);
     let bytes = std::fs::read(&last).unwrap();
-    let end = bytes.windows(4).rposition(|window| window == b"JfRm").unwrap();
-    // The last frame is the clean-stop mark, and nothing after it proves that it was synced.
-    flip(&last, end as u64 + 30);
+    let frames = bytes.windows(4).enumerate().filter(|(_, window)| window == b"JfRm");
+    // The last two frames are the copies of the clean-stop mark, and nothing after them proves that they were synced.
+    frames.rev().take(2).for_each(|(at, _)| flip(&last, at as u64 + 30));
     let output = journal(&["verify", "DIR"], torn.path());
     assert_eq!(code(&output), 0, "{}", text(&output));
     assert!(text(&output).contains("note: segment 1: a torn end"), "{}", text(&output));

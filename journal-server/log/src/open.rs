@@ -24,7 +24,7 @@ use crate::shared::{KeeperWakeup, Shared, State};
 use crate::types::{Error, Ids, Options};
 use crate::write::Writer;
 use crate::write::keeper::Keeper;
-use crate::write::layout::FrameLayout;
+use crate::write::layout::{FrameLayout, SyncProof};
 use crate::write::ops::DiskOps;
 
 /// An opened journal: ready, or damaged and in need of repair from its peers.
@@ -74,7 +74,7 @@ fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Resu
     let Continuation { mut layout, spares, mut index, .. } = continuation;
     index.set_written(layout.registers.outline.purged(), layout.registers.outline.last());
     // An idle mark is due all the same, because nothing proves yet that the State frame itself was synced.
-    layout.proven = false;
+    layout.proof = SyncProof::Missing;
 
     let registers = &layout.registers;
     let last = registers.outline.last();

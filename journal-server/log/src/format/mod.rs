@@ -64,7 +64,7 @@ pub enum FrameKind {
     /// An installed snapshot: the log begins after `at`. `sub` 1: the log was dropped; 0: what follows `at` is kept.
     /// `aux`: the chain there.
     Snapshot = 7,
-    /// Carries no data, and only proves that all before it is synced. `sub`: 1 idle, 2 clean stop.
+    /// Carries no data, and only proves that all before it is synced. `sub`: 1 idle, 2 clean stop, 3 long idle.
     Mark = 8,
     /// The end of a segment. Payload: its index.
     Seal = 9,
@@ -79,15 +79,20 @@ impl FrameKind {
     }
 
     /// True if the frame is written twice, in two different blocks, before the same sync. One good copy is enough.
-    pub fn is_double(self) -> bool {
+    ///
+    /// A mark shares its block with the frames that it proves, so the loss of that block would look like the end of the
+    /// log. Its second copy prevents that. The idle mark has none, because it may follow every entry, and a second copy
+    /// takes up to a block.
+    pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
-        matches!(self, State | Vote | Truncate | Purge | Version | Snapshot)
+        matches!(self, State | Vote | Truncate | Purge | Version | Snapshot) || (self == Mark && sub != SUB_IDLE)
     }
 }
 
 pub(crate) const SUB_DROPPED: u8 = 1;
 pub(crate) const SUB_IDLE: u8 = 1;
 pub(crate) const SUB_STOP: u8 = 2;
+pub(crate) const SUB_LONG_IDLE: u8 = 3;
 pub(crate) const SUB_INCARNATION: u8 = 1;
 
 /// The value of `truncated_low` in a segment without truncations.

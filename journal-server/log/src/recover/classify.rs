@@ -17,9 +17,11 @@ pub(crate) enum BadFrame {
 /// Why this is enough: the writer syncs one write batch before it lays out the next, and every header states up to
 /// where earlier batches are synced. So every later batch proves that the frames of all batches before it were synced.
 /// Only the last batch has no such proof: either it was never acknowledged, or it was synced and nothing records that.
-/// The idle mark closes this window ten milliseconds after the last write. A following segment is a proof too, because
-/// a segment is sealed and synced before the next one gets its first byte. (The caller checks one more proof: a segment
-/// is deleted only after the purge mark that allows it is synced.)
+/// The idle mark closes this window ten milliseconds after the last write. That mark may be lost together with the
+/// batch, because they may share a block; so after two seconds, and at a clean stop, another mark follows that has a
+/// copy in the next block. A following segment is a proof too, because a segment is sealed and synced before the next
+/// one gets its first byte. (The caller checks one more proof: a segment is deleted only after the purge mark that
+/// allows it is synced.)
 pub(crate) fn classify(at: u64, promises: impl IntoIterator<Item = u64>, followed: bool) -> BadFrame {
     let promised = promises.into_iter().any(|synced_upto| synced_upto > at);
     if promised || followed { BadFrame::Damaged } else { BadFrame::Torn }

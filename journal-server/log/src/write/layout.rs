@@ -109,8 +109,17 @@ pub(crate) struct FrameLayout {
     pending: Vec<LogEntry>,
     pending_weight: usize,
     pending_writers: WriterTable,
-    /// The last frame proves that everything before it is synced, so no idle mark is due.
-    pub proven: bool,
+    pub proof: SyncProof,
+}
+
+/// How the log on disk proves that its last write batch was synced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SyncProof {
+    Missing,
+    /// By a mark that may be in the same block as the batch.
+    Single,
+    /// By a mark that has a second copy in another block.
+    Double,
 }
 
 /// What a frame header states about the log before the frame.
@@ -144,7 +153,7 @@ impl FrameLayout {
             pending: Vec::new(),
             pending_weight: 0,
             pending_writers: WriterTable::default(),
-            proven: true,
+            proof: SyncProof::Double,
         }
     }
 
@@ -267,7 +276,7 @@ impl FrameLayout {
         self.registers.outline.push(first, count as u64);
         self.registers.chain = chain;
         self.active.offset += own;
-        self.proven = false;
+        self.proof = SyncProof::Missing;
         Ok(())
     }
 
@@ -407,10 +416,11 @@ impl FrameLayout {
 
     pub(crate) fn mark(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
         self.flush(ops)?;
-        self.make_room(ops, FRAME_HEADER_BYTES as u64)?;
+        let is_double = FrameKind::Mark.is_double(sub);
+        self.make_room(ops, if is_double { double_len(0) } else { FRAME_HEADER_BYTES as u64 })?;
         let before = self.before();
         self.put_frame(ops, FrameKind::Mark, sub, None, None, before, &[]);
-        self.proven = true;
+        self.proof = if is_double { SyncProof::Double } else { SyncProof::Single };
         Ok(())
     }
 
@@ -526,7 +536,7 @@ impl FrameLayout {
         let end = encode_frame(&self.ids, header, payload, &mut ops.staged);
         ops.note_staged(from);
         self.active.offset = end;
-        self.proven = false;
+        self.proof = SyncProof::Missing;
     }
 
     /// Makes sure that a frame of `len` bytes fits, and moves on to the next segment if it does not.
@@ -652,7 +662,7 @@ fn double_len(payload: usize) -> u64 {
 pub(crate) fn encode_frame(ids: &Ids, mut header: FrameHeader, payload: &[u8], out: &mut Vec<u8>) -> u64 {
     let own = header.own_len();
     let offset = header.offset;
-    header.doubled = header.kind.is_double() && payload.len() <= DOUBLE_PAYLOAD_MAX;
+    header.doubled = header.kind.is_double(header.sub) && payload.len() <= DOUBLE_PAYLOAD_MAX;
     header.copy = false;
     if !header.doubled {
         header.frame_len = own as u32;

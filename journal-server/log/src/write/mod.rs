@@ -19,17 +19,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::format::{SUB_IDLE, SUB_STOP};
+use super::format::{SUB_IDLE, SUB_LONG_IDLE, SUB_STOP};
 use super::types::{Done, LogEntry, LogId};
 use crate::shared::{Item, Shared, failed_error};
-use crate::write::layout::FrameLayout;
+use crate::write::layout::{FrameLayout, SyncProof};
 use crate::write::ops::{DiskOps, apply_effect};
 
 /// Bytes of staging memory that are kept from one batch to the next; more than that is freed.
 const KEEP_STAGED_BYTES: usize = 1 << 20;
 
-/// Time without requests after which a journal frees its memory, so that many idle journals take little of it.
-const IDLE_MEMORY: Duration = Duration::from_secs(2);
+/// Time without requests after which a journal frees its memory, so that many idle journals take little of it, and
+/// writes a mark with two copies. A shorter time would waste disk space, because such a mark takes up to a block.
+const LONG_IDLE: Duration = Duration::from_secs(2);
 
 /// The writer's next step.
 #[expect(clippy::large_enum_variant, reason = "write batches are what it is for")]
@@ -121,7 +122,7 @@ impl Writer {
                 items.push(item);
             }
             if items.is_empty() && !state.closing {
-                return Step::Idle { mark_due: !self.layout.proven };
+                return Step::Idle { mark_due: self.layout.proof == SyncProof::Missing };
             }
         }
         let closes = items.is_empty();
@@ -129,8 +130,14 @@ impl Writer {
         Step::Write(batch)
     }
 
-    /// Lays out the idle mark, unless something has been queued in the meantime.
+    /// Lays out the idle mark or, if the log ends with one, the mark that has two copies. Returns `None` if the log ends
+    /// with that, or if something has been queued in the meantime.
     pub fn mark(&mut self) -> Option<WriteBatch> {
+        let sub = match self.layout.proof {
+            SyncProof::Missing => SUB_IDLE,
+            SyncProof::Single => SUB_LONG_IDLE,
+            SyncProof::Double => return None,
+        };
         {
             let mut state = self.shared.state.lock();
             if !state.queue.is_empty() || state.failed.is_some() || state.closing {
@@ -139,7 +146,7 @@ impl Writer {
             self.layout.registers.hint(std::mem::take(&mut state.hints));
         }
         let mut batch = self.empty_batch(0);
-        let laid_out = self.layout.mark(&mut batch.ops, SUB_IDLE);
+        let laid_out = self.layout.mark(&mut batch.ops, sub);
         self.finish_batch(&mut batch, laid_out);
         Some(batch)
     }
@@ -323,21 +330,20 @@ impl Writer {
             && !spares.has_spare()
     }
 
-    /// How long to wait for new requests before `Writer::idle` runs, which writes the idle mark or frees memory.
+    /// How long to wait for new requests before `Writer::idle` runs, which writes a mark and frees memory.
     pub(crate) fn idle_timeout(&self, mark_due: bool) -> Option<Duration> {
-        match mark_due {
-            true => Some(self.shared.options.idle_mark),
-            false => (!self.shared.state.lock().ring.is_empty()).then_some(IDLE_MEMORY),
+        if mark_due {
+            return Some(self.shared.options.idle_mark);
         }
+        (self.layout.proof == SyncProof::Single || !self.shared.state.lock().ring.is_empty()).then_some(LONG_IDLE)
     }
 
     /// Runs when no request came within `Writer::idle_timeout`.
     pub(crate) fn idle(&mut self, mark_due: bool) -> Option<WriteBatch> {
-        if mark_due {
-            return self.mark();
+        if !mark_due {
+            self.give_back();
         }
-        self.give_back();
-        None
+        self.mark()
     }
 
     /// Frees the memory of the ring and of the last batches. Readers then read those entries from disk.

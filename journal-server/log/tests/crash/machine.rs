@@ -299,7 +299,9 @@ impl Machine {
     pub fn turn(&mut self, rng: &mut SmallRng) -> Result<(), String> {
         let batch = match self.running().writer().take() {
             Step::Write(batch) => Some(batch),
-            Step::Idle { mark_due } if mark_due && rng.random_bool(0.7) => self.running().writer().mark(),
+            Step::Idle { mark_due } if rng.random_bool(if mark_due { 0.7 } else { 0.3 }) => {
+                self.running().writer().mark()
+            }
             Step::Idle { .. } | Step::Closed => None,
         };
         let Some(batch) = batch else { return Ok(()) };
@@ -341,6 +343,12 @@ impl Machine {
             self.perform(batch)?;
         }
         Ok(())
+    }
+
+    /// Writes the marks of a log that stays idle for long.
+    pub fn mark_twice(&mut self) -> Result<(), String> {
+        self.mark()?;
+        self.running().writer().mark().map_or(Ok(()), |batch| self.perform(batch))
     }
 
     fn perform(&mut self, batch: WriteBatch) -> Result<(), String> {

@@ -10,6 +10,7 @@
 //! | bad frame, only a torn frame proves its sync | damaged; the torn end stays until the repair | hole, then cut |
 //! | bad last frame, nothing after it | torn | cut; its entries come back from peers |
 //! | bad last frame, an idle mark or a clean stop after it | damaged | hole |
+//! | the last block of entries is lost, after a long idle time or a clean stop | damaged | hole |
 //! | bad last write batch, but its purge mark has allowed the deletion of segments | damaged | skipped, or a hole |
 //! | a hint to an entry that is not in the log | lost in the crash | dropped, never clamped |
 //! | the log ends before the last acknowledged entry | lost data | the leader fences the node (`raft/network.rs`) |
@@ -303,6 +304,21 @@ fn a_bad_last_frame_before_a_clean_stop_is_a_hole() {
     case.power_cut();
     case.flip(&place);
     case.must_wait_for(2, 2);
+}
+
+/// The block holds the last entry and the first copy of each mark after it.
+#[test]
+fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
+    for end in [Machine::mark_twice, Machine::close] {
+        let mut case = one();
+        let (path, offset) = case.append(3);
+        end(&mut case.machine).unwrap();
+        case.power_cut();
+        for at in (offset..(offset + 1).next_multiple_of(BLOCK)).step_by(8) {
+            assert!(case.machine.disk.flip(&path, at, 1));
+        }
+        case.must_wait_for(2, 2);
+    }
 }
 
 #[test]
