@@ -44,6 +44,8 @@ pub enum Scenario {
     LeaderSyncFails,
     /// The leader is replaced while one of its two possible successors has a slow disk.
     ReplacedLeader,
+    /// The leadership is transferred to a node that has just been cut off.
+    SilentSuccessor,
     /// A leader's disk refuses to read for longer than reads are retried, and then works again.
     ReadsFail,
     /// A follower restarts with less than it acknowledged, because an old backup was restored or an operator
@@ -73,13 +75,14 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 26] = [
+    pub const ALL: [(&'static str, Scenario); 27] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
         ("power-cut-of-all", Scenario::PowerCutOfAll),
         ("leader-sync-fails", Scenario::LeaderSyncFails),
         ("replaced-leader", Scenario::ReplacedLeader),
+        ("silent-successor", Scenario::SilentSuccessor),
         ("reads-fail", Scenario::ReadsFail),
         ("old-backup", Scenario::OldBackup),
         ("lost-voter", Scenario::LostVoter),
@@ -139,6 +142,7 @@ impl Scenario {
             Scenario::PowerCutOfAll => power_cut_of_all(cluster, rng).await,
             Scenario::LeaderSyncFails => leader_sync_fails(cluster, rng).await,
             Scenario::ReplacedLeader => replaced_leader(cluster).await,
+            Scenario::SilentSuccessor => silent_successor(cluster).await,
             Scenario::ReadsFail => reads_fail(cluster, rng).await,
             Scenario::OldBackup => old_backup(cluster, rng).await,
             Scenario::LostVoter => lost_voter(cluster, rng).await,
@@ -307,6 +311,20 @@ async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     // A node whose disk is slow refuses, and then the journal stands still until an election.
     ensure!(stopped.elapsed() < ms(300), "the journal had no leader for {:?}", stopped.elapsed());
     cluster.recovers().await
+}
+
+async fn silent_successor(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    let [leader, silent, other] = roles(cluster)?;
+    let led = group(cluster, leader).context("the leader has no journal")?;
+    let [silent_id, other_id] = [silent, other].map(|host| server_id(cluster, host).map(|id| id.0));
+    eventually("both followers have acknowledged entries", || led.status().matched.len() == 3).await?;
+    cut_off(cluster, silent, true);
+    let began = Instant::now();
+    let successor = led.transfer(silent_id, |_| true).await.ok();
+    ensure!(successor == other_id, "{successor:?} leads instead of {other_id:?}");
+    ensure!(began.elapsed() < ms(400), "the journal had no leader for {:?}", began.elapsed());
+    drop(led);
+    heal(cluster).await
 }
 
 async fn reads_fail(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {

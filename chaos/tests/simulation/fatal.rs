@@ -36,6 +36,11 @@ fn a_leaders_sync_fails_after_followers_have_the_entry() {
 }
 
 #[test]
+fn another_voter_takes_over_from_a_silent_successor() {
+    run_scenario("silent-successor", 8);
+}
+
+#[test]
 fn a_replica_runs_again_after_its_disk_refused_reads() {
     run_scenario("reads-fail", 10);
 }

@@ -323,7 +323,8 @@ impl Group {
 
     /// Transfers the leadership to `to`, or to the follower that holds most of the log; only to a node that `may` lead
     /// and holds enough of the log. Stops feeding Raft, waits until everything that Raft was given is committed, then
-    /// asks the follower to take over. Clients see only entries refused that Raft was never given, with `Moved`.
+    /// asks the follower to take over. Clients see only entries refused that Raft was never given, with `Moved`. Returns
+    /// the new leader, which is another node if the chosen one did not take over within a heartbeat interval.
     pub async fn transfer(&self, to: Option<u64>, may: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let status = self.status();
         let Some(term) = self.transferable_term() else {
@@ -333,7 +334,7 @@ impl Group {
         voters.retain(|id| *id != self.shared.node() && !self.replica.acknowledged().is_fenced(*id));
         let last = self.replica.log().last().map_or(0, |last| last.position);
         let candidates = Candidates { voters, matched: status.matched.clone(), last };
-        let target = candidates.successor(to, may)?;
+        let target = candidates.successor(to, &may)?;
         let address = status.nodes.get(&target).map(|member| member.address.clone());
 
         let Some(_transfer) = self.leadership.begin_transfer(refusal::moved(address)) else {
@@ -350,8 +351,6 @@ impl Group {
         if tokio::time::timeout(Duration::from_secs(2), drained).await.is_err() {
             return Err(refusal::no_quorum());
         }
-        let stopped = |error: anyhow::Error| Refusal::new(Reason::NotReady, error.to_string());
-        self.replica.transfer_to(target).await.map_err(stopped)?;
         let mut changes = self.replica.watch_status();
         let moved = async {
             loop {
@@ -364,9 +363,22 @@ impl Group {
                 }
             }
         };
-        match tokio::time::timeout(Duration::from_secs(3), moved).await {
-            Ok(Some(leader)) => Ok(leader),
-            _ => Err(Refusal::new(Reason::NotReady, "the other node did not take over in time")),
+        // openraft cannot cancel a transfer: from here on this leader takes no entries and sends no heartbeats. So if the
+        // target is down or refuses, ask the other voters, because one of them would win the election anyway, but later.
+        let ask_all = async {
+            for node in [target].into_iter().chain(candidates.substitutes(target, &may)) {
+                let now = self.status();
+                if now.term > term || self.replica.transfer_to(node).await.is_err() {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(self.shared.timing.heartbeat_ms)).await;
+            }
+            tokio::time::sleep(Duration::from_secs(3)).await;
+        };
+        tokio::select! {
+            biased;
+            Some(leader) = moved => Ok(leader),
+            () = ask_all => Err(Refusal::new(Reason::NotReady, "no other node took over in time")),
         }
     }
 

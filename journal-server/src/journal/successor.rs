@@ -4,6 +4,7 @@
 //! leader, in the leader's own term, nearly all of the leader's log. Moving it anywhere else is worse than not moving
 //! it, because appends would stand still until the next election.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::refusal::{Reason, Refusal};
@@ -40,6 +41,13 @@ impl Candidates {
             Some(node) => Ok(node),
             None => refuse("no other voter is well and holds the log".into()),
         }
+    }
+
+    /// The voters to ask, in this order, if `chosen` does not take over: first those that are `well`.
+    pub fn substitutes(&self, chosen: u64, well: impl Fn(u64) -> bool) -> Vec<u64> {
+        let mut others: Vec<u64> = self.voters.iter().copied().filter(|node| *node != chosen).collect();
+        others.sort_by_key(|node| Reverse((well(*node), self.matched.get(node))));
+        others
     }
 
     fn holds_enough(&self, node: u64) -> bool {
