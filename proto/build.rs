@@ -14,7 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let etcd = protox::compile(etcd, ["proto"])?;
     let schema = schema(&DescriptorPool::from_file_descriptor_set(etcd.clone())?)?;
     std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("schema.rs"), schema)?;
-    configure().compile_fds(etcd)?;
+    configure().codec_path("crate::codec::EtcdCodec").compile_fds(etcd)?;
     Ok(())
 }
 

@@ -1,16 +1,21 @@
-//! The codec of the journal's own services: protobuf, with a bound on what a message makes its receiver hold.
+//! The codecs of the services: protobuf, with a bound on what a message makes its receiver hold.
 //!
 //! Payloads are slices of the buffer in which their message arrived, so a message of one byte of payload and 4 MiB of
 //! unknown fields would keep 4 MiB for as long as the payload is kept. And an empty entry takes two bytes on the wire and
-//! some seventy once it is decoded. Both are refused here, before anything else looks at the message.
+//! some seventy once it is decoded. Both are refused here, before anything else looks at the message. So is a Txn of
+//! etcd with very many operations.
 
+use std::any::TypeId;
 use std::marker::PhantomData;
 
 use bytes::Buf;
 use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::ProstEncoder;
+
+use crate::etcd::TxnRequest;
 
 /// Most fields that a message may have at its outermost level. An official client sends at most as many entries, because
 /// each counts for [`crate::ENTRY_OVERHEAD_BYTES`] at least.
@@ -21,7 +26,13 @@ pub const FIELDS_MAX: usize = 1 << 16;
 /// copies the payloads of those that have less of them.
 const UNKNOWN_BYTES_MIN: usize = 8 << 10;
 
-/// Named by the generated services.
+/// Most comparisons and operations of a Txn, with those of nested Txns, whatever `--max-txn-ops` permits. An empty one
+/// takes two bytes on the wire and about 150 once it is decoded, so this limits a request to about 15 MB.
+pub const TXN_OPERATIONS_MAX: usize = 100_000;
+/// Levels of nested Txns that are counted. prost refuses messages that are nested deeper.
+const TXN_DEPTH_MAX: usize = 100;
+
+/// Named by the generated services of the journal.
 pub struct BoundedCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for BoundedCodec<T, U> {
@@ -58,7 +69,7 @@ impl<U: Message + Default> Decoder for BoundedDecoder<U> {
 
 fn decode<U: Message + Default>(mut buffer: impl Buf) -> Result<U, Status> {
     let length = buffer.remaining();
-    if has_more_fields(buffer.chunk(), FIELDS_MAX) {
+    if fields(buffer.chunk()).nth(FIELDS_MAX).is_some() {
         return Err(Status::invalid_argument(format!("a message may have {FIELDS_MAX} fields, and this one has more")));
     }
     let message = U::decode(&mut buffer).map_err(|error| Status::internal(error.to_string()))?;
@@ -70,28 +81,88 @@ fn decode<U: Message + Default>(mut buffer: impl Buf) -> Result<U, Status> {
     Ok(message)
 }
 
-/// Whether a message has more than `max` fields at its outermost level. What cannot be walked is left to the decoder.
-fn has_more_fields(mut message: &[u8], max: usize) -> bool {
-    let mut fields = 0;
-    while !message.is_empty() && fields <= max {
-        let Ok((_, wire_type)) = prost::encoding::decode_key(&mut message) else { return false };
-        let skipped = match wire_type {
-            prost::encoding::WireType::LengthDelimited => prost::encoding::decode_varint(&mut message).ok(),
-            prost::encoding::WireType::Varint => prost::encoding::decode_varint(&mut message).ok().map(|_| 0),
-            prost::encoding::WireType::SixtyFourBit => Some(8),
-            prost::encoding::WireType::ThirtyTwoBit => Some(4),
-            prost::encoding::WireType::StartGroup | prost::encoding::WireType::EndGroup => Some(0),
-        };
-        let Some(rest) = skipped.and_then(|bytes| message.get(usize::try_from(bytes).ok()?..)) else { return false };
-        message = rest;
-        fields += 1;
+/// Named by the generated services of etcd.
+pub struct EtcdCodec<T, U>(PhantomData<(T, U)>);
+
+impl<T, U> Default for EtcdCodec<T, U> {
+    fn default() -> Self {
+        EtcdCodec(PhantomData)
     }
-    fields > max
+}
+
+impl<T: Message + Send + 'static, U: Message + Default + Send + 'static> Codec for EtcdCodec<T, U> {
+    type Encode = T;
+    type Decode = U;
+    type Encoder = ProstEncoder<T>;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::new(BufferSettings::default())
+    }
+
+    fn decoder(&mut self) -> Self {
+        EtcdCodec::default()
+    }
+}
+
+impl<T, U: Message + Default + 'static> Decoder for EtcdCodec<T, U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        decode_etcd(buffer).map(Some)
+    }
+}
+
+/// Decodes a message of etcd's protocol, which must lie in one chunk of the buffer.
+pub fn decode_etcd<U: Message + Default + 'static>(buffer: impl Buf) -> Result<U, Status> {
+    // An operation takes at least two bytes, so short requests need no count.
+    if TypeId::of::<U>() == TypeId::of::<TxnRequest>()
+        && buffer.remaining() > 2 * TXN_OPERATIONS_MAX
+        && operations(buffer.chunk(), TXN_DEPTH_MAX) > TXN_OPERATIONS_MAX
+    {
+        return Err(Status::invalid_argument("etcdserver: too many operations in txn request"));
+    }
+    U::decode(buffer).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Counts the comparisons and operations of an encoded `TxnRequest`, with those of `depth` levels of nested ones.
+fn operations(txn: &[u8], depth: usize) -> usize {
+    const COMPARE: u32 = 1;
+    const SUCCESS: u32 = 2;
+    const FAILURE: u32 = 3;
+    const REQUEST_TXN: u32 = 4;
+    let Some(depth) = depth.checked_sub(1) else { return 0 };
+    let nested = |op| fields(op).filter(|(number, _)| *number == REQUEST_TXN).map(|(_, txn)| operations(txn, depth));
+    let count = |(number, value)| match number {
+        COMPARE => 1,
+        SUCCESS | FAILURE => 1 + nested(value).sum::<usize>(),
+        _ => 0,
+    };
+    fields(txn).map(count).sum()
+}
+
+/// The fields at the outermost level of a message: their numbers and, unless they are varints, their bytes. Ends where
+/// the message is malformed, because the decoder reports that.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        let (number, wire_type) = decode_key(&mut message).ok()?;
+        let length = match wire_type {
+            WireType::LengthDelimited => usize::try_from(decode_varint(&mut message).ok()?).ok()?,
+            WireType::Varint => decode_varint(&mut message).ok().map(|_| 0)?,
+            WireType::SixtyFourBit => 8,
+            WireType::ThirtyTwoBit => 4,
+            WireType::StartGroup | WireType::EndGroup => 0,
+        };
+        Some((number, message.split_off(..length)?))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::etcd::request_op::Request;
+    use crate::etcd::{Compare, RequestOp};
     use crate::journal::{AppendRequest, Entry};
 
     fn entry(payload: &'static [u8]) -> Entry {
@@ -108,10 +179,24 @@ mod tests {
     }
 
     #[test]
+    fn a_txn_of_empty_operations_is_refused_before_it_is_decoded() {
+        let nested = |empty_operations: usize| {
+            let compare = vec![Compare { key: "key".into(), ..Compare::default() }];
+            let inner = TxnRequest { compare, success: vec![RequestOp::default(); empty_operations], failure: vec![] };
+            TxnRequest { failure: vec![RequestOp { request: Some(Request::RequestTxn(inner)) }], ..Default::default() }
+        };
+        let largest = nested(TXN_OPERATIONS_MAX - 2);
+        assert!(decode_etcd::<TxnRequest>(&largest.encode_to_vec()[..]).unwrap() == largest);
+        let refused = decode_etcd::<TxnRequest>(&nested(TXN_OPERATIONS_MAX - 1).encode_to_vec()[..]).map(drop);
+        assert!(refused.unwrap_err().message().contains("too many operations"));
+        assert!(size_of::<RequestOp>().max(size_of::<Compare>()) <= 160, "the limit permits more memory than it says");
+    }
+
+    #[test]
     fn unknown_fields_do_not_keep_large_buffers_alive() {
         let mut bytes = AppendRequest { entries: vec![entry(b"x")], journal_id: 5 }.encode_to_vec();
         let unknown = |bytes: &mut Vec<u8>, length: usize| {
-            prost::encoding::encode_key(999, prost::encoding::WireType::LengthDelimited, bytes);
+            prost::encoding::encode_key(999, WireType::LengthDelimited, bytes);
             prost::encoding::encode_varint(length as u64, bytes);
             bytes.resize(bytes.len() + length, 0);
         };

@@ -181,7 +181,7 @@ impl Shared {
         command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
         let key = slow_requests::key(&command);
         let Command::Txn(txn) = command else { unreachable!("it was made three lines above") };
-        let _counted = self.count_request(bytes)?;
+        let _counted = self.count_request(bytes + txn.operations() * size_of::<Op>())?;
         let began = tokio::time::Instant::now();
         let answer = self.read_txn(client, &txn, serializable).await;
         self.metrics.request(Kind::ReadonlyTxn, answer.is_ok(), began.elapsed(), &key);

@@ -145,7 +145,7 @@ fn respond<Request, Response, Running>(
     run: impl FnOnce(Arc<Shared>, Request) -> Running + Send + 'static,
 ) -> BoxFuture<'static, Result<http2::Answer, Status>>
 where
-    Request: Message + Default,
+    Request: Message + Default + 'static,
     Response: Message,
     Running: Future<Output = Result<BuiltResponse<Response>, Status>> + Send,
 {
@@ -172,14 +172,18 @@ async fn within<T>(deadline: Option<Instant>, running: impl Future<Output = Resu
     }
 }
 
-fn decode<Request: Message + Default>(shared: &Shared, call: Unary, message: Bytes) -> Result<Request, Status> {
+fn decode<Request: Message + Default + 'static>(
+    shared: &Shared,
+    call: Unary,
+    message: Bytes,
+) -> Result<Request, Status> {
     if !matches!(call.method, Method::Range) && shared.is_learner() {
         return Err(status::NOT_SUPPORTED_FOR_LEARNER.into());
     }
     if call.leader_required && !shared.has_leader() {
         return Err(shared.no_leader());
     }
-    Request::decode(message).map_err(|error| Status::internal(error.to_string()))
+    proto::codec::decode_etcd(message)
 }
 
 /// Encodes a message with gRPC's prefix: not compressed, then the length.
