@@ -73,8 +73,9 @@ impl Tokens {
         let Some((letters, position)) = token.split_once('.') else { return Ok(None) };
         let digest = digest_of(letters);
         let find = || {
+            let newest_until = until(self.clock.now_ms(), ttl);
             shared.view.with_state(|state| {
-                let login = state.auth().token(digest)?;
+                let login = state.auth().token(digest).filter(|login| !login.is_from_the_future(newest_until))?;
                 Some((Caller { user: login.user.clone(), revision: state.auth().revision() }, login.until))
             })
         };

@@ -332,6 +332,19 @@ async fn au_9_a_token_ends_when_it_was_not_used_anywhere_for_its_time() {
 }
 
 #[tokio::test]
+async fn au_9_a_token_from_a_clock_that_was_ahead_is_refused() {
+    let now = Arc::new(AtomicU64::new(1_800_000_000_000));
+    let clock = now.clone();
+    let env = Env { wall_clock: WallClock::new(move || clock.load(Ordering::Relaxed)), ..Env::default() };
+    let adapter = start(&Way::to(&MemoryJournal::new("users")), "one", &[], env).await;
+    let (_, alice) = connect(&adapter).protect().await;
+    now.fetch_sub(60_000, Ordering::Relaxed);
+    assert_eq!(alice.get("a/1").await, "");
+    now.fetch_sub(3_600_000, Ordering::Relaxed);
+    assert_eq!(alice.get("a/1").await, INVALID);
+}
+
+#[tokio::test]
 async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
     let dir = tempfile::tempdir().unwrap();
     let key = rcgen::KeyPair::generate().unwrap();

@@ -114,7 +114,8 @@ impl Auth {
             // The password may have changed since it was compared.
             AuthCommand::Login { revision, .. } if *revision != self.revision => return Err(AuthRefusal::OldRevision),
             AuthCommand::Login { user, token, now, until, .. } => {
-                let mut tokens: Vec<_> = self.tokens.ended(*now).into_iter().map(|digest| (digest, None)).collect();
+                let mut tokens: Vec<_> =
+                    self.tokens.ended(*now, *until).into_iter().map(|digest| (digest, None)).collect();
                 tokens.push((*token, Some(Token { user: user.clone(), until: *until })));
                 Change { tokens, ..Change::default() }
             }

@@ -276,6 +276,9 @@ fn au_9_logins_end_with_time_password_user_and_auth() {
     let known = |auth: &Auth| (1..=9).filter(|token| auth.token(*token).is_some()).collect::<Vec<u128>>();
     change(&mut auth, login("root", revision, 4, 25, 50)).unwrap();
     assert_eq!(known(&auth), [1, 2, 4], "3 has ended");
+    change(&mut auth, login("root", revision, 5, 26, 3_600_000)).unwrap();
+    change(&mut auth, login("alice", revision, 6, 27, 50)).unwrap();
+    assert_eq!(known(&auth), [1, 2, 4, 6], "5 is from a clock that is ahead");
     let password = PasswordHash("new".into());
     change(&mut auth, AuthCommand::UserChangePassword { name: "alice".into(), password }).unwrap();
     assert_eq!(known(&auth), [4]);
