@@ -18,6 +18,7 @@ mod disk_full;
 mod file_flipped;
 mod first_session;
 mod five_nodes;
+mod flood;
 mod found_later;
 mod leader_cut_off;
 mod leader_killed;

@@ -1,14 +1,18 @@
 //! Helpers for the tests of clusters.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use chaos::check::history::History;
 use chaos::check::traffic::{Load, Traffic, read_all, read_to};
 use chaos::check::{Verdict, check};
+use journal_client::transport::{Connector, Io};
 use journal_client::{Admin, Journal, RecordedChange, RemoteJournal, Settings, TailFrom, TcpConnector};
 use local_cluster::{Cluster, Options};
 use proto::Position;
+use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 
 /// The longest interruption of appends when a leader is lost.
@@ -110,6 +114,19 @@ pub use chaos::skipped;
 pub fn client_of(endpoints: impl IntoIterator<Item = String>, settings: Settings) -> journal_client::Cluster {
     let connector = Arc::new(TcpConnector::new(None, false).unwrap());
     journal_client::Cluster::new(endpoints, connector, settings).unwrap()
+}
+
+/// Connects from another address than all other clients of a test. Without TLS a node tells clients apart by their
+/// addresses, and those that share one also share its limits.
+pub struct FromAnotherAddress;
+
+#[async_trait]
+impl Connector for FromAnotherAddress {
+    async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(([127, 0, 0, 2], 0).into())?;
+        Ok(Box::new(socket.connect(address.parse().map_err(io::Error::other)?).await?))
+    }
 }
 
 pub async fn append(journal: &RemoteJournal, text: &str) -> Result<Position, journal_client::AppendError> {

@@ -1,35 +1,19 @@
 //! A client that sends entries and never reads the answers.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{Stream, stream};
 use journal_client::RemoteJournal;
-use journal_client::transport::{Channel, ChannelOptions, Connector, Io, channel};
+use journal_client::transport::{Channel, ChannelOptions, channel};
 use local_cluster::{Cluster, Options};
 use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;
-use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{append, linked};
-
-/// Connects from another address than all other clients of a test. Without TLS a node tells clients apart by their
-/// addresses, and those that share one also share its limits.
-struct FromAnotherAddress;
-
-#[async_trait]
-impl Connector for FromAnotherAddress {
-    async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
-        let socket = TcpSocket::new_v4()?;
-        socket.bind(([127, 0, 0, 2], 0).into())?;
-        Ok(Box::new(socket.connect(address.parse().map_err(io::Error::other)?).await?))
-    }
-}
+use crate::support::{FromAnotherAddress, append, linked};
 
 /// A client whose flow-control window is full after two or three answers.
 async fn client_of(cluster: &Cluster, leader: usize) -> JournalClient<Channel> {

@@ -1,5 +1,5 @@
-//! Limits for clients (admission control): their connections, and the memory of requests and answers that are under
-//! way.
+//! Limits for clients (admission control): their connections, the memory of requests and answers that are under way,
+//! and their turns on the runtime's thread (fair scheduling).
 //!
 //! A client is the first name of its certificate or, without TLS, its address. Each has a share of the node's budget,
 //! so that one client's load is felt by that client alone (backpressure), and the node's memory has a bound. Other
@@ -9,10 +9,12 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use crate::api::caller::Caller;
 
@@ -35,12 +37,19 @@ const WINDOW_BYTES_MAX: u32 = 16 << 20;
 /// How long a request may wait for its client's budget. Without a limit, requests of one client that each hold a part
 /// of the budget and wait for the rest would wait for each other for ever (a deadlock).
 pub const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which the tasks of all clients together may run before they yield to Raft and the sockets. Far below the
+/// interval of heartbeats, and long enough for the yield to cost nothing measurable.
+const TIME_SLICE: Duration = Duration::from_millis(10);
+
+/// The right of a client's task to run, with the time that such tasks have run since the last yield.
+type NodeTurn = Arc<tokio::sync::Mutex<Duration>>;
 
 /// All clients of a node.
 #[derive(Debug)]
 pub struct Clients {
     bytes: Arc<Semaphore>,
     connections: Arc<AtomicUsize>,
+    turn: NodeTurn,
     known: Mutex<HashMap<String, Weak<Client>>>,
 }
 
@@ -51,6 +60,9 @@ pub struct Client {
     bytes: Arc<Semaphore>,
     node_bytes: Arc<Semaphore>,
     connections: AtomicUsize,
+    /// The right to wait for `node_turn`.
+    turn: tokio::sync::Mutex<()>,
+    node_turn: NodeTurn,
 }
 
 /// Bytes that were taken from the budget, until this is dropped.
@@ -72,7 +84,7 @@ pub struct ConnectionSlot {
 impl Default for Clients {
     fn default() -> Self {
         let bytes = Arc::new(Semaphore::new(NODE_BYTES));
-        Clients { bytes, connections: Arc::default(), known: Mutex::default() }
+        Clients { bytes, connections: Arc::default(), turn: Arc::default(), known: Mutex::default() }
     }
 }
 
@@ -93,6 +105,8 @@ impl Clients {
                     bytes: Arc::new(Semaphore::new(CLIENT_BYTES)),
                     node_bytes: self.bytes.clone(),
                     connections: AtomicUsize::new(0),
+                    turn: tokio::sync::Mutex::new(()),
+                    node_turn: self.turn.clone(),
                 })
             });
             known.insert(name, Arc::downgrade(&client));
@@ -137,6 +151,35 @@ impl Client {
         let client = self.bytes.clone().acquire_many_owned(permits).await.expect(open);
         let node = self.node_bytes.clone().acquire_many_owned(permits).await.expect(open);
         Charge { client, node }
+    }
+
+    /// Runs a task of this client, so that it delays neither Raft nor other clients, however many tasks the client has.
+    /// Once `is_exempt` returns true, the task runs like any other.
+    ///
+    /// The runtime has one queue of tasks, so a heartbeat would wait for thousands of calls that became ready before it.
+    /// Here each poll needs two locks. They are free, except while a task holds them to yield at the end of a time slice.
+    /// All tasks that are ready then move from the runtime's queue to those of the locks, and return one at a time. The
+    /// node's lock has at most one waiter of each client, so clients take turns (round robin).
+    pub async fn run<T>(self: Arc<Self>, task: impl Future<Output = T>, is_exempt: impl Fn() -> bool) -> T {
+        let mut task = std::pin::pin!(task);
+        while !is_exempt() {
+            {
+                let _own = self.turn.lock().await;
+                let mut used = self.node_turn.lock().await;
+                if *used >= TIME_SLICE {
+                    *used = Duration::ZERO;
+                    tokio::task::yield_now().await;
+                }
+                let began = Instant::now();
+                let polled = futures::poll!(&mut task);
+                *used += began.elapsed();
+                if let Poll::Ready(output) = polled {
+                    return output;
+                }
+            }
+            futures::pending!();
+        }
+        task.await
     }
 }
 
@@ -189,6 +232,29 @@ mod tests {
         let _other = other.client.try_charge(CLIENT_BYTES).expect("what waits for its own share holds nothing");
         drop(held);
         assert!(futures::poll!(&mut waits).is_ready());
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_calls_delays_neither_raft_nor_other_clients() {
+        const CALLS: usize = 2000;
+        let clients = Clients::default();
+        let [greedy, other] = ["greedy", "other"].map(|name| clients.admit(&named(name), ADDRESS, false).unwrap());
+        let served = Arc::new(AtomicUsize::new(0));
+        let call = |served: Arc<AtomicUsize>| async move {
+            let began = Instant::now();
+            while began.elapsed() < TIME_SLICE / 50 {}
+            served.fetch_add(1, Ordering::Relaxed)
+        };
+        let flood: Vec<_> =
+            (0..CALLS).map(|_| tokio::spawn(greedy.client.clone().run(call(served.clone()), || false))).collect();
+        let of_other = tokio::spawn(other.client.clone().run(call(served.clone()), || false));
+        let of_peer = tokio::spawn(greedy.client.clone().run(call(served.clone()), || true));
+        let heartbeat = tokio::spawn(call(served.clone()));
+        for task in [of_other, of_peer, heartbeat] {
+            let before = task.await.unwrap();
+            assert!(before < CALLS / 10, "the task waited for {before} calls");
+        }
+        futures::future::try_join_all(flood).await.expect("the flood is served, too");
     }
 
     #[test]

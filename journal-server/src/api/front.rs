@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -104,11 +105,11 @@ impl Front {
         let (io, caller) = match &self.tls {
             None => (io, Caller::Anonymous),
             Some(tls) => {
-                let _under_way = match self.handshakes.admit(&Caller::Anonymous, address, true) {
+                let under_way = match self.handshakes.admit(&Caller::Anonymous, address, true) {
                     Ok(admitted) => admitted,
                     Err(why) => return refuse(&why),
                 };
-                match handshake(tls.clone(), io).await {
+                match under_way.client.clone().run(handshake(tls.clone(), io), || false).await {
                     Ok(secured) => secured,
                     Err(error) => {
                         metrics::counter!("journal_tls_failures_total").increment(1);
@@ -131,11 +132,15 @@ impl Front {
             _ => return,
         }
         let (client, window_bytes) = (admitted.client.clone(), admitted.window_bytes);
+        let executor = Executor { client: client.clone(), is_of_node: Arc::default() };
+        let is_of_node = executor.is_of_node.clone();
         let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
+            let is_peer_call = is_peer && request.uri().path().starts_with(PEER_PATH);
+            is_of_node.fetch_or(is_peer_call, Ordering::Relaxed);
             let (front, caller, client) = (self.clone(), caller.clone(), client.clone());
-            async move { Ok::<_, Infallible>(front.answer(request, caller, client, is_peer).await) }
+            async move { Ok::<_, Infallible>(front.answer(request, caller, client, is_peer_call).await) }
         });
-        let mut builder = auto::Builder::new(ContainedExecutor);
+        let mut builder = auto::Builder::new(executor.clone());
         builder
             .http2()
             .timer(TokioTimer::new())
@@ -147,7 +152,7 @@ impl Front {
             .keep_alive_timeout(Duration::from_secs(2));
         builder.http1().timer(TokioTimer::new());
         let connection = builder.serve_connection(TokioIo::new(io), service).into_owned();
-        if let Err(error) = watcher.watch(connection).await {
+        if let Err(error) = executor.run(watcher.watch(connection).boxed()).await {
             tracing::debug!("a connection ended: {error}");
         }
     }
@@ -157,13 +162,13 @@ impl Front {
         mut request: http::Request<Incoming>,
         caller: Caller,
         client: Arc<Client>,
-        is_peer: bool,
+        is_peer_call: bool,
     ) -> http::Response<tonic::body::Body> {
         let Some(mut routes) = self.routes.filter(|_| is_grpc(&request)) else {
             return self.pages.answer(&request, &caller).await;
         };
         request.extensions_mut().insert(caller);
-        if is_peer && request.uri().path().starts_with(PEER_PATH) {
+        if is_peer_call {
             let answered = fatal::essential(tower::Service::call(&mut routes, request)).await;
             return answered.map_or_else(|never| match never {}, |response| response.map(essential_body));
         }
@@ -199,16 +204,27 @@ async fn handshake(tls: Arc<Reloading<rustls::ServerConfig>>, io: BoxedIo) -> Re
     Ok((Box::new(stream), caller))
 }
 
-/// Runs hyper's own tasks: one for each call of a connection.
-#[derive(Clone, Copy)]
-struct ContainedExecutor;
+/// Runs the tasks of one connection in its client's turns: the connection itself, and hyper's task for each call.
+#[derive(Clone)]
+struct Executor {
+    client: Arc<Client>,
+    /// Another node has called on this connection, so its tasks must not wait for clients. The caller's name is not
+    /// enough to know that, because without TLS any caller may be a node.
+    is_of_node: Arc<AtomicBool>,
+}
 
-impl<F: Future + Send + 'static> hyper::rt::Executor<F> for ContainedExecutor
+impl Executor {
+    fn run<F: Future>(self, task: F) -> impl Future<Output = F::Output> {
+        self.client.run(task, move || self.is_of_node.load(Ordering::Relaxed))
+    }
+}
+
+impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Executor
 where
     F::Output: Send,
 {
     fn execute(&self, task: F) {
-        tokio::spawn(fatal::contained(task));
+        tokio::spawn(fatal::contained(self.clone().run(task)));
     }
 }
 

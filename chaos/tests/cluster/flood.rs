@@ -1,0 +1,60 @@
+//! A client that keeps thousands of requests under way, each of which costs the node processor time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use journal_client::transport::{ChannelOptions, channel};
+use local_cluster::{Cluster, Options};
+use tokio::time::{Instant, sleep};
+use tonic::body::Body;
+use tower::ServiceExt;
+
+use crate::support::{FromAnotherAddress, append};
+
+const CONNECTIONS: usize = 100;
+const REQUESTS_PER_CONNECTION: usize = 200;
+const LENGTH: Duration = Duration::from_secs(6);
+
+/// Requests the metrics of a node again and again for [`LENGTH`]. Returns the number of answers.
+#[tokio::main(flavor = "current_thread")]
+async fn flood(address: String) -> usize {
+    let answers = Arc::new(AtomicUsize::new(0));
+    for _ in 0..CONNECTIONS {
+        let channel = channel(&address, Arc::new(FromAnotherAddress), &ChannelOptions::default()).unwrap();
+        for _ in 0..REQUESTS_PER_CONNECTION {
+            let (channel, answers) = (channel.clone(), answers.clone());
+            tokio::spawn(async move {
+                loop {
+                    let request = http::Request::get("/metrics").body(Body::empty()).unwrap();
+                    let answer = channel.clone().oneshot(request).await;
+                    answers.fetch_add(answer.is_ok_and(|it| it.status().is_success()).into(), Ordering::Relaxed);
+                }
+            });
+        }
+    }
+    sleep(LENGTH).await;
+    answers.load(Ordering::Relaxed)
+}
+
+#[tokio::test]
+async fn a_flood_of_requests_at_the_leader_delays_no_append() {
+    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let journal = cluster.journal("flooded").await.unwrap();
+    append(&journal, "before").await.unwrap();
+    let leader = cluster.leader_of(journal.id()).await.unwrap();
+
+    let address = cluster.node(leader).endpoint().to_string();
+    let flooding = std::thread::spawn(|| flood(address));
+    let mut longest = Duration::ZERO;
+    while !flooding.is_finished() {
+        let began = Instant::now();
+        append(&journal, "meanwhile").await.unwrap();
+        longest = longest.max(began.elapsed());
+    }
+    let answers = flooding.join().unwrap();
+    println!("    {answers} requests of the flood were answered, and the longest append took {longest:?}");
+    assert!(answers > 100, "the node did not serve the flood");
+    assert!(longest < Duration::from_secs(1), "an append took {longest:?}");
+    assert_eq!(cluster.leader_of(journal.id()).await.unwrap(), leader, "the followers missed heartbeats");
+}
