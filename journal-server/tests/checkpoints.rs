@@ -51,6 +51,26 @@ impl Node {
         self.client.admin().status(&self.address).await.unwrap()
     }
 
+    /// Runs a command of the operator's tool that must succeed. Returns its standard output and standard error.
+    fn tool(&self, args: &[&str]) -> String {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_journal"));
+        let output = command.env("JOURNAL_ENDPOINTS", &self.address).args(args).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    }
+
+    fn data_dir(&self) -> &str {
+        self.dir.path().to_str().unwrap()
+    }
+
+    /// Starts a new cluster and restores a journal of this stopped node into it. Also returns the tool's output.
+    async fn restore(&self, name: &str) -> (Node, String) {
+        let new = Node::start().await;
+        new.journal("ready", TrimPolicy::Free).await;
+        let output = new.tool(&["restore", self.data_dir(), name]);
+        (new, output)
+    }
+
     fn stop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -143,11 +163,7 @@ async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
     let old = journal.describe().await.unwrap();
     lost.stop();
 
-    let node = Node::start().await;
-    node.journal("ready", TrimPolicy::Free).await;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_journal"));
-    let restored = command.args(["--endpoints", &node.address, "restore"]).arg(lost.dir.path()).output().unwrap();
-    assert!(restored.status.success(), "{restored:?}");
+    let (node, _) = lost.restore("kubernetes").await;
     let journal = node.journal("kubernetes", TrimPolicy::Checkpointed).await;
     let new = journal.describe().await.unwrap();
     let positions = |it: &journal_client::Description| -> Vec<_> {
@@ -162,4 +178,43 @@ async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
         }
     };
     assert_eq!(entry.payload, "a");
+}
+
+/// An accepted loss cuts the log between the two checkpoints. The command that trimmed the journal is lost, too.
+#[tokio::test]
+async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
+    const DAMAGED: [u8; 3000] = [9; 3000];
+    let mut lost = Node::start().await;
+    let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;
+    // More positions than a restored journal has before its first entry.
+    for ticket in journal.appender().await.unwrap().append(vec![Entry::new(vec![1]); 100]).await {
+        ticket.await.unwrap();
+    }
+    fill_and_checkpoint(&*journal, "a").await;
+    let damaged = journal.append(Entry::new(DAMAGED.to_vec())).await.unwrap();
+    let newer = fill_and_checkpoint(&*journal, "b").await;
+    let old = journal.describe().await.unwrap();
+    let log = lost.dir.path().join(format!("groups/{}", old.id));
+    while log.join("0000000000000001.seg").exists() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    lost.stop();
+    for file in std::fs::read_dir(log).unwrap() {
+        let path = file.unwrap().path();
+        let mut bytes = std::fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(DAMAGED.len()).position(|window| window == DAMAGED) {
+            bytes[at + 1000] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        }
+    }
+    lost.tool(&["repair", lost.data_dir(), "--accept-loss", "--yes"]);
+
+    let (node, output) = lost.restore("kubernetes").await;
+    assert!(output.contains(&format!("checkpoint {newer} is not restored: it is at position")), "{output}");
+    let journal = node.journal("kubernetes", TrimPolicy::Checkpointed).await;
+    assert_eq!(journal.check_tail().await.unwrap().tail, damaged);
+    let new = journal.describe().await.unwrap();
+    let positions: Vec<Position> = new.checkpoints.iter().map(|it| it.registered.unwrap().position).collect();
+    assert_eq!(positions, [old.checkpoints[0].registered.unwrap().position]);
+    assert!(new.start > Position(1), "adapters would take the journal for a complete one");
 }

@@ -4,7 +4,8 @@
 //! adapters which entries are theirs. So the new journal begins shortly before the first entry. Where the old journal
 //! holds no entry, the new one gets an empty entry. The old directory is changed no more than by a start of its node.
 //!
-//! A journal that was trimmed up to its checkpoints is of no use without them, so they are copied, too.
+//! A journal that was trimmed up to its checkpoints is of no use without them, so they are copied, too. A
+//! checkpoint beyond the end of the log is skipped (ADR 17).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -71,10 +72,10 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
             );
             let outcome = async {
                 let (new, last) = restore(&cluster, &name, record, parent, &open(group)?).await?;
-                let copied = restore_checkpoints(&cluster.journal_with_id(new), &catalogue, *id, &groups).await?;
+                let copied = restore_checkpoints(&cluster.journal_with_id(new), &catalogue, *id, last, &groups).await?;
                 ensure!(
                     copied > 0 || (record.covered == 0 && record.first <= 1),
-                    "the node holds no checkpoint whole, and the entries before them are trimmed: restore from another node"
+                    "no checkpoint is restored, and the entries before them are trimmed: use another node or a backup"
                 );
                 anyhow::Ok((new, last))
             };
@@ -130,7 +131,9 @@ async fn restore(
     parent: Option<JournalId>,
     log: &Log,
 ) -> anyhow::Result<(JournalId, u64)> {
-    let start = state_of(log, GroupState::Journal(state::Journal::default()))?.start();
+    let state = state_of(log, GroupState::Journal(state::Journal::default()))?;
+    // An accepted loss may have cut off the command of a trim whose entries are deleted already.
+    let start = state.start().max(log.first_position());
     let policy = match record.policy {
         state::TrimPolicy::Free => TrimPolicy::Free,
         state::TrimPolicy::Checkpointed => TrimPolicy::Checkpointed,
@@ -165,13 +168,13 @@ async fn fill(journal: &RemoteJournal, log: &Log, start: u64) -> anyhow::Result<
         Kind::Entry | Kind::Urgent => entry.body,
         Kind::Blank | Kind::Control | Kind::Membership => Bytes::new(),
     };
-    let (first, end) = (start.max(log.first_position()), end_of(log));
+    let end = end_of(log);
     let mut next = journal.check_tail().await?.tail.0;
-    let mut skipped = log.read_blocking(first, next.min(end), WINDOW_BYTES)?.into_iter().map(payload);
+    let mut skipped = log.read_blocking(start, next.min(end), WINDOW_BYTES)?.into_iter().map(payload);
     ensure!(skipped.all(|it| it.is_empty()), "the new journal begins at {next}, above the first entry");
     let stream = journal.appender().await?;
     while next < end {
-        let payloads = match first.saturating_sub(next) {
+        let payloads = match start.saturating_sub(next) {
             0 => log.read_blocking(next, end, WINDOW_BYTES)?.into_iter().map(payload).collect(),
             below => vec![Bytes::new(); below as usize],
         };
@@ -187,16 +190,24 @@ async fn fill(journal: &RemoteJournal, log: &Log, start: u64) -> anyhow::Result<
     Ok(())
 }
 
-/// Copies the registered checkpoints that the node holds whole, oldest first. Returns their number.
+/// Copies the registered checkpoints that the node holds whole, oldest first, up to the journal's `last` position.
+/// Returns their number.
 async fn restore_checkpoints(
     journal: &RemoteJournal,
     catalogue: &Catalogue,
     old: u64,
+    last: u64,
     groups: &BTreeMap<u64, GroupDir>,
 ) -> anyhow::Result<usize> {
     let mut copied = 0;
     for (id, checkpoint) in catalogue.checkpoints(old) {
         let Some(registered) = checkpoint.registered else { continue };
+        // The new cluster would refuse it, because it covers entries that the journal does not have.
+        if registered.position > last {
+            let position = registered.position;
+            eprintln!("checkpoint {id} is not restored: it is at position {position}, and the log ends at {last}");
+            continue;
+        }
         let log = groups.get(&id).context("the node has no log of it").and_then(open);
         let log = match log {
             Ok(log) if end_of(&log) >= registered.end => log,
