@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use journal_client::{
-    Cluster, ContentHash, Entry, Error, Journal, NodeStatus, Reason, Registered, Settings, TcpConnector, TrimPolicy,
-    conformance,
+    Cluster, ContentHash, Entry, Error, Journal, NewJournal, NodeStatus, Reason, Registered, Settings, TcpConnector,
+    TrimPolicy, conformance,
 };
 use proto::{JournalId, Position};
 
@@ -217,4 +217,19 @@ async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
     let positions: Vec<Position> = new.checkpoints.iter().map(|it| it.registered.unwrap().position).collect();
     assert_eq!(positions, [old.checkpoints[0].registered.unwrap().position]);
     assert!(new.start > Position(1), "adapters would take the journal for a complete one");
+}
+
+/// A journal that was trimmed and restored once begins above position 1.
+#[tokio::test]
+async fn a_free_journal_needs_no_checkpoint_to_be_restored() {
+    let mut lost = Node::start().await;
+    lost.journal("ready", TrimPolicy::Free).await;
+    let audit = NewJournal { first: Position(1000), ..NewJournal::new("audit".parse().unwrap(), TrimPolicy::Free) };
+    lost.client.admin().create_as(&audit).await.unwrap();
+    lost.journal("audit", TrimPolicy::Free).await.append(Entry::new(vec![1])).await.unwrap();
+    lost.stop();
+
+    let (node, _) = lost.restore("audit").await;
+    let journal = node.journal("audit", TrimPolicy::Free).await;
+    assert_eq!(journal.check_tail().await.unwrap().start, audit.first);
 }

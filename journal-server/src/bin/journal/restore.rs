@@ -73,8 +73,10 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
             let outcome = async {
                 let (new, last) = restore(&cluster, &name, record, parent, &open(group)?).await?;
                 let copied = restore_checkpoints(&cluster.journal_with_id(new), &catalogue, *id, last, &groups).await?;
+                // A free journal begins above 1 without a checkpoint if it was trimmed and then restored.
+                let began_with_checkpoint = record.first > 1 && record.policy == state::TrimPolicy::Checkpointed;
                 ensure!(
-                    copied > 0 || (record.covered == 0 && record.first <= 1),
+                    copied > 0 || (record.covered == 0 && !began_with_checkpoint),
                     "no checkpoint is restored, and the entries before them are trimmed: use another node or a backup"
                 );
                 anyhow::Ok((new, last))
