@@ -19,6 +19,12 @@ use crate::verify::{Progress, START_IS_ENOUGH, check, entries};
 /// The file that records accepted losses, one JSON object per line.
 const RECORD: &str = "accepted-losses.jsonl";
 
+/// Advice after a loss. This command cannot raise a journal's generation, because that needs a quorum (ADR 16).
+const RESTORE_ADVICE: &str = "\
+If another node has the deleted entries, start this node. If none has them, clients may remember entries that are
+gone, and this command does not raise the generation that tells them so. For a journal of etcd adapters, keep this
+node stopped and use `journal restore` into a new cluster, which raises the revisions (docs/operations/damage.md).";
+
 #[derive(clap::Args)]
 #[command(after_help = "\
 A node repairs itself from its peers. Use this command only if no peer has the missing entries: stop the node, check
@@ -84,6 +90,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     for loss in &losses {
         accept(&data, loss)?;
         println!("{}: positions {}..={} deleted", name(loss.group.ids.group), loss.first, loss.last);
+    }
+    if !losses.is_empty() {
+        println!("{RESTORE_ADVICE}");
     }
     if irreparable > 0 {
         let why = "some of the damage cannot be repaired: replace this node (journal members replace)";
