@@ -4,13 +4,17 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use bytes::Bytes;
-use local_cluster::sibling_program;
+use journal_client::Journal;
+use local_cluster::{Options, sibling_program};
+use proto::Position;
 
-use crate::support::{Client, Deployment, TIMEOUT};
+use crate::support::{Client, Deployment, TIMEOUT, wait_until};
 
+/// The journal is trimmed, so the new one begins above position 1, and the adapter starts from a restored checkpoint.
+/// Objects keep their revisions, and new writes get far higher ones.
 #[tokio::test]
 async fn a_restored_journal_keeps_all_revisions() {
-    let lost = Deployment::on_a_journal(1).await;
+    let lost = Deployment::on(Options::default(), 1, |_| vec!["--checkpoint-tail-bytes=20000".into()]).await;
     let (mut client, cluster) = (lost.client(0), lost.cluster.as_ref().unwrap());
     let mut written = BTreeMap::new();
     for number in 0..200 {
@@ -23,8 +27,19 @@ async fn a_restored_journal_keeps_all_revisions() {
         let revision = client.put(&key, value.clone()).await.unwrap();
         written.insert(key, (Bytes::from(value), revision));
     }
-    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    let journal = cluster.journal("kubernetes").await.unwrap();
+    // A restored journal begins up to 64 positions before the old one.
+    wait_until("the journal is trimmed", async || {
+        client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
+        journal.describe().await.unwrap().start > Position(100)
+    })
+    .await;
     lost.adapters.iter().for_each(|adapter| adapter.kill9());
+    let tail = journal.check_tail().await.unwrap().tail;
+    wait_until("the remaining node has all entries", async || {
+        cluster.status(2).await.unwrap().group(journal.id()).is_some_and(|group| group.durable >= tail.0)
+    })
+    .await;
     cluster.nodes().iter().for_each(|node| node.kill9());
 
     let new = Deployment::on_a_journal(0).await;
@@ -32,6 +47,8 @@ async fn a_restored_journal_keeps_all_revisions() {
     restore.env("JOURNAL_ENDPOINTS", new.cluster.as_ref().unwrap().endpoints().join(","));
     let restored = restore.arg("restore").arg(cluster.node(2).dir()).output().unwrap();
     assert!(restored.status.success(), "{restored:?}");
+    let journal = new.cluster.as_ref().unwrap().journal("kubernetes").await.unwrap();
+    assert!(journal.describe().await.unwrap().start > Position(1));
 
     let adapter = new.another(Vec::new());
     adapter.wait_ready(TIMEOUT).await.unwrap();
@@ -39,5 +56,6 @@ async fn a_restored_journal_keeps_all_revisions() {
     for (key, expected) in written {
         assert_eq!(client.get(&key).await.unwrap(), Some(expected), "{key}");
     }
-    assert!(client.put("kept/on", "and on").await.unwrap() > 200);
+    let revision = client.put("kept/on", "and on").await.unwrap();
+    assert!(revision > 1_000_000_000, "the revision is not raised: {revision}");
 }
