@@ -20,6 +20,7 @@ use proto::peer::{self, peer_client::PeerClient};
 use proto::{JournalName, NodeId, Position};
 use tower::ServiceExt;
 
+use crate::checkpoints::checkpoint;
 use crate::support::{append, eventually};
 
 const RULES: &str = r#"
@@ -39,12 +40,17 @@ const RULES: &str = r#"
     journals = ["audit"]
 
     [[rule]]
+    who = ["adapter"]
+    may = ["append", "read", "trim"]
+    journals = ["audit"]
+
+    [[rule]]
     who = ["operator"]
     may = ["append", "read", "trim", "administer"]
     journals = ["*", "system"]
 "#;
 
-const USERS: [&str; 4] = ["writer", "reader", "janitor", "guest"];
+const USERS: [&str; 5] = ["writer", "reader", "janitor", "adapter", "guest"];
 
 #[tokio::test]
 async fn the_rules_allow_exactly_what_they_list() {
@@ -118,6 +124,15 @@ async fn the_rules_allow_exactly_what_they_list() {
     }
     client(&cluster, "operator").admin().set_quota(&audit, 1 << 30).await.unwrap();
     only_nodes_may_use_the_peer_protocol(&cluster).await;
+
+    // A checkpoint has the rules of its journal. Beginning one needs the right to trim, because it leads to a trim.
+    let written = checkpoint(&open("adapter").await.unwrap(), "state").await;
+    let pieces = |who: &str| client(&cluster, who).journal_with_id(written.id);
+    assert_eq!(read_one(&pieces("reader"), Position(1)).await.unwrap(), "state");
+    denied("the writer reads a checkpoint", read_one(&pieces("writer"), Position(1)).await);
+    denied("the reader appends to a checkpoint", append(&pieces("reader"), "no").await);
+    denied("the writer begins a checkpoint", writer.begin_checkpoint(None, 1 << 20).await);
+    denied("the reader begins a checkpoint", reader.begin_checkpoint(None, 1 << 20).await);
 
     // An invalid file changes nothing. A valid one takes effect without a restart.
     put(&rules, "[[rule]]\nwho = [\"guest\"]\n");
