@@ -116,6 +116,8 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     let id = journal.describe().await.unwrap().id;
     let older = fill_and_checkpoint(&*journal, "a").await;
     assert_eq!(node.status().await.group(id).unwrap().trim_waits_for, "a second checkpoint");
+    let pieces = journal.checkpoint(older).trim(Position(2)).await;
+    assert!(matches!(&pieces, Err(Error::Refused(why)) if why.message.contains("never trimmed")), "{pieces:?}");
     let ids = [older, fill_and_checkpoint(&*journal, "b").await];
 
     let description = journal.describe().await.unwrap();
