@@ -116,6 +116,8 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     let id = journal.describe().await.unwrap().id;
     let older = fill_and_checkpoint(&*journal, "a").await;
     assert_eq!(node.status().await.group(id).unwrap().trim_waits_for, "a second checkpoint");
+    let shown = node.tool(&["status"]);
+    assert!(shown.contains("kubernetes is trimmed no further yet: waiting for a second checkpoint"), "{shown}");
     let pieces = journal.checkpoint(older).trim(Position(2)).await;
     assert!(matches!(&pieces, Err(Error::Refused(why)) if why.message.contains("never trimmed")), "{pieces:?}");
     let ids = [older, fill_and_checkpoint(&*journal, "b").await];
@@ -138,6 +140,12 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     assert!(sizes.iter().all(|bytes| *bytes < 100 << 10), "small checkpoints take {sizes:?} bytes");
     let listed: Vec<String> = node.client.admin().list().await.unwrap().into_iter().map(|it| it.name).collect();
     assert_eq!(listed, ["kubernetes"], "checkpoints are shown as parts of their journal");
+    let shown = node.tool(&["status"]);
+    let rows = shown.lines().filter(|line| line.ends_with("registered"));
+    let rows: Vec<String> = rows.map(|row| row.split_whitespace().take(3).collect::<Vec<_>>().join(" ")).collect();
+    let checkpoints = description.checkpoints.iter();
+    let expected = checkpoints.map(|it| format!("kubernetes {} {}", it.id, it.registered.unwrap().position));
+    assert_eq!(rows, expected.collect::<Vec<_>>(), "{shown}");
 }
 
 /// It would keep all later checkpoints out, because those must cover more.

@@ -1,13 +1,15 @@
 //! Checkpoints on three nodes and a fourth: a journal is trimmed up to them, and every node has what replaces the
 //! trimmed entries.
 
-use std::time::Duration;
+use std::ops::RangeInclusive;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chaos::check::traffic::read_to;
 use journal_client::{Change, ContentHash, Entry, Journal, Registered, RemoteJournal, Settings, TailFrom};
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Node, Options};
 use proto::{JournalId, NodeId, Position};
 
+use crate::metrics::shown;
 use crate::support::{append, carried_out, client_of, eventually};
 
 /// Small segments, because each checkpoint has a journal on every node.
@@ -53,6 +55,15 @@ async fn holds(cluster: &Cluster, number: usize, checkpoints: &[&Written]) {
     .await;
 }
 
+/// Waits until the gauge `journal_checkpoint_<name>` of a journal has a value in this range.
+async fn shows(node: &Node, journal: JournalId, name: &str, expected: RangeInclusive<f64>) {
+    let series = format!("journal_checkpoint_{name}{{journal=\"{journal}\"}}");
+    eventually(&format!("{series} is in {expected:?}"), TIMEOUT, async || {
+        shown(node, &series).await.is_some_and(|value| expected.contains(&value))
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     let flags = FLAGS.map(str::to_owned).to_vec();
@@ -60,14 +71,25 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     let journal = cluster.journal("test").await.unwrap();
     let first = checkpoint(&journal, "first").await;
     assert_eq!(journal.describe().await.unwrap().start, Position(1), "a single checkpoint must not replace entries");
-
-    // A node that is down does not hold up the trim, because the other two are a majority.
+    for _ in 0..10 {
+        append(&journal, &"x".repeat(100_000)).await.unwrap();
+    }
     let (leader, catalogue) =
         (cluster.leader_of(journal.id()).await.unwrap(), cluster.leader_of(JournalId::SYSTEM).await.unwrap());
+    shows(cluster.node(leader), journal.id(), "tail_bytes", 0.3e6..=1.5e6).await;
+
+    // A node that is down does not hold up the trim, because the other two are a majority.
     let away = (0..3).find(|number| ![leader, catalogue].contains(number)).unwrap();
     cluster.node(away).kill9();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
     let second = checkpoint(&journal, "second").await;
     begins_at(&journal, first.position).await;
+    // The metrics describe the newest checkpoint, although the journal still has the entries before it.
+    let size = second.state.len() as f64;
+    shows(cluster.node(leader), journal.id(), "bytes", size..=size).await;
+    shows(cluster.node(leader), journal.id(), "tail_bytes", 0.0..=0.2e6).await;
+    shows(cluster.node(leader), journal.id(), "registered_seconds", now - 1.0..=now + 60.0).await;
+    shows(cluster.node(leader), journal.id(), "trim_waits", 0.0..=0.0).await;
     let third = checkpoint(&journal, "third").await;
     begins_at(&journal, second.position).await;
 
