@@ -44,7 +44,7 @@ come from the variables of the providers' own tools (AWS_ACCESS_KEY_ID, AWS_ENDP
 Examples:
   etcd-archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
   etcd-archive list --from s3://backup/prod
-  etcd-archive restore --from s3://backup/prod --at '2026-12-24 14:03:00' --file then.db
+  etcd-archive restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db
   etcd-archive serve --from s3://backup/prod --at '2 hours ago' -- --listen-client-urls http://127.0.0.1:2399"
 )]
 struct Cli {
@@ -121,7 +121,8 @@ struct Source {
     /// The archive, or `journal:NAME` to read a running journal, as far back as that goes
     #[arg(long, value_name = "PLACE")]
     from: String,
-    /// `2026-12-24 14:03:00` (UTC), `2 hours ago`, or a position [default: the newest moment]
+    /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC), `2 hours ago`, or a position
+    /// [default: the newest moment]
     #[arg(long, value_name = "MOMENT")]
     at: Option<Moment>,
     /// The timeline, if the archive has several: see `list` [default: the one that was written last]
@@ -320,7 +321,7 @@ async fn list(archive: &Archive) -> anyhow::Result<()> {
         let [timeline, journal, from, to, checkpoints, size] = cells;
         println!("{timeline:<20}  {journal:<16}  {from:<19}  {to:<19}  {checkpoints:>11}  {size:>9}");
     };
-    row(["TIMELINE", "JOURNAL", "FIRST MOMENT", "LAST MOMENT", "CHECKPOINTS", "SIZE"]);
+    row(["TIMELINE", "JOURNAL", "FIRST MOMENT (UTC)", "LAST MOMENT (UTC)", "CHECKPOINTS", "SIZE"]);
     for (timeline, record) in archive.timelines().await? {
         let contents = archive.contents(timeline).await?;
         for stretch in contents.stretches() {

@@ -24,6 +24,7 @@ const PARTS_READ: usize = 10;
 const POSITIONS_READ: u64 = 100;
 /// The last time that `humantime` can format, in milliseconds since 1970: the end of the year 9999.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
+const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// What a restore ends at.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -38,19 +39,33 @@ pub enum Moment {
 impl FromStr for Moment {
     type Err = String;
 
-    /// `2026-12-24 14:03:00` (UTC), `2 hours ago`, or the number of a position.
+    /// `yesterday 14:03` or `2026-12-24 14:03:00` (both UTC), `2 hours ago`, or the number of a position.
     fn from_str(text: &str) -> Result<Moment, String> {
         if let Ok(position) = text.parse() {
             return Ok(Moment::Position(Position(position)));
         }
-        let time = match text.strip_suffix(" ago") {
-            Some(age) => humantime::parse_duration(age).ok().and_then(|age| SystemTime::now().checked_sub(age)),
-            None => humantime::parse_rfc3339_weak(text).ok(),
-        };
-        let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let since = since.ok_or("write `2026-12-24 14:03:00` (UTC), `2 hours ago`, or a position")?;
-        Ok(Moment::Time(since.as_millis() as u64))
+        let time_ms = parse_time(text, SystemTime::now()).and_then(ms_since_1970);
+        let forms = "write `yesterday 14:03` or `2026-12-24 14:03:00` (both UTC), `2 hours ago`, or a position";
+        Ok(Moment::Time(time_ms.ok_or(forms)?))
     }
+}
+
+/// Parses an age, or a day and a time of day whose seconds are optional. `today` and `yesterday` are days in UTC, too.
+fn parse_time(text: &str, now: SystemTime) -> Option<SystemTime> {
+    if let Some(age) = text.strip_suffix(" ago") {
+        return now.checked_sub(humantime::parse_duration(age).ok()?);
+    }
+    let date = |at: SystemTime| Some(time(ms_since_1970(at)?).split_once(' ')?.0.to_owned());
+    let text = match text.split_once(' ') {
+        Some(("today", clock)) => format!("{} {clock}", date(now)?),
+        Some(("yesterday", clock)) => format!("{} {clock}", date(now.checked_sub(DAY)?)?),
+        _ => text.to_owned(),
+    };
+    humantime::parse_rfc3339_weak(&text).or_else(|_| humantime::parse_rfc3339_weak(&format!("{text}:00"))).ok()
+}
+
+fn ms_since_1970(time: SystemTime) -> Option<u64> {
+    Some(time.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
 }
 
 impl fmt::Display for Moment {
@@ -58,7 +73,7 @@ impl fmt::Display for Moment {
         match self {
             Moment::Newest => f.write_str("the newest moment"),
             Moment::Position(position) => write!(f, "position {position}"),
-            Moment::Time(time_ms) => f.write_str(&time(*time_ms)),
+            Moment::Time(time_ms) => write!(f, "{} UTC", time(*time_ms)),
         }
     }
 }
@@ -251,7 +266,20 @@ pub mod tests {
         assert_eq!("1970-01-01 00:01:00".parse(), Ok(Moment::Time(60_000)));
         assert_eq!("1970-01-01T00:01:00Z".parse(), Ok(Moment::Time(60_000)));
         assert!(matches!("2 hours ago".parse(), Ok(Moment::Time(time)) if time > 0));
-        assert!("yesterday".parse::<Moment>().is_err());
+        for bad in ["yesterday", "today 14", "today 24:00", "tomorrow 14:03", "2026-12-24 14:03+01"] {
+            assert!(bad.parse::<Moment>().is_err(), "{bad}");
+        }
+        let now = humantime::parse_rfc3339("2027-01-01T00:30:00Z").unwrap();
+        for (text, expected) in [
+            ("yesterday 14:03", "2026-12-31 14:03:00 UTC"),
+            ("yesterday 14:03:07", "2026-12-31 14:03:07 UTC"),
+            ("today 00:10", "2027-01-01 00:10:00 UTC"),
+            ("2026-12-24 14:03", "2026-12-24 14:03:00 UTC"),
+            ("2 hours ago", "2026-12-31 22:30:00 UTC"),
+        ] {
+            let time_ms = parse_time(text, now).and_then(ms_since_1970).unwrap();
+            assert_eq!(Moment::Time(time_ms).to_string(), expected, "{text}");
+        }
         assert_eq!(time(60_000), "1970-01-01 00:01:00");
         assert_eq!(time(u64::MAX), "9999-12-31 23:59:59", "an object's name may have any time");
     }
