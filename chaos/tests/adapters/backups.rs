@@ -121,6 +121,22 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     deployment.stop().await;
 }
 
+#[tokio::test]
+async fn a_running_journal_is_restored_into_another_cluster() {
+    let (old, mut new) = tokio::join!(Deployment::on_a_journal(1), Deployment::on_a_journal(0));
+    let revision = old.client(0).put("key", "kept").await.unwrap();
+    let [from, to] = [&old, &new].map(|deployment| deployment.cluster.as_ref().unwrap().endpoints().join(","));
+    let endpoints = [format!("--from-endpoints={from}"), format!("--journal-endpoints={to}")];
+    run("etcd-archive", &["restore", "--from=journal:kubernetes", "--journal=restored"], &endpoints).unwrap();
+    old.stop().await;
+
+    let adapter = new.another(vec!["--journal=restored".into()]);
+    adapter.wait_ready(TIMEOUT).await.unwrap();
+    new.adapters.push(adapter);
+    assert_eq!(new.client(0).get("key").await.unwrap(), Some(("kept".into(), revision)));
+    new.stop().await;
+}
+
 /// The revision, and what must survive a backup: all keys with their revisions and leases, and this lease.
 fn served(ctl: &Etcdctl, lease: &str) -> (i64, (Value, Vec<String>)) {
     let mut all: Value = serde_json::from_str(&ctl.stdout(&["get", "", "--prefix", "-w", "json"])).unwrap();

@@ -31,6 +31,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Exit code for a bad command line.
 const USAGE: u8 = 2;
+/// Marks a `--from` that names a running journal instead of an archive.
+const JOURNAL_PREFIX: &str = "journal:";
 
 /// Archives the journal of a cluster, and brings back any archived moment
 #[derive(Parser)]
@@ -77,6 +79,9 @@ enum Command {
         /// Write an etcd snapshot to this file, instead of making the journal --journal
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
+        /// Nodes of the journal in `--from journal:NAME`, if it is in another cluster [default: --journal-endpoints]
+        #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
+        from_endpoints: Vec<String>,
         #[command(flatten)]
         work: Work,
     },
@@ -183,7 +188,9 @@ async fn run(command: Command, flags: Option<&ArgMatches>) -> anyhow::Result<()>
             println!("The archive restores the right state: replayed from {base} to {end}.");
             Ok(())
         }
-        Command::Restore { source, file, work } => {
+        Command::Restore { source, file, from_endpoints, work } => {
+            let is_journal = source.from.starts_with(JOURNAL_PREFIX);
+            ensure!(is_journal || from_endpoints.is_empty(), "--from-endpoints needs --from journal:NAME");
             let destination = match &file {
                 Some(file) => {
                     ensure!(!file.exists(), "{} exists already", file.display());
@@ -192,7 +199,14 @@ async fn run(command: Command, flags: Option<&ArgMatches>) -> anyhow::Result<()>
                 None => Some(Destination::new(journal()?).await?),
             };
             let work = work.begin()?;
-            let Past { journal, end, history } = open(&source, &journal).await?;
+            let from = || {
+                let mut from = journal()?;
+                if !from_endpoints.is_empty() {
+                    from.endpoints.clone_from(&from_endpoints);
+                }
+                anyhow::Ok(from)
+            };
+            let Past { journal, end, history } = open(&source, from).await?;
             println!("Restoring the cluster as it was at {end}.");
             let mut content = unless_stopped(restore(journal, &history, work.path())).await?;
             match (file, destination) {
@@ -285,7 +299,7 @@ struct Past {
 
 async fn open(source: &Source, journal: impl Fn() -> anyhow::Result<JournalConfig>) -> anyhow::Result<Past> {
     let moment = source.at.unwrap_or(Moment::Newest);
-    if let Some(name) = source.from.strip_prefix("journal:") {
+    if let Some(name) = source.from.strip_prefix(JOURNAL_PREFIX) {
         let journal = JournalConfig { name: name.parse()?, ..journal()? };
         let running: Arc<dyn Journal> = Arc::new(connect(&journal)?.journal(&journal.name).await?);
         let end = end_in_journal(&*running, moment).await?;
