@@ -92,6 +92,9 @@ pub struct Tail<R> {
     waiting_bytes: usize,
     committed: u64,
     voters: Option<BTreeSet<u64>>,
+    /// Whether authentication is enabled. Then any command is an error, because etcd checks permissions when it applies
+    /// an entry, and the log does not say whether it refused this one.
+    has_auth: bool,
 }
 
 struct Segment<R> {
@@ -104,9 +107,6 @@ struct Segment<R> {
 impl Tail<BufReader<File>> {
     /// Opens the log that belongs to a database. `dir` is the directory `member/wal`, or that of `--wal-dir`.
     pub fn open<F>(dir: &Path, database: &Reader<F>) -> Result<Self, Unreadable> {
-        if database.imported.auth.is_enabled() {
-            return Err(Unreadable::AuthInLog);
-        }
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
@@ -125,7 +125,8 @@ impl Tail<BufReader<File>> {
             Ok((name, file.metadata()?.len(), BufReader::new(file)))
         };
         let segments = names.drain(from..).map(segment).collect::<Result<Vec<_>, _>>()?;
-        Ok(Tail::new(segments, database.index, database.voters.clone()))
+        let has_auth = database.imported.auth.is_enabled();
+        Ok(Tail { has_auth, ..Tail::new(segments, database.index, database.voters.clone()) })
     }
 }
 
@@ -141,7 +142,7 @@ impl<R: Read> Tail<R> {
     pub(crate) fn new(segments: Vec<(String, u64, R)>, index: u64, voters: Option<BTreeSet<u64>>) -> Tail<R> {
         let segments = segments.into_iter().map(|(name, bytes, file)| Segment { name, file, bytes, at: 0 }).collect();
         let (crc, waiting) = (0, VecDeque::new());
-        Tail { segments, crc, last: index, waiting, waiting_bytes: 0, committed: 0, voters }
+        Tail { segments, crc, last: index, waiting, waiting_bytes: 0, committed: 0, voters, has_auth: false }
     }
 
     fn command(&mut self) -> Result<Option<Command>, Unreadable> {
@@ -152,7 +153,7 @@ impl<R: Read> Tail<R> {
                 match entry.kind {
                     0 => {
                         if let Some(command) = command(entry.data)? {
-                            return Ok(Some(command));
+                            return if self.has_auth { Err(Unreadable::AuthInLog) } else { Ok(Some(command)) };
                         }
                     }
                     _ => self.change(entry),
@@ -414,6 +415,17 @@ mod tests {
     fn an_entry_replaces_what_a_former_leader_wrote_from_there_on() {
         let log = segment([entry(1, 10), entry(2, 20), entry(3, 30), entry(2, 21), commit(2)]);
         assert_eq!(read(&log, &[1]).unwrap(), (vec![10, 21], 0));
+    }
+
+    #[test]
+    fn with_authentication_the_database_must_hold_every_change() {
+        let log = segment([entry(1, 10), entry(2, 20), commit(2)]);
+        let first_after = |index| {
+            let segments = vec![("log".to_owned(), log.len() as u64, &log[..])];
+            Tail { has_auth: true, ..Tail::new(segments, index, None) }.next()
+        };
+        assert!(first_after(2).is_none());
+        assert!(matches!(first_after(1), Some(Err(Unreadable::AuthInLog))));
     }
 
     #[test]
