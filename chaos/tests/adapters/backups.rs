@@ -57,13 +57,14 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     // The port of an adapter that does not exist.
     let address = SocketAddr::from(([127, 0, 0, 1], cluster.adapter_port(9, 0)));
     let mut command = Command::new(sibling_program("etcd-archive").unwrap());
-    command.args(["run", "--to", &archive, "--every=100ms", "--verify-every=1s"]);
+    command.args(["run", "--to", &archive, "--every=100ms"]);
     command.arg(format!("--listen-metrics={address}")).args(journal(cluster, "archiver", "kubernetes"));
     let mut archiver = Process::spawn(command, &dir.path().join("archiver.log")).unwrap();
     let metric = async |name: &str| -> u64 {
         let page = get(address, "/metrics", TIMEOUT).await.map(|page| page.body).unwrap_or_default();
         page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
     };
+    // The first trial restore does not wait for the interval of a day.
     wait_until("the archive is verified", async || metric("archive_last_verified_timestamp_seconds").await > 0).await;
     let listed = run("etcd-archive", &["list", "--from", &archive], &[]).unwrap();
     assert!(listed.contains("kubernetes"), "{listed}");

@@ -24,13 +24,15 @@ use futures::FutureExt;
 use journal_client::{Cluster, Description, Journal, Settings, TcpConnector};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Exit code for a bad command line.
 const USAGE: u8 = 2;
+/// Shortest time between two listings of the archive before the first trial restore, because requests cost money.
+const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
 /// Marks a `--from` that names a running journal instead of an archive.
 const JOURNAL_PREFIX: &str = "journal:";
 
@@ -111,7 +113,8 @@ struct Run {
     /// Delete what only older moments need [default: keep everything]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     keep: Option<Duration>,
-    /// Time between two trial restores, which compare the result with what the adapters reported; 0s: none
+    /// Time between two trial restores, which compare the result with what the adapters reported. The first one follows
+    /// the start; 0s: none
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
     verify_every: Duration,
     /// Where to serve metrics for Prometheus
@@ -251,8 +254,13 @@ async fn archive(run: Run, journal: JournalConfig) -> anyhow::Result<()> {
     });
     let copier = Copier { open, archive: archive.clone(), every, checkpoint_every, keep, metrics: metrics.clone() };
     let verifying = async {
-        while !verify_every.is_zero() {
-            sleep(verify_every).await;
+        if verify_every.is_zero() {
+            return;
+        }
+        // The first trial does not wait for the interval, because the archiver may be restarted more often. After the
+        // timeout, the trial reports why nothing can be restored.
+        let _ = timeout(verify_every, until_restorable(&archive, every)).await;
+        loop {
             let verified = async {
                 let (timeline, _) = choose(&archive, None).await?;
                 verify(&archive, timeline, work.begin()?.path()).await
@@ -267,10 +275,23 @@ async fn archive(run: Run, journal: JournalConfig) -> anyhow::Result<()> {
                     tracing::error!("a trial restore of the archive failed: {error:#}");
                 }
             }
+            sleep(verify_every).await;
         }
     };
     until_stopped(async { tokio::join!(copier.run(), verifying, metrics::serve(listener, metrics.clone())) }).await?;
     Ok(())
+}
+
+/// Waits until the archive has all that a replay up to its end needs. `every` is the time between two of its parts.
+async fn until_restorable(archive: &Archive, every: Duration) {
+    loop {
+        sleep(every.max(LIST_EVERY_MIN)).await;
+        if let Ok((_, contents)) = choose(archive, None).await
+            && contents.end().is_some_and(|end| contents.bases_before(end).next().is_some())
+        {
+            return;
+        }
+    }
 }
 
 /// The timeline that a command is about, and what the archive has of it.
