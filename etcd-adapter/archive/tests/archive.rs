@@ -23,7 +23,7 @@ use etcd_archive::moment::{Moment, end_in_archive, end_in_journal};
 use etcd_archive::restore::{env, ephemeral, restore, verify};
 use etcd_archive::store::{Archive, Contents, Timeline};
 use futures::FutureExt;
-use journal_client::{Journal, MemoryJournal};
+use journal_client::{ContentHash, Journal, MemoryJournal, Registered};
 use proto::Position;
 use proto::etcd::{PutRequest, RangeRequest};
 use tempfile::TempDir;
@@ -335,6 +335,35 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
     let work = tempfile::tempdir().unwrap();
     let verified = timeout(TIMEOUT, verify(&archive, timeline, work.path())).await.expect("the damage ends it");
     assert!(verified.is_err(), "a damaged entry was applied");
+}
+
+/// All objects are readable, so only the comparison with what the adapters confirmed can find the difference.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trial_restore_to_another_hash_fails() {
+    let (dir, world) = (place(), World::begin().await);
+    let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
+    // No interval, because the journal's clock stands still after the last put.
+    let (copying, timeline) = (world.archive_with(&archive, Duration::ZERO, None), world.timeline().await);
+    until(&archive, timeline, |contents| contents.end().is_some()).await;
+    for value in 0..100 {
+        world.put(value).await;
+    }
+    until(&archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
+    // The newest checkpoint must stay the newest, because a trial begins with the one before.
+    world.adapter.shutdown().await;
+    let checkpoints = world.journal.describe().await.unwrap().checkpoints;
+    let newest = checkpoints.iter().rev().find_map(|it| it.registered).unwrap();
+    let has_newest = |contents: &Contents| contents.checkpoints.iter().any(|it| it.position == newest.position);
+    until(&archive, timeline, |contents| has_newest(contents) && contents.end() > Some(newest.position)).await;
+    copying.abort();
+    verify(&archive, timeline, place().path()).await.unwrap();
+
+    archive.register(timeline, Registered { hash: ContentHash(newest.hash.0 ^ 1), ..newest }).await.unwrap();
+    let error = verify(&archive, timeline, place().path()).await.unwrap_err().to_string();
+    assert!(
+        error.starts_with("the replayed state differs") && error.ends_with(&format!(" {}", newest.position)),
+        "{error}"
+    );
 }
 
 /// Also without an archive, as far back as the running journal goes.
