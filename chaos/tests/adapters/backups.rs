@@ -97,10 +97,27 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let deleted = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let archived = async || metric("archive_last_entry_timestamp_seconds").await > deleted;
     wait_until("the deletion is archived", archived).await;
-    let moment = format!("{}ms ago", since.elapsed().as_millis());
-    let restore = ["restore", "--from", &archive, "--at", &moment];
+    let moment = || format!("--at={}ms ago", since.elapsed().as_millis());
+    let restore = ["restore", "--from", &archive, &moment()];
     let restored = run("etcd-archive", &restore, &journal(cluster, "operator", "moment")).unwrap();
     assert!(restored.contains("Restoring the cluster as it was at "), "{restored}");
+
+    let (url, log) = (format!("http://127.0.0.1:{}", cluster.adapter_port(8, 0)), dir.path().join("serve.log"));
+    let mut command = Command::new(sibling_program("etcd-archive").unwrap());
+    command.args(["serve", "--from", &archive, &moment()]);
+    command.args(["--", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
+    let mut past = Process::spawn(command, &log).unwrap();
+    let is_serving = async || {
+        let printed = std::fs::read_to_string(&log).unwrap();
+        assert!(past.ended().is_none(), "{printed}");
+        printed.contains("Serving the cluster as it was at ")
+    };
+    wait_until("the moment is served", is_serving).await;
+    assert_eq!(served(&Etcdctl::at(url).unwrap(), lease), (revision, content.clone()));
+    assert_eq!(ctl.stdout(&["get", "", "--prefix"]), "", "the running cluster stays as it is");
+    past.signal(Signal::Terminate);
+    wait_until("`serve` stops", async || past.ended().is_some()).await;
+    assert!(past.ended().unwrap().success());
 
     // Only a restore raises the revision.
     for (name, raised) in

@@ -49,7 +49,8 @@ Examples:
   etcd-archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
   etcd-archive list --from s3://backup/prod
   etcd-archive restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db
-  etcd-archive serve --from s3://backup/prod --at '2 hours ago' -- --listen-client-urls http://127.0.0.1:2399"
+  etcd-archive serve --from s3://backup/prod --at '2 hours ago' -- \\
+    --listen-client-urls http://127.0.0.1:2399 --advertise-client-urls http://127.0.0.1:2399"
 )]
 struct Cli {
     #[command(subcommand)]
