@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use journal_client::Journal;
 use local_cluster::etcd::{self, Etcd};
-use local_cluster::kubernetes::{Intervals, Storage};
-use local_cluster::sibling_program;
+use local_cluster::kubernetes::{Component, Intervals, Storage};
+use local_cluster::{Process, sibling_program};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -105,4 +105,31 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     }
     stack.drive(&[&server], "caches", &[]).await;
     stack.stop(vec![server]).await;
+}
+
+/// A second API server on `etcd-archive serve` runs beside that of the cluster.
+#[tokio::test]
+#[ignore = "make test-kubernetes"]
+async fn kubectl_shows_an_earlier_moment_beside_the_present() {
+    let stack = Stack::start(1).await;
+    let namespaces = |server: &Component| {
+        let all = stack.plane.kubectl(server, &["get", "namespaces", "--output=name"]).unwrap();
+        ["kept", "later"].map(|name| all.contains(&format!("namespace/{name}\n")))
+    };
+    let present = stack.plane.api_server(0, &stack.storage(0), &Intervals::default()).unwrap();
+    stack.plane.ready(&present).await.unwrap();
+    stack.plane.kubectl(&present, &["create", "namespace", "kept"]).unwrap();
+    let moment = stack.cluster.journal("kubernetes").await.unwrap().check_tail().await.unwrap().tail.to_string();
+    stack.plane.kubectl(&present, &["create", "namespace", "later"]).unwrap();
+
+    let address = format!("127.0.0.1:{}", stack.cluster.adapter_port(1, 0));
+    let (url, endpoints) = (format!("http://{address}"), stack.cluster.endpoints().join(","));
+    let mut command = Command::new(sibling_program("etcd-archive").unwrap());
+    command.args(["serve", "--from=journal:kubernetes", "--at", &moment, "--journal-endpoints", &endpoints]);
+    command.args(["--", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
+    let _serving = Process::spawn(command, &stack.home(0).join("serve.log")).unwrap();
+    let past = stack.plane.api_server(1, &Storage::at(address), &Intervals::default()).unwrap();
+    stack.plane.ready(&past).await.unwrap();
+    assert_eq!((namespaces(&past), namespaces(&present)), ([true, false], [true, true]));
+    stack.stop(vec![present, past]).await;
 }

@@ -165,6 +165,21 @@ impl ControlPlane {
         Component::start("controller-manager".into(), None, command, &self.dir)
     }
 
+    /// Runs kubectl against this API server, and returns its output.
+    pub fn kubectl(&self, server: &Component, args: &[&str]) -> anyhow::Result<String> {
+        let flags = [
+            format!("--server={}", server.url()?),
+            format!("--certificate-authority={}", certificate_files(&self.dir, "apiserver").ca.display()),
+            format!("--token={TOKEN}"),
+        ];
+        // With this home, it reads no configuration of the user, and leaves no cache behind.
+        let output =
+            self.command("kubectl", &flags).args(args).env("HOME", &self.dir).env_remove("KUBECONFIG").output();
+        let output = output.context("cannot run kubectl")?;
+        ensure!(output.status.success(), "kubectl {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
     /// Starts the program that drives API servers, with these arguments. It ends by itself.
     pub fn driver(&self, servers: &[&Component], what: &str, args: &[&str]) -> anyhow::Result<Driver> {
         let mut command = Command::new(&self.programs.client);
