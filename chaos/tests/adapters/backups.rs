@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Command;
 use std::time::{Instant, UNIX_EPOCH};
 
@@ -31,8 +32,8 @@ const RULES: &str = r#"
 #[tokio::test]
 async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let dir = tempfile::tempdir().unwrap();
-    let [rules, snapshot, archive] =
-        ["rules.toml", "backup.db", "archive"].map(|name| dir.path().join(name).display().to_string());
+    let [rules, snapshot, then, archive] =
+        ["rules.toml", "backup.db", "then.db", "archive"].map(|name| dir.path().join(name).display().to_string());
     std::fs::write(&rules, RULES).unwrap();
     let options = Options {
         tls: true,
@@ -102,6 +103,10 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let restored = run("etcd-archive", &restore, &journal(cluster, "operator", "moment")).unwrap();
     assert!(restored.contains("Restoring the cluster as it was at "), "{restored}");
 
+    run("etcd-archive", &["restore", "--from", &archive, &moment(), "--file", &then], &[]).unwrap();
+    assert_eq!(snapshot_status(&then)["revision"], revision);
+    run("etcd-adapter", &["import", &then], &journal(cluster, "operator", "file")).unwrap();
+
     let (url, log) = (format!("http://127.0.0.1:{}", cluster.adapter_port(8, 0)), dir.path().join("serve.log"));
     let mut command = Command::new(sibling_program("etcd-archive").unwrap());
     command.args(["serve", "--from", &archive, &moment()]);
@@ -120,9 +125,12 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     assert!(past.ended().unwrap().success());
 
     // Only a restore raises the revision.
-    for (name, raised) in
-        [("imported", Ordering::Equal), ("restored", Ordering::Greater), ("moment", Ordering::Greater)]
-    {
+    for (name, raised) in [
+        ("imported", Ordering::Equal),
+        ("restored", Ordering::Greater),
+        ("moment", Ordering::Greater),
+        ("file", Ordering::Equal),
+    ] {
         let flags = [flags_of(cluster, "operator"), vec![format!("--journal={name}")]].concat();
         let adapter = deployment.another(flags);
         adapter.wait_ready(TIMEOUT).await.unwrap();
@@ -161,6 +169,15 @@ fn served(ctl: &Etcdctl, lease: &str) -> (i64, (Value, Vec<String>)) {
     let lease = ctl.stdout(&["lease", "timetolive", lease, "--keys"]);
     let lease = lease.split(", ").filter(|part| !part.starts_with("remaining(")).map(str::to_owned).collect();
     (all["header"]["revision"].as_i64().unwrap(), (all["kvs"].take(), lease))
+}
+
+/// The status of a snapshot file according to `etcdutl`, which checks all of its pages.
+fn snapshot_status(file: &str) -> Value {
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let etcdutl = local_cluster::etcd::etcdutl(repository).unwrap().expect("etcdutl can be built if etcdctl can");
+    let output = Command::new(etcdutl).args(["snapshot", "status", file, "-w", "json"]).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// The flags for a journal, with the certificate of this name.
