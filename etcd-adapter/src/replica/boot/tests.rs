@@ -11,7 +11,9 @@ use super::*;
 use crate::replica::apply::Applier;
 use crate::replica::env::Drive;
 use crate::replica::store::StoreError;
-use etcd_state::command::{EntryBody, Hello, encode};
+use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
+use etcd_state::command::{Command, EntryBody, Hello, Put, encode};
+use etcd_state::mvcc::{ContentHash, Row};
 
 #[path = "../../../tests/front/checkpoint.rs"]
 mod checkpoint;
@@ -226,6 +228,53 @@ async fn a_damaged_checkpoint_leads_to_the_older_one() {
     let whole = self::journal("a", 3).await;
     Checkpoints::of(&whole).await.register_changed(|pieces| drop(pieces.remove(0))).await;
     assert_eq!(begins(Arc::new(Kept::default()), &whole).await, Ok(1));
+}
+
+/// Changes the rows of a checkpoint, or its manifest.
+type Change = fn(&mut Vec<Row>, &mut Manifest);
+
+/// Encodes a checkpoint anew after a change, so that its checksums and counts are right.
+fn rewrite(pieces: &mut Vec<bytes::Bytes>, change: Change) {
+    let (mut decoder, mut encoder, mut rows) = (Decoder::new().unwrap(), Encoder::new().unwrap(), Vec::new());
+    let mut take = |item| {
+        match item {
+            Item::Record(key, record) => encoder.record(key, &record).unwrap(),
+            Item::Row(row) => rows.push(row),
+        }
+        Ok::<_, Unreadable>(())
+    };
+    let mut manifest = pieces.iter().find_map(|piece| decoder.piece(piece, &mut take).unwrap()).unwrap();
+    change(&mut rows, &mut manifest);
+    rows.iter().for_each(|row| encoder.row(row).unwrap());
+    *pieces = encoder.finish(manifest).unwrap();
+}
+
+/// These checkpoints can be read to their end, so only the loader's comparison of the hashes refuses them.
+#[tokio::test]
+async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
+    // No state hash covers the overwritten version, and the manifest fits the rest. Only the registered hash differs.
+    let omit_past_row: Change = |rows, manifest| {
+        manifest.content_hash = manifest.content_hash.wrapping_sub(ContentHash::of_row(&rows.remove(0)));
+    };
+    let cases: [(&str, Change, bool); 4] = [
+        ("no change", |_, _| (), true),
+        ("the manifest's state hash", |_, manifest| manifest.state_hash ^= 1, false),
+        ("the manifest's content hash", |_, manifest| manifest.content_hash ^= 1, false),
+        ("a past row", omit_past_row, false),
+    ];
+    for (what, change, is_loaded) in cases {
+        let journal = journal("a", 1).await;
+        let mut checkpoints = Checkpoints::of(&journal).await;
+        let older = checkpoints.register().await;
+        for seq in 1..=2 {
+            let (commands, callers) = (vec![Command::Put(Put { key: "k".into(), ..Put::default() })], Vec::new());
+            let body = EntryBody { producer: Position(1), seq, level: 1, status_report: None, commands, callers };
+            journal.append(Entry::new(encode(&body))).await.unwrap();
+        }
+        let newer = checkpoints.register_changed(|pieces| rewrite(pieces, change)).await;
+        let expected = if is_loaded { newer } else { older };
+        assert_eq!(begins(Arc::new(Kept::default()), &journal).await, Ok(expected.0 + 1), "{what}");
+    }
 }
 
 /// The cluster keeps two checkpoints, so a slow start may find that its own is deleted.
