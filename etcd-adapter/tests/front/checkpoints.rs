@@ -218,6 +218,24 @@ async fn a_disputed_checkpoint_is_not_registered() {
     until("they agree", async || !registered(&journal).await.is_empty()).await;
 }
 
+/// No other adapter confirms the content, so this one reads all pieces back.
+#[tokio::test(start_paused = true)]
+async fn a_single_adapter_registers_no_corrupted_checkpoint() {
+    let journal = MemoryJournal::new("checkpoints");
+    let one = Simulated::start(&journal, "one", Arc::default()).await;
+    one.way.corrupt_a_piece();
+    one.put("k", 30_000).await;
+    let given_up = || one.adapter.shared.checkpoints.lock().given_up;
+    until("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
+    assert!(registered(&journal).await.is_empty());
+    let corrupted = checkpoints(&journal).await[0].id;
+
+    until("it begins anew", async || !registered(&journal).await.is_empty()).await;
+    let next = checkpoints(&journal).await.remove(0);
+    assert_ne!(next.id, corrupted);
+    assert_eq!(ContentHash::of(&restore(&journal, &next).await.0), next.registered.unwrap().hash.0);
+}
+
 /// Content hashes do not cover leases and users. The adapter that rebuilds its store may be the one that was right.
 #[tokio::test(start_paused = true)]
 async fn no_checkpoint_is_registered_while_state_hashes_differ() {

@@ -27,6 +27,8 @@ pub struct Way {
     ends_at: Arc<Mutex<Option<Step>>>,
     /// How long the nodes' disks take to write a piece of a checkpoint.
     piece_takes: Arc<Mutex<Duration>>,
+    /// The next piece of a checkpoint is stored with a flipped bit, and with a checksum that fits.
+    corrupts: Arc<AtomicBool>,
     /// The next put arrives with another value than was written.
     mishears: Arc<AtomicBool>,
     /// How often the open tail streams were silenced.
@@ -60,6 +62,7 @@ impl Way {
             journal: Arc::new(journal.clone()),
             ends_at: Arc::default(),
             piece_takes: Arc::default(),
+            corrupts: Arc::default(),
             mishears: Arc::default(),
             silenced: watch::Sender::new(0),
             held: watch::Sender::new(false),
@@ -77,6 +80,10 @@ impl Way {
 
     pub fn fill_up(&self, full: bool) {
         self.full.store(full, Ordering::SeqCst);
+    }
+
+    pub fn corrupt_a_piece(&self) {
+        self.corrupts.store(true, Ordering::SeqCst);
     }
 
     pub fn mishear_a_put(&self) {
@@ -152,11 +159,16 @@ impl Way {
 #[async_trait]
 impl Journal for Way {
     /// Adapters append the pieces of checkpoints this way, and nothing else.
-    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
+    async fn append(&self, mut entry: Entry) -> Result<Position, AppendError> {
         let is_manifest = Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
         self.pass(if is_manifest { Step::Manifest } else { Step::Piece }).await;
         let takes = *self.piece_takes.lock();
         sleep(takes).await;
+        if self.corrupts.swap(false, Ordering::SeqCst) {
+            let mut piece = entry.payload.to_vec();
+            piece[entry.payload.len() / 2] ^= 1;
+            entry = Entry::new(piece);
+        }
         self.journal.append(entry).await
     }
 
