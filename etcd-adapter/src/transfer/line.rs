@@ -1,6 +1,6 @@
 //! The progress line of commands that read or write a whole state.
 
-use std::io::{IsTerminal, Stderr, stderr};
+use std::io::{IsTerminal, Stderr, Write, stderr};
 use std::time::{Duration, Instant};
 
 use crate::process::progress_bar::{ProgressBar, ProgressLine, UPDATE_EVERY};
@@ -9,33 +9,73 @@ use crate::process::progress_bar::{ProgressBar, ProgressLine, UPDATE_EVERY};
 const PRINT_EVERY: Duration = Duration::from_secs(2);
 
 /// Prints the progress of one step to stderr: as a bar if that is a terminal, else line by line.
-pub struct Line {
+pub struct Line<W: Write = Stderr> {
     step: &'static str,
     /// About how many bytes there are: a file has more than its rows, and rows from a log come in addition.
     total_bytes: u64,
     began: Instant,
     printed: Instant,
-    bar: Option<ProgressBar<Stderr>>,
+    output: Output<W>,
+}
+
+enum Output<W: Write> {
+    Bar(ProgressBar<W>),
+    Lines(W),
 }
 
 impl Line {
     pub fn new(step: &'static str, total_bytes: u64) -> Line {
-        let (began, bar) = (Instant::now(), stderr().is_terminal().then(|| ProgressBar(stderr())));
-        Line { step, total_bytes, began, printed: began, bar }
+        let output = if stderr().is_terminal() { Output::Bar(ProgressBar(stderr())) } else { Output::Lines(stderr()) };
+        let began = Instant::now();
+        Line { step, total_bytes, began, printed: began, output }
+    }
+}
+
+impl<W: Write> Line<W> {
+    pub fn show(&mut self, rows: u64, bytes: u64) {
+        self.show_at(Instant::now(), rows, bytes);
     }
 
-    pub fn show(&mut self, rows: u64, bytes: u64) {
-        let every = if self.bar.is_some() { UPDATE_EVERY } else { PRINT_EVERY };
-        if self.printed.elapsed() < every {
+    fn show_at(&mut self, now: Instant, rows: u64, bytes: u64) {
+        let every = if matches!(self.output, Output::Bar(_)) { UPDATE_EVERY } else { PRINT_EVERY };
+        if now - self.printed < every {
             return;
         }
-        self.printed = Instant::now();
-        let (step, total, took) = (self.step, self.total_bytes, self.began.elapsed());
-        match &mut self.bar {
-            Some(bar) => bar.draw(&ProgressLine { step, done: bytes, total, took, unit: ("MB", 1_000_000) }),
-            None => {
-                eprintln!("{step}: {rows} versions, {} of about {} MB", bytes / 1_000_000, total / 1_000_000);
+        self.printed = now;
+        let (step, total, took) = (self.step, self.total_bytes, now - self.began);
+        match &mut self.output {
+            Output::Bar(bar) => bar.draw(&ProgressLine { step, done: bytes, total, took, unit: ("MB", 1_000_000) }),
+            Output::Lines(out) => {
+                // The work goes on if the reader of the output is gone.
+                let _ =
+                    writeln!(out, "{step}: {rows} versions, {} of about {} MB", bytes / 1_000_000, total / 1_000_000);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reports progress three times for a step that reads 100 of 400 MB a second.
+    fn read(output: Output<&mut Vec<u8>>) {
+        let began = Instant::now();
+        let mut line = Line { step: "read", total_bytes: 400_000_000, began, printed: began, output };
+        for ms in [1000, 2000, 2100] {
+            line.show_at(began + Duration::from_millis(ms), ms * 10, ms * 100_000);
+        }
+    }
+
+    #[test]
+    fn a_terminal_gets_a_bar_and_a_log_gets_fewer_lines() {
+        let (mut terminal, mut log) = (Vec::new(), Vec::new());
+        read(Output::Bar(ProgressBar(&mut terminal)));
+        read(Output::Lines(&mut log));
+        let bars =
+            ["read ███░░░░░░░░░ 25%, 100 MB/s, about 3 s left", "read ██████░░░░░░ 50%, 100 MB/s, about 2 s left", ""];
+        let drawn = String::from_utf8(terminal).unwrap();
+        assert_eq!(drawn.split_terminator("\x1b[K\r").collect::<Vec<_>>(), bars);
+        assert_eq!(String::from_utf8(log).unwrap(), "read: 20000 versions, 200 of about 400 MB\n");
     }
 }
