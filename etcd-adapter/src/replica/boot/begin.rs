@@ -30,8 +30,6 @@ use crate::replica::store::{Origin, Store, StoreError};
 /// Times that the journal is asked for a source before the start fails, and the pause between them.
 const TRIES_MAX: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
-/// How RocksDB's errors name the file that it could not lock.
-const LOCK_FILE: &str = "/LOCK:";
 
 /// Why the journal cannot continue a state.
 #[derive(Debug, thiserror::Error)]
@@ -243,8 +241,8 @@ impl Sources<'_> {
     }
 
     /// Opens a store. This may block for long, so it does not run on the thread that answers probes and systemd
-    /// meanwhile. Retries while the store is locked, because its previous user (a process that ends, or background work
-    /// of an adapter that began anew) may be about to release it.
+    /// meanwhile. Retries after an I/O error, because the store's previous user (a process that ends, or background
+    /// work of an adapter that began anew) may be about to release its lock.
     async fn open<T: Send + 'static>(
         &self,
         open: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
@@ -254,7 +252,7 @@ impl Sources<'_> {
             let data_directory = self.data_directory.clone();
             let opened = self.drive.run(move || open(&*data_directory)).await;
             match opened.unwrap_or_else(|| Err(StoreError::Engine("it was not read to its end".into()))) {
-                Err(StoreError::Engine(why)) if why.contains(LOCK_FILE) && tries < LET_GO_TRIES => {
+                Err(StoreError::Open(_)) if tries < LET_GO_TRIES => {
                     tries += 1;
                     sleep(LET_GO_EVERY).await;
                 }

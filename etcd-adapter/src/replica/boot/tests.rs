@@ -359,6 +359,20 @@ async fn a_crash_while_a_store_is_filled_keeps_the_old_one() {
     assert!(!dir.path().join("store.new").exists());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_start_waits_until_the_previous_user_closes_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = journal("a", 3).await;
+    let data_directory = Arc::new(Directory::below(dir.path()));
+    let held = data_directory.open().unwrap();
+    let close = async move {
+        tokio::time::sleep(3 * LET_GO_EVERY).await;
+        drop(held);
+    };
+    let (begun, ()) = tokio::join!(begins(data_directory, &journal), close);
+    assert_eq!(begun, Ok(1));
+}
+
 /// Otherwise, an adapter whose store takes more than half of the tmpfs would never start again.
 #[tokio::test]
 async fn a_useless_store_is_deleted_if_there_is_no_room_beside_it() {

@@ -14,6 +14,9 @@ use etcd_state::mvcc::{At, Key, Revision, Row, RowRef, State, Unusable};
 pub enum StoreError {
     #[error("the store's engine failed: {0}")]
     Engine(String),
+    /// An I/O error while the engine opened its files. A store that another user still holds is reported this way.
+    #[error("the store's files cannot be opened: {0}")]
+    Open(String),
     #[error("the store's files cannot be changed: {0}")]
     Files(#[from] std::io::Error),
     #[error("the store's files are damaged: {0}")]
@@ -31,7 +34,7 @@ pub enum StoreError {
 impl StoreError {
     /// Whether the stored data is wrong (corruption), rather than a read or write having failed.
     pub fn is_damage(&self) -> bool {
-        !matches!(self, StoreError::Engine(_) | StoreError::Files(_))
+        !matches!(self, StoreError::Engine(_) | StoreError::Open(_) | StoreError::Files(_))
     }
 }
 

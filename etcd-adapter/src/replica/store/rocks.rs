@@ -66,7 +66,11 @@ impl Rocks {
             ColumnFamilyDescriptor::new(META, meta_options()),
             ColumnFamilyDescriptor::new("default", meta_options()),
         ];
-        Ok(Rocks { db: DB::open_cf_descriptors(&db_options(options), dir, families).map_err(engine)? })
+        match DB::open_cf_descriptors(&db_options(options), dir, families) {
+            Ok(db) => Ok(Rocks { db }),
+            Err(error) if error.kind() == rocksdb::ErrorKind::IOError => Err(StoreError::Open(error.to_string())),
+            Err(error) => Err(engine(error)),
+        }
     }
 
     fn family(&self, name: &str) -> &ColumnFamily {
