@@ -8,7 +8,8 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::repair::{self, Repairs};
+use super::repairs::Repairs;
+use super::scrub_pace::Pace;
 use crate::identity::Identity;
 use crate::process::env::Env;
 use crate::process::fatal::Failure;
@@ -47,7 +48,7 @@ pub struct Shared {
     pub failed: mpsc::Sender<Failure>,
     pub health: Health,
     pub repairs: Arc<Repairs>,
-    pub scrub: repair::Pace,
+    pub scrub: Pace,
     /// Notified when the groups that run here should be compared with the catalogue again.
     pub look: Notify,
     /// The feature level in force, as this node's catalogue has it: it may lag behind, and never runs ahead.

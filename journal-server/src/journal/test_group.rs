@@ -13,7 +13,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Admission, Group, Leadership, Limits, NODE_INFLIGHT_BYTES, OfferedEntry, Opening, Shared, repair};
+use super::{Admission, Group, Leadership, Limits, NODE_INFLIGHT_BYTES, OfferedEntry, Opening, Pace, Shared, repair};
 use crate::identity::Identity;
 use crate::process::env::{Drive, Env};
 use crate::process::fatal::Failure;
@@ -65,7 +65,7 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
         failed,
         health: Health::default(),
         repairs: Arc::default(),
-        scrub: repair::Pace::new(0, Duration::ZERO),
+        scrub: Pace::new(0, Duration::ZERO),
         look: Notify::new(),
         level: AtomicU32::new(1),
     });

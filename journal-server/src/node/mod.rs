@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::identity::{Identity, Member};
-use crate::journal::repair::Repairs;
+use crate::journal::repairs::Repairs;
 use crate::journal::{Admission, Leadership};
 use crate::node::catalogue::Groups;
 use crate::node::changes::Changes;

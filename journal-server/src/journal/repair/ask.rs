@@ -6,8 +6,8 @@ use std::time::Duration;
 use proto::JournalId;
 use proto::peer::FetchRequest;
 
-use super::Answer;
 use crate::journal::Shared;
+use crate::journal::repairs::Answer;
 use crate::raft::log_entry_in;
 use journal_log::{Hole, LogEntry, LogId, Vote};
 

@@ -33,6 +33,7 @@
 use std::collections::BTreeSet;
 
 use super::ask::PeerAnswer;
+use crate::journal::repairs::Answer;
 use journal_log::{Hole, LogId, Vote};
 
 /// The facts about this node's lowest hole that decide whether it may be cut.
@@ -108,7 +109,7 @@ impl HoleFacts {
         own.max(self.after.term)
     }
 
-    fn lacks(&self, state: &super::Answer) -> bool {
+    fn lacks(&self, state: &Answer) -> bool {
         if state.last.is_none_or(|last| last.position < self.first) {
             return true;
         }
@@ -124,7 +125,6 @@ impl HoleFacts {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Answer;
     use super::super::ask::Source;
     use super::*;
     use journal_log::{Kind, LogEntry};

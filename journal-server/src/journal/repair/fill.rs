@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::ask::{self, Source};
-use super::{Holder, Registration};
 use crate::journal::Shared;
+use crate::journal::repairs::{Holder, Registration};
 use crate::raft::progress::ProgressTracker;
 use crate::raft::reading::READ_TIMEOUT;
 use crate::raft::{Replica, Role};

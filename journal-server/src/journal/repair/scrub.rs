@@ -4,11 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::journal::Shared;
+use crate::journal::{Pace, Shared};
 use crate::process::offload::Offload;
 use journal_log::{Log, Scrubbed, Scrubber};
 
@@ -16,23 +15,6 @@ use journal_log::{Log, Scrubbed, Scrubber};
 const PAUSE: Duration = Duration::from_secs(60);
 /// Shortest pause between two passes, because a pass over an empty log takes no time.
 const REST_MIN: Duration = Duration::from_secs(1);
-
-/// How fast the scrubbers of a node read, and how often each reads all of its journal.
-#[derive(Debug)]
-pub struct Pace {
-    /// Rate limit for all journals together; 0 disables the scrubbers.
-    bytes_per_second: u64,
-    /// From the start of one pass to the start of the next.
-    every: Duration,
-    /// Held by the scrubber that reads, for as long as its bytes take at that rate. So the journals take turns.
-    turn: Mutex<()>,
-}
-
-impl Pace {
-    pub fn new(bytes_per_second: u64, every: Duration) -> Pace {
-        Pace { bytes_per_second, every, turn: Mutex::default() }
-    }
-}
 
 /// Reads the sealed segments of a log, pass after pass, until `stop`.
 pub async fn scrub(shared: Arc<Shared>, log: Log, stop: CancellationToken) {

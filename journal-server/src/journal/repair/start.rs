@@ -9,10 +9,11 @@ use std::time::Duration;
 use proto::Trouble;
 use tokio_util::sync::CancellationToken;
 
+use super::OnWait;
 use super::ask::{self, PeerAnswer};
 use super::cut::{Decision, HoleFacts};
-use super::{Holder, LogUnderRepair, OnWait};
 use crate::journal::Shared;
+use crate::journal::repairs::{Holder, LogUnderRepair};
 use crate::raft;
 use journal_log::{Damaged, Error, Hole, LogEntry, Opened};
 

@@ -1,0 +1,233 @@
+//! Owns [`Repairs`]: all logs of this node, running or waiting for repair. So peers get answers even while no group
+//! runs here, and two nodes that are damaged in different places can repair each other.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::process::offload::Offload;
+use journal_log::{Damaged, Log, LogEntry, LogId, Vote};
+
+/// A log that waits for its repair, shared by the task that repairs it and the code that answers peers from it. Access
+/// to the log may take as long as its disk takes; the counters can be read at once.
+pub(super) struct LogUnderRepair {
+    /// What log lines call the journal.
+    pub(super) name: String,
+    /// None once the log is whole and was taken to be opened again.
+    pub(super) damaged: Mutex<Option<Damaged>>,
+    repaired: AtomicU64,
+    damaged_segments: AtomicU64,
+}
+
+impl LogUnderRepair {
+    pub(super) fn new(damaged: Damaged) -> Arc<LogUnderRepair> {
+        let (name, repaired, damaged_segments) =
+            (damaged.name().to_owned(), AtomicU64::default(), AtomicU64::default());
+        let log = LogUnderRepair { name, damaged: Mutex::new(Some(damaged)), repaired, damaged_segments };
+        log.with(|_| ());
+        Arc::new(log)
+    }
+
+    pub(super) fn with<T>(&self, treat: impl FnOnce(&mut Damaged) -> T) -> T {
+        self.try_with(treat).expect("taken only after the last round")
+    }
+
+    fn try_with<T>(&self, treat: impl FnOnce(&mut Damaged) -> T) -> Option<T> {
+        let mut damaged = self.damaged.lock();
+        let damaged = damaged.as_mut()?;
+        let value = treat(damaged);
+        self.repaired.store(damaged.repaired(), Ordering::Relaxed);
+        self.damaged_segments.store(damaged.damaged_segments(), Ordering::Relaxed);
+        Some(value)
+    }
+}
+
+#[derive(Clone)]
+pub(super) enum Holder {
+    Running(Log),
+    Waiting(Arc<LogUnderRepair>),
+}
+
+/// Every log of this node, by group.
+#[derive(Default)]
+pub struct Repairs {
+    holders: Mutex<BTreeMap<u64, (u64, Holder)>>,
+    registered: AtomicU64,
+    /// Holes that were filled in logs that are closed now.
+    past: AtomicU64,
+}
+
+/// Removes a log from the registry when it is dropped.
+pub(super) struct Registration {
+    repairs: Arc<Repairs>,
+    group: u64,
+    number: u64,
+}
+
+/// What this node holds of some positions.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Answer {
+    pub entries: Vec<LogEntry>,
+    /// Durable before the answer is sent.
+    pub vote: Option<Vote>,
+    pub last: Option<LogId>,
+    /// The first position that this log can hold.
+    pub first: u64,
+    pub damaged: Vec<u64>,
+    /// The end of the purged entries, and the chain there.
+    pub cut: Option<(LogId, u64)>,
+}
+
+impl Repairs {
+    pub(super) fn enter(self: &Arc<Self>, group: u64, holder: Holder) -> Registration {
+        let number = self.registered.fetch_add(1, Ordering::Relaxed);
+        self.holders.lock().insert(group, (number, holder));
+        Registration { repairs: self.clone(), group, number }
+    }
+
+    /// What this node holds of `[from, to)`, about `max_bytes` of it. None if it has no such group.
+    ///
+    /// Entries and vote are read first and made durable afterwards. So a peer that learns that an entry is missing here
+    /// may rely on that for as long as the vote stands.
+    pub async fn answer(
+        &self,
+        offload: Offload,
+        group: u64,
+        from: u64,
+        to: u64,
+        max_bytes: usize,
+    ) -> io::Result<Option<Answer>> {
+        let holder = self.holders.lock().get(&group).map(|(_, holder)| holder.clone());
+        match holder {
+            None => Ok(None),
+            Some(Holder::Waiting(log)) => {
+                let read = move || Ok(log.try_with(|damaged| answer_waiting(damaged, from, to, max_bytes)));
+                offload.run(read).await
+            }
+            Some(Holder::Running(log)) => {
+                let reader = log.clone();
+                let answer = offload.run(move || Ok(answer_running(&reader, from, to, max_bytes))).await?;
+                let (done, durable) = oneshot::channel();
+                log.barrier(Box::new(move |result| drop(done.send(result))));
+                durable.await.unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?;
+                Ok(Some(answer))
+            }
+        }
+    }
+
+    /// Holes filled since this process started.
+    pub fn repaired(&self) -> u64 {
+        let holders = self.holders.lock();
+        let now: u64 = holders.values().map(|(_, holder)| holder.repaired()).sum();
+        self.past.load(Ordering::Relaxed) + now
+    }
+
+    /// Segments that have holes now.
+    pub fn damaged_segments(&self) -> u64 {
+        self.holders.lock().values().map(|(_, holder)| holder.damaged_segments()).sum()
+    }
+}
+
+impl Holder {
+    fn repaired(&self) -> u64 {
+        match self {
+            Holder::Running(log) => log.repaired(),
+            Holder::Waiting(log) => log.repaired.load(Ordering::Relaxed),
+        }
+    }
+
+    fn damaged_segments(&self) -> u64 {
+        match self {
+            Holder::Running(log) => log.damaged_segments(),
+            Holder::Waiting(log) => log.damaged_segments.load(Ordering::Relaxed),
+        }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let mut holders = self.repairs.holders.lock();
+        let own = holders.get(&self.group).is_some_and(|(number, _)| *number == self.number);
+        if own && let Some((_, Holder::Running(log))) = holders.remove(&self.group) {
+            self.repairs.past.fetch_add(log.repaired(), Ordering::Relaxed);
+        }
+    }
+}
+
+/// Damaged positions that one answer can report. Further ones are reported in the next answers.
+const DAMAGED_MAX: usize = 4096;
+
+fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
+    // Read the vote first: its term never falls, so it also holds for everything that is read after it.
+    let vote = log.vote();
+    let (first, last) = (log.first_position(), log.last());
+    let (mut at, end) = (from.max(first), to.min(last.map_or(0, |id| id.position + 1)));
+    let mut answer = Answer { vote, last, first, cut: log.purge_mark(), ..Answer::default() };
+    let mut room = max_bytes;
+    while at < end && room > 0 && answer.damaged.len() < DAMAGED_MAX {
+        match log.read_blocking(at, end, room) {
+            Ok(entries) if entries.is_empty() => break,
+            // The log returns at least one entry, whatever its size. A large one is left for the next answer if there
+            // are others before it, because together they might exceed what a message can hold.
+            Ok(entries) if entries[0].body.len() > room && !answer.entries.is_empty() => break,
+            Ok(entries) => {
+                at += entries.len() as u64;
+                room = room.saturating_sub(entries.iter().map(LogEntry::weight).sum());
+                answer.entries.extend(entries);
+            }
+            Err(_) => {
+                answer.damaged.push(at);
+                at += 1;
+            }
+        }
+    }
+    answer
+}
+
+fn answer_waiting(damaged: &Damaged, from: u64, to: u64, max_bytes: usize) -> Answer {
+    let (entries, bad) = damaged.read(from, to, max_bytes);
+    let first = damaged.purged().map_or(0, |mark| mark.position + 1);
+    Answer { entries, vote: damaged.vote(), last: damaged.last(), first, damaged: bad, cut: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use journal_log::disk::fault::FaultDisk;
+    use journal_log::{self, Ids, Kind, Opened, Options, Step};
+
+    #[test]
+    fn an_entry_that_does_not_fit_goes_into_the_next_answer() {
+        let (disk, dir) = (FaultDisk::new(1), Path::new("/1"));
+        let ids = Ids { cluster: 1, node: 1, group: 1 };
+        let open = || journal_log::open(disk.mount(), dir, ids, Options::default()).unwrap();
+        let Opened::Ready { log, mut writer, .. } = open() else { panic!("an empty disk is not damaged") };
+        for (position, len) in (0..).zip([10, 600, 950, 60, 70, 10]) {
+            let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![position as u8; len]);
+            log.append(vec![entry], Box::new(|_| ()));
+            let Step::Write(plan) = writer.take() else { panic!("there is something to write") };
+            let result = writer.perform(&plan);
+            writer.done(plan, result);
+        }
+        let positions = |answer: Answer| answer.entries.iter().map(|entry| entry.id.position).collect::<Vec<_>>();
+        for (from, expected) in [(1, vec![1]), (2, vec![2]), (3, vec![3, 4, 5])] {
+            assert_eq!(positions(answer_running(&log, from, 9, 1000)), expected);
+        }
+
+        let path = &disk.files(dir)[0];
+        let bytes = disk.durable_bytes(path).unwrap();
+        let body = bytes.windows(70).position(|some| some == [4u8; 70]).unwrap();
+        assert!(disk.flip(path, body as u64, 1));
+        disk.kill();
+        let Opened::Damaged(damaged) = open() else { panic!("what was synced cannot be read") };
+        for (from, expected) in [(1, vec![1]), (2, vec![2]), (3, vec![3, 5])] {
+            assert_eq!(positions(answer_waiting(&damaged, from, 9, 1000)), expected);
+        }
+    }
+}
