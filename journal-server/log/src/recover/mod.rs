@@ -14,6 +14,9 @@
 pub(crate) mod classify;
 pub(crate) mod continuation;
 pub(crate) mod replay;
+mod report;
+
+pub use report::Report;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,22 +28,6 @@ use crate::format::scan::{Window, dirty_end, next_header};
 use crate::recover::continuation::Place;
 use crate::recover::replay::{BegunSegment, Replay};
 use crate::shared::spares::Spare;
-
-/// The outcome of recovery.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Report {
-    pub segments: usize,
-    /// Frames read in full.
-    pub frames: u64,
-    /// Bytes that were cut, from the first torn frame to the last leftover.
-    pub torn_bytes: u64,
-    /// Torn ends that were cut, at most one for each segment that was being written.
-    pub torn_frames: u64,
-    /// Frames that were synced and cannot be read.
-    pub damaged_frames: u64,
-    /// The log ends with a clean-stop mark.
-    pub clean: bool,
-}
 
 /// Recovers the log in the directory: cuts torn ends, and returns the spare segment if there is one.
 pub(crate) fn recover(place: &Place) -> Result<(Replay, Option<(u64, Spare)>), Error> {

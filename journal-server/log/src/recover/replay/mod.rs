@@ -18,8 +18,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::gap::{After, Gap};
-use super::Report;
 use super::classify::{BadFrame, classify};
+use super::report::Report;
 use crate::disk::File;
 use crate::format::outline::Outline;
 use crate::format::scan::{EntriesFrame, Look, Window, dirty_end, header_at, is_zero, look, next_header, second_copy};
