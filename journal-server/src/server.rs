@@ -353,7 +353,7 @@ impl Opening {
                 }));
                 publish_groups.send_replace(Some(groups.clone()));
                 self.tasks.spawn(node::checkpoints::trim(self.node.clone(), groups.clone(), self.stop.clone()));
-                node::run(self.node, groups, self.disk, check, self.stop).await;
+                node::maintenance::run(self.node, groups, self.disk, check, self.stop).await;
             }
             Err(error) => {
                 self.fatal_error.fail(ExitReason::of(&error), format!("the groups cannot be opened: {error:#}"))

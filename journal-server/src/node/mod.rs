@@ -1,5 +1,5 @@
-//! This node apart from its groups: identity, health, disk, and the health that its peers report. Also the loop that
-//! exchanges health reports and acts on them.
+//! This node apart from its groups: identity, health, disk, and the health that its peers report. The loop that
+//! exchanges health reports and acts on them is in [`maintenance`].
 
 pub mod catalogue;
 mod changes;
@@ -7,6 +7,7 @@ pub mod checkpoints;
 pub mod forming;
 pub(crate) mod gauges;
 mod history;
+pub mod maintenance;
 pub mod membership;
 pub(crate) mod peer_disks;
 mod readiness;
@@ -14,37 +15,26 @@ mod readiness;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use metrics::Counter;
 use parking_lot::Mutex;
-use proto::peer::{NodeHealth, control_reply, control_request};
+use proto::peer::NodeHealth;
 use proto::{NodeId, Trouble, journal as wire};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::identity::{Identity, Member};
 use crate::journal::repairs::Repairs;
 use crate::journal::{Admission, Leadership};
 use crate::node::catalogue::Groups;
-use crate::node::changes::Changes;
 use crate::node::forming::Forming;
-use crate::node::gauges::Gauges;
-use crate::node::history::{History, Sample};
+use crate::node::history::History;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
-use crate::node::readiness::Readiness;
 use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::health::{Check, Health};
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::Command;
-
-/// Interval at which nodes exchange health reports.
-const EXCHANGE: Duration = Duration::from_millis(500);
-/// The same while this node is coming up, so that it notices soon when it is ready.
-const COMING_UP: Duration = Duration::from_millis(20);
 
 pub struct Node {
     name: String,
@@ -321,81 +311,5 @@ impl Admission for Node {
 
     fn admit_piece(&self) -> Result<(), Refusal> {
         self.lacks_room(true).map_or(Ok(()), Err)
-    }
-}
-
-/// Exchanges health reports with the peers, adds up the disk space of the journals, decides readiness, and transfers
-/// leaderships away when the disk is slow or short of space. Runs until the node stops.
-pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Check, stop: CancellationToken) {
-    let (mut transfers, mut space_levels) = (disk.transfers(), disk.space_levels());
-    let mut changes = Changes::default();
-    let mut gauges = Gauges::default();
-    let mut readiness = Readiness::new(starting);
-    let mut gives_away = false;
-    let mut raising: Option<JoinHandle<()>> = None;
-    loop {
-        let (own, mut status) = (groups.shared().node(), groups.system().status());
-        changes.look(&status, &groups, |id| node.reachable(NodeId(id)));
-        status.nodes.remove(&own);
-        for (id, member) in &status.nodes {
-            let peer = groups.shared().peers.get(*id, &member.address);
-            let (node, own_groups, id) = (node.clone(), groups.clone(), *id);
-            groups.shared().tasks.spawn(async move {
-                let health = control_request::Kind::Health(node.health_report(&own_groups));
-                if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE * 2).await {
-                    node.removal.on_report(&health);
-                    // Perhaps only one node knows that this one lost acknowledged entries. So its answer counts if it
-                    // has applied as much of the catalogue as this node, even if other nodes have applied more.
-                    if health.you_are_fenced && health.catalogue_applied >= own_groups.system().progress().applied {
-                        own_groups.shared().peers.fenced().on_report();
-                    }
-                    node.on_report(NodeId(id), health);
-                }
-            });
-        }
-        let votes = |id: &u64| status.configs.iter().any(|config| config.contains(id));
-        let voters = status.nodes.iter().filter(|(id, _)| votes(id));
-        node.peer_disks.lock().set_voters(voters.map(|(id, _)| *id).collect());
-        let fenced = |id: &u64| groups.shared().peers.fenced().contains(*id);
-        node.peer_disks.lock().set_fenced(status.nodes.keys().copied().filter(fenced).collect());
-        node.transfer_when_short_of_space(&groups).await;
-        // Remember the disk's request, because it comes only once in a while, and at that moment no other node may be
-        // fit to lead.
-        let health = disk.health();
-        gives_away &= health >= DiskHealth::Slow;
-        if gives_away && node.peer_disks.lock().should_lead(health) {
-            tracing::warn!(trouble = %Trouble::DISK_SLOW, "the disk is slow: giving leadership away");
-            groups.hand_over(|id| node.peer_disks.lock().is_better(id, health)).await;
-            gives_away = false;
-        }
-        disk.set_peers_well(node.peer_disks.lock().can_spare_us());
-        disk.set_journal_bytes(groups.all().iter().map(|group| group.replica().log().disk_bytes()).sum());
-        disk.keep_free_for(groups.checkpoint_sizes().into_values());
-        node.removal.on_report(&node.answer(NodeId(groups.shared().node()), &groups));
-        gauges.show(&node, &groups);
-        let now = Instant::now();
-        node.history.lock().look(now, || Sample::take(&node, &groups, now));
-        if raising.as_ref().is_none_or(JoinHandle::is_finished)
-            && let Some(raise) = node.level_raise(&groups)
-        {
-            let system = groups.system().clone();
-            raising = Some(groups.shared().tasks.spawn(async move {
-                match system.command(&raise).await {
-                    Ok(_) => tracing::info!(?raise, "feature level raised"),
-                    Err(error) => tracing::debug!(?raise, "feature level not raised yet: {error}"),
-                }
-            }));
-        }
-        readiness.update(&node.health, readiness::troubles(node.is_removed(), &groups));
-        let pause = if readiness.is_coming_up() { COMING_UP } else { EXCHANGE };
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => return,
-            request = transfers.changed() => gives_away |= request.is_ok(),
-            // At once, because clients are kept waiting until another node leads.
-            _ = space_levels.changed() => {}
-            () = node.handover.wanted.notified() => {}
-            () = tokio::time::sleep(pause) => {}
-        }
     }
 }

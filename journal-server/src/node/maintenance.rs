@@ -1,0 +1,100 @@
+//! The maintenance loop of a node: exchanges health reports with the peers, and acts on them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use proto::peer::{control_reply, control_request};
+use proto::{NodeId, Trouble};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::node::Node;
+use crate::node::catalogue::Groups;
+use crate::node::changes::Changes;
+use crate::node::gauges::Gauges;
+use crate::node::history::Sample;
+use crate::node::readiness::{self, Readiness};
+use crate::process::disk::{Disk, DiskHealth};
+use crate::process::health::Check;
+
+/// Interval at which nodes exchange health reports.
+const EXCHANGE: Duration = Duration::from_millis(500);
+/// The same while this node is coming up, so that it notices soon when it is ready.
+const COMING_UP: Duration = Duration::from_millis(20);
+
+/// Exchanges health reports with the peers, adds up the disk space of the journals, decides readiness, and transfers
+/// leaderships away when the disk is slow or short of space. Runs until the node stops.
+pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Check, stop: CancellationToken) {
+    let (mut transfers, mut space_levels) = (disk.transfers(), disk.space_levels());
+    let mut changes = Changes::default();
+    let mut gauges = Gauges::default();
+    let mut readiness = Readiness::new(starting);
+    let mut gives_away = false;
+    let mut raising: Option<JoinHandle<()>> = None;
+    loop {
+        let (own, mut status) = (groups.shared().node(), groups.system().status());
+        changes.look(&status, &groups, |id| node.reachable(NodeId(id)));
+        status.nodes.remove(&own);
+        for (id, member) in &status.nodes {
+            let peer = groups.shared().peers.get(*id, &member.address);
+            let (node, own_groups, id) = (node.clone(), groups.clone(), *id);
+            groups.shared().tasks.spawn(async move {
+                let health = control_request::Kind::Health(node.health_report(&own_groups));
+                if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE * 2).await {
+                    node.removal.on_report(&health);
+                    // Perhaps only one node knows that this one lost acknowledged entries. So its answer counts if it
+                    // has applied as much of the catalogue as this node, even if other nodes have applied more.
+                    if health.you_are_fenced && health.catalogue_applied >= own_groups.system().progress().applied {
+                        own_groups.shared().peers.fenced().on_report();
+                    }
+                    node.on_report(NodeId(id), health);
+                }
+            });
+        }
+        let votes = |id: &u64| status.configs.iter().any(|config| config.contains(id));
+        let voters = status.nodes.iter().filter(|(id, _)| votes(id));
+        node.peer_disks.lock().set_voters(voters.map(|(id, _)| *id).collect());
+        let fenced = |id: &u64| groups.shared().peers.fenced().contains(*id);
+        node.peer_disks.lock().set_fenced(status.nodes.keys().copied().filter(fenced).collect());
+        node.transfer_when_short_of_space(&groups).await;
+        // Remember the disk's request, because it comes only once in a while, and at that moment no other node may be
+        // fit to lead.
+        let health = disk.health();
+        gives_away &= health >= DiskHealth::Slow;
+        if gives_away && node.peer_disks.lock().should_lead(health) {
+            tracing::warn!(trouble = %Trouble::DISK_SLOW, "the disk is slow: giving leadership away");
+            groups.hand_over(|id| node.peer_disks.lock().is_better(id, health)).await;
+            gives_away = false;
+        }
+        disk.set_peers_well(node.peer_disks.lock().can_spare_us());
+        disk.set_journal_bytes(groups.all().iter().map(|group| group.replica().log().disk_bytes()).sum());
+        disk.keep_free_for(groups.checkpoint_sizes().into_values());
+        node.removal.on_report(&node.answer(NodeId(groups.shared().node()), &groups));
+        gauges.show(&node, &groups);
+        let now = Instant::now();
+        node.history.lock().look(now, || Sample::take(&node, &groups, now));
+        if raising.as_ref().is_none_or(JoinHandle::is_finished)
+            && let Some(raise) = node.level_raise(&groups)
+        {
+            let system = groups.system().clone();
+            raising = Some(groups.shared().tasks.spawn(async move {
+                match system.command(&raise).await {
+                    Ok(_) => tracing::info!(?raise, "feature level raised"),
+                    Err(error) => tracing::debug!(?raise, "feature level not raised yet: {error}"),
+                }
+            }));
+        }
+        readiness.update(&node.health, readiness::troubles(node.is_removed(), &groups));
+        let pause = if readiness.is_coming_up() { COMING_UP } else { EXCHANGE };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            request = transfers.changed() => gives_away |= request.is_ok(),
+            // At once, because clients are kept waiting until another node leads.
+            _ = space_levels.changed() => {}
+            () = node.handover.wanted.notified() => {}
+            () = tokio::time::sleep(pause) => {}
+        }
+    }
+}
