@@ -9,37 +9,14 @@ mod checkpoints;
 mod codec;
 mod command;
 mod members;
+mod types;
 
 pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
 pub use checkpoints::{BeginCheckpoint, Checkpoint, Registered};
 pub use codec::{BadState, LEVEL, decode_command, decode_version, encode_command, encode_version};
 pub use command::{Command, MemberChange, Outcome, Refused};
 pub use members::{GroupView, MemberStep, next_step};
-
-use std::fmt;
-
-/// A node's place in memberships: its name and the address that peers and clients reach it by.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Member {
-    pub name: String,
-    pub address: String,
-}
-
-impl fmt::Display for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.name, self.address)
-    }
-}
-
-/// Which positions of a journal may be trimmed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum TrimPolicy {
-    /// Any position, by every client that has the right to trim.
-    #[default]
-    Free,
-    /// Only entries that a registered checkpoint covers.
-    Checkpointed,
-}
+pub use types::{Member, TrimPolicy};
 
 /// The state of one group.
 #[expect(clippy::large_enum_variant, reason = "there is one to a group")]

@@ -1,0 +1,26 @@
+//! The values that the catalogue, its checkpoints and its commands all use.
+
+use std::fmt;
+
+/// A node's place in memberships: its name and the address that peers and clients reach it by.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Member {
+    pub name: String,
+    pub address: String,
+}
+
+impl fmt::Display for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.name, self.address)
+    }
+}
+
+/// Which positions of a journal may be trimmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum TrimPolicy {
+    /// Any position, by every client that has the right to trim.
+    #[default]
+    Free,
+    /// Only entries that a registered checkpoint covers.
+    Checkpointed,
+}
