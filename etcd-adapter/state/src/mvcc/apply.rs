@@ -17,13 +17,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use proto::Position;
 
 use super::hash;
-use super::lease::{self, Lease};
 use super::members::RegistryChange;
 use super::meta::MetaKey;
 use super::state::State;
 use super::txn::{Draft, Stop};
-use super::types::{Alarm, Answer, Refusal, Reply, Revision, Row, ValueLost, Values, Version};
-use super::{alarms, auth, compaction};
+use super::types::{Alarm, Answer, Lease, Refusal, Reply, Revision, Row, ValueLost, Values, Version};
+use super::{alarms, auth, compaction, lease};
 use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
 
 /// Maximum number of keys of a lease that is revoked, and of operations of a Txn that is decided, without

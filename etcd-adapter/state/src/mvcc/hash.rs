@@ -19,10 +19,9 @@ use proto::Position;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::auth::{Role, Token, User};
-use super::lease::Lease;
 use super::members::{Member, Producer, Registry};
 use super::state::State;
-use super::types::{Alarm, Version};
+use super::types::{Alarm, Lease, Version};
 use crate::command::{Access, AlarmKind};
 
 /// The kind of a record. It is part of the hash, so that equal bytes of two kinds do not cancel out.

@@ -8,7 +8,6 @@ use proto::Position;
 
 use super::ids;
 use super::state::State;
-pub use super::types::Lease;
 use super::types::{Answer, Refusal};
 
 /// The id of a new lease: the requested id if it is free. For id 0, a positive id derived from the place of the

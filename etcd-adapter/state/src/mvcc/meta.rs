@@ -10,11 +10,10 @@ use proto::Position;
 
 use super::auth::Auth;
 use super::hash;
-use super::lease::Lease;
 use super::members::{Member, Producer, Registry};
 pub use super::meta_key::MetaKey;
 use super::state::State;
-use super::types::{Alarm, Revision, Row, Version};
+use super::types::{Alarm, Lease, Revision, Row, Version};
 use crate::command::wire::{FieldReader, Malformed, put_bytes, put_int, put_texts, put_uint};
 use crate::command::{alarm, alarm_byte, put_status_report, status_report};
 

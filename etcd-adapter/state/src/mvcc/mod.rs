@@ -44,14 +44,13 @@ pub use content::ContentHash;
 pub use hashkv::{HashKv, KvHash};
 pub use index::Index;
 pub use key_range::KeyRange;
-pub use lease::Lease;
 pub use members::{Member, Producer};
 pub use meta::{Imported, MetaKey, Restore, Unusable, read_scalars};
 pub use range::{Found, RangeScan, Selection};
 pub use state::State;
 pub use tree::Live;
 pub use types::{
-    Alarm, Answer, At, Key, OpAnswer, OpResult, Refusal, Reply, Revision, Row, RowRef, TxnAnswer, ValueLost, Values,
-    Version,
+    Alarm, Answer, At, Key, Lease, OpAnswer, OpResult, Refusal, Reply, Revision, Row, RowRef, TxnAnswer, ValueLost,
+    Values, Version,
 };
 pub use usage::{Usage, leading_parts};

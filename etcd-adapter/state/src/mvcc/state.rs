@@ -11,9 +11,8 @@ use super::alarms::Alarms;
 use super::auth::Auth;
 use super::hash::{self, Sums};
 use super::index::Index;
-use super::lease::Lease;
 use super::members::{Member, Producer, Registry};
-use super::types::{Alarm, Refusal, Revision};
+use super::types::{Alarm, Lease, Refusal, Revision};
 use crate::command::LEASE_BYTES;
 
 /// The replicated state, without the values.
