@@ -8,7 +8,7 @@
 //! The journal holds these hashes, because adapters append theirs, and each replay is compared with them. So the
 //! hash at an old position must never change:
 //!
-//! - The hashed encoding is defined here, separate from that of the store.
+//! - The hashed encoding is defined here, in `hash_record.rs` and in `auth/hash.rs`, separate from that of the store.
 //! - A field with its default value is left out. So a field that a later version adds does not change the hash at
 //!   positions where no command could set it yet.
 //! - Any other change depends on the level in force ([`super::State::level`]), and the entry that raises the level
@@ -18,26 +18,11 @@
 use proto::Position;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::auth::{Role, Token, User};
+use super::hash_record::{Kind, Record};
 use super::members::{Member, Producer, Registry};
 use super::state::State;
 use super::types::{Alarm, Lease, Version};
-use crate::command::{Access, AlarmKind};
-
-/// The kind of a record. It is part of the hash, so that equal bytes of two kinds do not cancel out.
-#[derive(Clone, Copy)]
-#[repr(u8)]
-enum Kind {
-    Version = 1,
-    Lease = 2,
-    Producer = 3,
-    Member = 4,
-    Past = 5,
-    Scalars = 6,
-    User = 7,
-    Role = 8,
-    Token = 9,
-}
+use crate::command::AlarmKind;
 
 /// The sums that are updated with each change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,76 +117,11 @@ pub(super) fn of_scalars(state: &State) -> u128 {
         .hash()
 }
 
-pub(super) fn of_user(name: &String, user: &User) -> u128 {
-    let password = user.password.iter().map(|password| &password.0);
-    Record::new(Kind::User, 0).texts(1, [name]).texts(2, password).texts(3, &user.roles).hash()
-}
-
-pub(super) fn of_role(name: &String, role: &Role) -> u128 {
-    let record = Record::new(Kind::Role, 0).texts(1, [name]);
-    let granted = role.permissions().iter().fold(record, |record, one| {
-        let access = match one.access {
-            Access::Read => 1,
-            Access::Write => 2,
-            Access::ReadWrite => 3,
-        };
-        record.uint(2, access).bytes(3, &one.key).bytes(4, &one.range_end)
-    });
-    granted.hash()
-}
-
-pub(super) fn of_token(digest: u128, token: &Token) -> u128 {
-    let record = Record::new(Kind::Token, digest as u64).uint(1, (digest >> 64) as u64);
-    record.texts(2, [&token.user]).uint(3, token.until).hash()
-}
-
 /// The sum over producers and members.
 pub(super) fn of_registry(registry: &Registry) -> u128 {
     let producers = registry.producers.iter().map(|(id, producer)| of_producer(*id, producer));
     let members = registry.members.iter().map(|(id, member)| of_member(*id, member));
     producers.chain(members).fold(of_past(registry), u128::wrapping_add)
-}
-
-/// The hashed encoding of a record: each field with its number, without fields that have their default value.
-struct Record(Vec<u8>);
-
-impl Record {
-    fn new(kind: Kind, key: u64) -> Record {
-        let mut bytes = Vec::with_capacity(64);
-        bytes.push(kind as u8);
-        bytes.extend_from_slice(&key.to_le_bytes());
-        Record(bytes)
-    }
-
-    fn uint(mut self, field: u8, n: u64) -> Record {
-        if n != 0 {
-            self.0.push(field);
-            self.0.extend_from_slice(&n.to_le_bytes());
-        }
-        self
-    }
-
-    fn int(self, field: u8, n: i64) -> Record {
-        self.uint(field, n as u64)
-    }
-
-    fn texts<'a>(mut self, field: u8, texts: impl IntoIterator<Item = &'a String>) -> Record {
-        for text in texts {
-            self = self.bytes(field, text.as_bytes());
-        }
-        self
-    }
-
-    fn bytes(mut self, field: u8, bytes: &[u8]) -> Record {
-        self.0.push(field);
-        self.0.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
-        self.0.extend_from_slice(bytes);
-        self
-    }
-
-    fn hash(self) -> u128 {
-        xxh3_128(&self.0)
-    }
 }
 
 /// The digest of a value, as versions carry it.
@@ -212,8 +132,9 @@ pub(super) fn of_value(value: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{PasswordHash, Permission, StatusReport};
-    use crate::mvcc::At;
+    use crate::command::{Access, PasswordHash, Permission, StatusReport};
+    use crate::mvcc::auth::hash::{of_role, of_token, of_user};
+    use crate::mvcc::{At, Role, Token, User};
 
     /// Journals hold sums of these hashes, so they must not change by mistake.
     #[test]

@@ -21,6 +21,7 @@ mod compare;
 mod content;
 pub mod etcd_row;
 mod hash;
+mod hash_record;
 mod hashkv;
 mod heads;
 mod ids;

@@ -11,6 +11,7 @@
 
 mod change;
 mod check;
+pub(super) mod hash;
 mod keys;
 mod record;
 #[cfg(test)]
@@ -19,7 +20,6 @@ mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::hash;
 pub use super::types::AuthRefusal;
 use crate::command::{PasswordHash, Permission};
 pub(super) use change::Change;

@@ -1,0 +1,60 @@
+//! The hashed encoding of one record of the state. Journals hold these hashes, so the rules in `hash.rs` apply.
+
+use xxhash_rust::xxh3::xxh3_128;
+
+/// The kind of a record. It is part of the hash, so that equal bytes of two kinds do not cancel out.
+#[derive(Clone, Copy)]
+#[repr(u8)]
+pub(super) enum Kind {
+    Version = 1,
+    Lease = 2,
+    Producer = 3,
+    Member = 4,
+    Past = 5,
+    Scalars = 6,
+    User = 7,
+    Role = 8,
+    Token = 9,
+}
+
+/// The hashed encoding of a record: each field with its number, without fields that have their default value.
+pub(super) struct Record(Vec<u8>);
+
+impl Record {
+    pub(super) fn new(kind: Kind, key: u64) -> Record {
+        let mut bytes = Vec::with_capacity(64);
+        bytes.push(kind as u8);
+        bytes.extend_from_slice(&key.to_le_bytes());
+        Record(bytes)
+    }
+
+    pub(super) fn uint(mut self, field: u8, n: u64) -> Record {
+        if n != 0 {
+            self.0.push(field);
+            self.0.extend_from_slice(&n.to_le_bytes());
+        }
+        self
+    }
+
+    pub(super) fn int(self, field: u8, n: i64) -> Record {
+        self.uint(field, n as u64)
+    }
+
+    pub(super) fn texts<'a>(mut self, field: u8, texts: impl IntoIterator<Item = &'a String>) -> Record {
+        for text in texts {
+            self = self.bytes(field, text.as_bytes());
+        }
+        self
+    }
+
+    pub(super) fn bytes(mut self, field: u8, bytes: &[u8]) -> Record {
+        self.0.push(field);
+        self.0.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
+        self.0.extend_from_slice(bytes);
+        self
+    }
+
+    pub(super) fn hash(self) -> u128 {
+        xxh3_128(&self.0)
+    }
+}
