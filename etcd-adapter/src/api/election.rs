@@ -11,9 +11,10 @@ use proto::v3electionpb::*;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::leadership::require_leader;
 use super::lock::Contender;
 use super::session::{contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier};
-use super::{Shared, drain_of, require_leader, status};
+use super::{Shared, drain_of, status};
 use crate::auth::Credentials;
 use crate::replica::view::key_value;
 use crate::replica::watch::{Item, Keys, Session, WatchOptions};

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{BuiltResponse, Shared, answer_of, drain_of, require_leader, status, status_of_refusal, unexpected};
+use super::leadership::require_leader;
+use super::{BuiltResponse, Shared, answer_of, drain_of, status, status_of_refusal, unexpected};
 use crate::auth::Credentials;
 use crate::memory::Claim;
 use etcd_state::command::{AlarmKind, Caller, Command};

@@ -10,11 +10,14 @@ mod election;
 mod headers;
 mod health;
 mod kv;
+mod leadership;
 mod lease;
 mod lock;
 mod maintenance;
 mod passwords;
 mod permissions;
+mod quota;
+mod readiness;
 mod request_message;
 mod services;
 mod session;
@@ -47,8 +50,9 @@ use crate::replica::proposal::{ProposeError, Proposer};
 use crate::replica::snapshot::Snapshots;
 use crate::replica::view::View;
 use crate::replica::watch::Hub;
-use etcd_state::command::{self, AlarmAction, AlarmKind, Caller, Command, convert};
-use etcd_state::mvcc::{Alarm, Answer, AuthRefusal, Refusal, Reply, Revision};
+use etcd_state::command::{self, Caller, Command, convert};
+use etcd_state::mvcc::{Reply, Revision};
+use status::{answer_of, status_of_invalid, status_of_refusal, unexpected};
 
 pub use calls::Calls;
 pub use cluster::NOT_PROMOTED;
@@ -62,22 +66,6 @@ pub use unary::Unary;
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// Bytes up to which the request of a read is not counted, so that few reads contend for the counter.
 const SHORT_REQUEST_BYTES: usize = 1 << 10;
-/// Election timeouts without an answer from a journal leader after which the leader counts as lost.
-const LEADER_LOST_AFTER: u32 = 3;
-/// Time without an answer from the journal after which this adapter is not ready, because other adapters may still
-/// reach the journal. Longer than a leader election, during which the journal answers no adapter.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Time that apply may be behind the journal before this adapter is not ready.
-const BEHIND_MAX: Duration = Duration::from_secs(5);
-/// Time that apply may wait for entries although the journal is known to have some. After it, apply counts as stuck.
-const STALLED: Duration = Duration::from_secs(10);
-/// Time that apply may spend inside one entry without finishing a key before it counts as stuck. Far above [`STALLED`],
-/// because a decision over millions of keys is one step, and a restarted process would have to repeat it.
-const HUNG: Duration = Duration::from_secs(300);
-/// Interval of the checks whether the journal has a leader.
-const LEADER_EVERY: Duration = Duration::from_millis(500);
-/// Consecutive checks without a leader after which streams that require a leader end.
-const LEADER_LOOKS: u32 = 5;
 
 /// What all services of an adapter share.
 pub struct Shared {
@@ -126,75 +114,6 @@ impl Shared {
     /// Whether this adapter joined as a learner and has not been promoted yet.
     pub fn is_learner(&self) -> bool {
         self.member_id.get().is_some_and(|own| self.view.is_learner(*own))
-    }
-
-    /// Whether this adapter does the work that exactly one adapter of the cluster does.
-    pub fn leads(&self) -> bool {
-        self.view.with_state(|state| Some(&state.leader()) == self.member_id.get())
-    }
-
-    /// Readiness: whether this adapter serves clients as well as any other. A learner may be ready although it refuses
-    /// most calls, because its clients are not sent to another adapter, and its errors tell them why.
-    pub fn is_ready(&self) -> bool {
-        let apply_status = *self.apply_status.lock();
-        self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < SILENCE_MAX)
-            && !self.is_behind()
-            && apply_status.stopped_by_level.is_none()
-            && !(apply_status.doubtful && apply_status.disagrees.is_some())
-            && self.view.broken().is_none()
-    }
-
-    /// Whether apply does not keep up with the journal. Time inside an entry that takes long does not count, because
-    /// every other adapter is inside the same entry.
-    pub fn is_behind(&self) -> bool {
-        self.reads.behind_for().is_some_and(|behind| behind.saturating_sub(self.inside_for()) >= BEHIND_MAX)
-    }
-
-    /// How long apply has been inside the current entry, or zero if it makes no progress there.
-    fn inside_for(&self) -> Duration {
-        let progress = self.work.progress().filter(|progress| progress.advanced.elapsed() < STALLED);
-        progress.map_or(Duration::ZERO, |progress| progress.since.elapsed())
-    }
-
-    /// How long apply has made no progress although there are entries to apply. `None` while that time is acceptable.
-    pub fn stuck_for(&self) -> Option<Duration> {
-        if let Some(progress) = self.work.progress() {
-            return Some(progress.advanced.elapsed()).filter(|stalled_for| *stalled_for > HUNG);
-        }
-        let apply_status = *self.apply_status.lock();
-        // Without a leader there is nothing to apply, and a restart would not help.
-        let behind = self.has_leader() && self.reads.behind_for().is_some_and(|behind| behind > STALLED);
-        let stalled_for = apply_status.since.elapsed();
-        // After a restart, apply would stop again at the entry that needs a higher feature level.
-        (behind && apply_status.stopped_by_level.is_none() && stalled_for > STALLED).then_some(stalled_for)
-    }
-
-    /// Whether the journal answered recently, which means that it has a leader.
-    pub fn has_leader(&self) -> bool {
-        let lost_after = self.config.limits.election_timeout.max(Duration::from_secs(1)) * LEADER_LOST_AFTER;
-        self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
-    }
-
-    /// The error for clients that need a leader: `elsewhere` if other adapters serve the clients now, `NO_LEADER`
-    /// otherwise.
-    fn no_leader(&self) -> Status {
-        match self.proposer.is_away() {
-            true => status::elsewhere(),
-            false => status::NO_LEADER.into(),
-        }
-    }
-
-    /// Returns once the journal has had no leader for several checks in a row. Streams that require a leader end then.
-    /// One check is not enough, because a process that was paused has no recent answer, and is about to get one.
-    async fn leader_lost(&self) {
-        let mut looks = tokio::time::interval(LEADER_EVERY);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut in_vain = 0;
-        while in_vain < LEADER_LOOKS {
-            looks.tick().await;
-            // Clients that were sent to another adapter end for that reason, and at a time of their own.
-            in_vain = if self.has_leader() || self.proposer.is_away() { 0 } else { in_vain + 1 };
-        }
     }
 
     /// Proposes a client's command. `bytes` is the length of the request.
@@ -270,52 +189,6 @@ impl Shared {
     fn attempt(&self, claim: Claim, otherwise: status::Known) -> Attempt {
         Attempt { claim, otherwise, timeout: self.config.limits.request_timeout(), until: None }
     }
-
-    /// Refuses writes over the quota. The first refused write raises the NOSPACE alarm, unless compacted revisions are
-    /// still being deleted: that shortage ends by itself and concerns this adapter only, while the alarm stops the
-    /// writes of all adapters until an operator disarms it.
-    fn check_quota(&self, command: &Command) -> Result<(), Status> {
-        let cost = command::quota_cost(command);
-        if cost == 0 {
-            return Ok(());
-        }
-        let is_over = |bytes: u64| self.config.limits.quota_bytes.is_some_and(|quota| bytes + cost >= quota);
-        if is_over(self.view.logical_bytes()) {
-            // The published size may be out of date, because compaction deletes rows meanwhile.
-            let (bytes, will_shrink) = self.view.with_state(|state| (state.logical_bytes(), state.will_shrink()));
-            if is_over(bytes) {
-                if !will_shrink {
-                    self.raise_no_space();
-                }
-                return Err(status::NO_SPACE.into());
-            }
-        }
-        match self.is_tight() {
-            true => Err(status::NO_SPACE.into()),
-            false => Ok(()),
-        }
-    }
-
-    /// Whether the store has less disk space left than its reserve.
-    pub fn is_tight(&self) -> bool {
-        self.store_space.as_ref().is_some_and(StoreSpace::is_tight)
-    }
-
-    /// The alarm NOSPACE of this member while the journal refuses its writes for lack of space. It ends by itself, so it is
-    /// no part of the replicated state.
-    pub fn journal_alarm(&self) -> Option<Alarm> {
-        let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
-        let member = self.member_id.get().copied().unwrap_or_default();
-        raised.then_some(Alarm { kind: AlarmKind::NoSpace, member })
-    }
-
-    /// Proposes the NOSPACE alarm for all adapters, unless it is active.
-    pub fn raise_no_space(&self) {
-        let member = self.member_id.get().copied().unwrap_or_default();
-        if !self.view.has_alarm(AlarmKind::NoSpace) {
-            self.proposer.submit(Command::Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::NoSpace });
-        }
-    }
 }
 
 /// Builds a response within the memory budget. If there is no memory for it, the partial response is dropped, and the
@@ -379,84 +252,7 @@ impl<T> BuiltResponse<T> {
     }
 }
 
-/// Whether the caller wants its stream to end when the journal has no leader.
-fn require_leader<T>(request: &tonic::Request<T>) -> bool {
-    request.metadata().get_all("hasleader").iter().any(|value| value == "true")
-}
-
 /// The drain state of the caller's connection.
 fn drain_of<T>(request: &tonic::Request<T>) -> Drain {
     request.extensions().get().cloned().unwrap_or_default()
-}
-
-fn status_of_invalid(invalid: command::Invalid) -> Status {
-    use command::Invalid;
-    match invalid {
-        Invalid::EmptyKey => status::KEY_NOT_PROVIDED,
-        Invalid::EmptyOp => status::KEY_NOT_FOUND,
-        Invalid::ValueProvided => status::VALUE_PROVIDED,
-        Invalid::LeaseProvided => status::LEASE_PROVIDED,
-        Invalid::TooManyOps => status::TOO_MANY_OPS,
-        Invalid::DuplicateKey => status::DUPLICATE_KEY,
-        Invalid::InvalidSortOption => status::INVALID_SORT_OPTION,
-        Invalid::BadMemberUrls => status::BAD_MEMBER_URLS,
-    }
-    .into()
-}
-
-pub fn status_of_refusal(refusal: Refusal) -> Status {
-    match refusal {
-        Refusal::KeyNotFound => status::KEY_NOT_FOUND,
-        Refusal::LeaseNotFound => status::LEASE_NOT_FOUND,
-        Refusal::LeaseExists => status::LEASE_EXISTS,
-        Refusal::Compacted => status::COMPACTED,
-        Refusal::FutureRevision => status::FUTURE_REVISION,
-        Refusal::TooManyKeys => status::TOO_MANY_KEYS,
-        Refusal::NoSpace => status::NO_SPACE,
-        Refusal::Corrupt => status::CORRUPT,
-        Refusal::MemberNotFound => status::MEMBER_NOT_FOUND,
-        Refusal::PeerUrlsExist => status::PEER_URL_EXISTS,
-        Refusal::NotLearner => status::MEMBER_NOT_LEARNER,
-        Refusal::LearnerNotReady => status::LEARNER_NOT_READY,
-        Refusal::TooManyLearners => status::TOO_MANY_LEARNERS,
-        Refusal::BadTransferee => status::BAD_LEADER_TRANSFEREE,
-        Refusal::NotLeader => status::NOT_LEADER,
-        Refusal::DowngradeInProgress => status::DOWNGRADE_IN_PROGRESS,
-        Refusal::Auth(refusal) => known_of_auth(refusal),
-        Refusal::HelloOutdated | Refusal::HelloRemoved | Refusal::Misplaced => {
-            return status::internal(&refusal.to_string());
-        }
-        Refusal::Panicked(what) => return status::internal(&what),
-    }
-    .into()
-}
-
-fn known_of_auth(refusal: AuthRefusal) -> status::Known {
-    match refusal {
-        AuthRefusal::RootUserMissing => status::ROOT_USER_MISSING,
-        AuthRefusal::RootRoleMissing => status::ROOT_ROLE_MISSING,
-        AuthRefusal::UserExists => status::USER_EXISTS,
-        AuthRefusal::UserEmpty => status::USER_EMPTY,
-        AuthRefusal::UserNotFound => status::USER_NOT_FOUND,
-        AuthRefusal::RoleExists => status::ROLE_EXISTS,
-        AuthRefusal::RoleEmpty => status::ROLE_EMPTY,
-        AuthRefusal::RoleNotFound => status::ROLE_NOT_FOUND,
-        AuthRefusal::RoleNotGranted => status::ROLE_NOT_GRANTED,
-        AuthRefusal::PermissionNotGranted => status::PERMISSION_NOT_GRANTED,
-        AuthRefusal::Management => status::INVALID_AUTH_MANAGEMENT,
-        AuthRefusal::PermissionDenied => status::PERMISSION_DENIED,
-        AuthRefusal::NotEnabled => status::AUTH_NOT_ENABLED,
-        AuthRefusal::OldRevision => status::OLD_AUTH_REVISION,
-    }
-}
-
-/// Splits a reply into revision and answer, or translates its refusal into etcd's error.
-fn answer_of(reply: Reply) -> Result<(Revision, Answer), Status> {
-    let revision = reply.revision;
-    reply.result.map(|answer| (revision, answer)).map_err(status_of_refusal)
-}
-
-/// The error for an answer whose kind does not match the command. Apply never returns one.
-fn unexpected(answer: &Answer) -> Status {
-    status::internal(&format!("an answer of another kind: {answer:?}"))
 }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use tonic::{Code, Status};
 
 use crate::http2::Untouched;
+use etcd_state::command;
+use etcd_state::mvcc::{Answer, AuthRefusal, Refusal, Reply, Revision};
 
 /// An error of etcd's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,6 +125,78 @@ pub fn request_too_large(bytes: usize, most: usize) -> Status {
 /// gRPC's own error for a response that is too long to be sent.
 pub fn answer_too_large(bytes: usize, most: usize) -> Status {
     Status::resource_exhausted(format!("grpc: trying to send message larger than max ({bytes} vs. {most})"))
+}
+
+pub(super) fn status_of_invalid(invalid: command::Invalid) -> Status {
+    use command::Invalid;
+    match invalid {
+        Invalid::EmptyKey => KEY_NOT_PROVIDED,
+        Invalid::EmptyOp => KEY_NOT_FOUND,
+        Invalid::ValueProvided => VALUE_PROVIDED,
+        Invalid::LeaseProvided => LEASE_PROVIDED,
+        Invalid::TooManyOps => TOO_MANY_OPS,
+        Invalid::DuplicateKey => DUPLICATE_KEY,
+        Invalid::InvalidSortOption => INVALID_SORT_OPTION,
+        Invalid::BadMemberUrls => BAD_MEMBER_URLS,
+    }
+    .into()
+}
+
+pub(super) fn status_of_refusal(refusal: Refusal) -> Status {
+    match refusal {
+        Refusal::KeyNotFound => KEY_NOT_FOUND,
+        Refusal::LeaseNotFound => LEASE_NOT_FOUND,
+        Refusal::LeaseExists => LEASE_EXISTS,
+        Refusal::Compacted => COMPACTED,
+        Refusal::FutureRevision => FUTURE_REVISION,
+        Refusal::TooManyKeys => TOO_MANY_KEYS,
+        Refusal::NoSpace => NO_SPACE,
+        Refusal::Corrupt => CORRUPT,
+        Refusal::MemberNotFound => MEMBER_NOT_FOUND,
+        Refusal::PeerUrlsExist => PEER_URL_EXISTS,
+        Refusal::NotLearner => MEMBER_NOT_LEARNER,
+        Refusal::LearnerNotReady => LEARNER_NOT_READY,
+        Refusal::TooManyLearners => TOO_MANY_LEARNERS,
+        Refusal::BadTransferee => BAD_LEADER_TRANSFEREE,
+        Refusal::NotLeader => NOT_LEADER,
+        Refusal::DowngradeInProgress => DOWNGRADE_IN_PROGRESS,
+        Refusal::Auth(refusal) => known_of_auth(refusal),
+        Refusal::HelloOutdated | Refusal::HelloRemoved | Refusal::Misplaced => {
+            return internal(&refusal.to_string());
+        }
+        Refusal::Panicked(what) => return internal(&what),
+    }
+    .into()
+}
+
+fn known_of_auth(refusal: AuthRefusal) -> Known {
+    match refusal {
+        AuthRefusal::RootUserMissing => ROOT_USER_MISSING,
+        AuthRefusal::RootRoleMissing => ROOT_ROLE_MISSING,
+        AuthRefusal::UserExists => USER_EXISTS,
+        AuthRefusal::UserEmpty => USER_EMPTY,
+        AuthRefusal::UserNotFound => USER_NOT_FOUND,
+        AuthRefusal::RoleExists => ROLE_EXISTS,
+        AuthRefusal::RoleEmpty => ROLE_EMPTY,
+        AuthRefusal::RoleNotFound => ROLE_NOT_FOUND,
+        AuthRefusal::RoleNotGranted => ROLE_NOT_GRANTED,
+        AuthRefusal::PermissionNotGranted => PERMISSION_NOT_GRANTED,
+        AuthRefusal::Management => INVALID_AUTH_MANAGEMENT,
+        AuthRefusal::PermissionDenied => PERMISSION_DENIED,
+        AuthRefusal::NotEnabled => AUTH_NOT_ENABLED,
+        AuthRefusal::OldRevision => OLD_AUTH_REVISION,
+    }
+}
+
+/// Splits a reply into revision and answer, or translates its refusal into etcd's error.
+pub(super) fn answer_of(reply: Reply) -> Result<(Revision, Answer), Status> {
+    let revision = reply.revision;
+    reply.result.map(|answer| (revision, answer)).map_err(status_of_refusal)
+}
+
+/// The error for an answer whose kind does not match the command. Apply never returns one.
+pub(super) fn unexpected(answer: &Answer) -> Status {
+    internal(&format!("an answer of another kind: {answer:?}"))
 }
 
 #[cfg(test)]

@@ -26,8 +26,9 @@ use tonic::body::Body;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::{Code, Status, Streaming};
 
+use super::leadership::require_leader;
 use super::status::{self, COMPACTED};
-use super::{Shared, drain_of, require_leader};
+use super::{Shared, drain_of};
 use crate::auth::Credentials;
 use crate::memory::{Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending};
 use crate::process::drain::Drain;

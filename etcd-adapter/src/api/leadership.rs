@@ -1,0 +1,55 @@
+//! Leadership: whether this adapter leads the adapters, whether the journal has a leader, and the errors for clients
+//! that require a leader.
+
+use std::time::Duration;
+
+use tonic::Status;
+
+use super::{Shared, status};
+
+/// Election timeouts without an answer from a journal leader after which the leader counts as lost.
+const LEADER_LOST_AFTER: u32 = 3;
+/// Interval of the checks whether the journal has a leader.
+const LEADER_EVERY: Duration = Duration::from_millis(500);
+/// Consecutive checks without a leader after which streams that require a leader end.
+const LEADER_LOOKS: u32 = 5;
+
+impl Shared {
+    /// Whether this adapter does the work that exactly one adapter of the cluster does.
+    pub fn leads(&self) -> bool {
+        self.view.with_state(|state| Some(&state.leader()) == self.member_id.get())
+    }
+
+    /// Whether the journal answered recently, which means that it has a leader.
+    pub fn has_leader(&self) -> bool {
+        let lost_after = self.config.limits.election_timeout.max(Duration::from_secs(1)) * LEADER_LOST_AFTER;
+        self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
+    }
+
+    /// The error for clients that need a leader: `elsewhere` if other adapters serve the clients now, `NO_LEADER`
+    /// otherwise.
+    pub(super) fn no_leader(&self) -> Status {
+        match self.proposer.is_away() {
+            true => status::elsewhere(),
+            false => status::NO_LEADER.into(),
+        }
+    }
+
+    /// Returns once the journal has had no leader for several checks in a row. Streams that require a leader end then.
+    /// One check is not enough, because a process that was paused has no recent answer, and is about to get one.
+    pub(super) async fn leader_lost(&self) {
+        let mut looks = tokio::time::interval(LEADER_EVERY);
+        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut in_vain = 0;
+        while in_vain < LEADER_LOOKS {
+            looks.tick().await;
+            // Clients that were sent to another adapter end for that reason, and at a time of their own.
+            in_vain = if self.has_leader() || self.proposer.is_away() { 0 } else { in_vain + 1 };
+        }
+    }
+}
+
+/// Whether the caller wants its stream to end when the journal has no leader.
+pub(super) fn require_leader<T>(request: &tonic::Request<T>) -> bool {
+    request.metadata().get_all("hasleader").iter().any(|value| value == "true")
+}

@@ -1,0 +1,56 @@
+//! Admission of writes by the quota and by the disk space of the store, and the NOSPACE alarm.
+
+use tonic::Status;
+
+use super::{Shared, status};
+use crate::process::store_space::StoreSpace;
+use etcd_state::command::{self, AlarmAction, AlarmKind, Command};
+use etcd_state::mvcc::Alarm;
+
+impl Shared {
+    /// Refuses writes over the quota. The first refused write raises the NOSPACE alarm, unless compacted revisions are
+    /// still being deleted: that shortage ends by itself and concerns this adapter only, while the alarm stops the
+    /// writes of all adapters until an operator disarms it.
+    pub(super) fn check_quota(&self, command: &Command) -> Result<(), Status> {
+        let cost = command::quota_cost(command);
+        if cost == 0 {
+            return Ok(());
+        }
+        let is_over = |bytes: u64| self.config.limits.quota_bytes.is_some_and(|quota| bytes + cost >= quota);
+        if is_over(self.view.logical_bytes()) {
+            // The published size may be out of date, because compaction deletes rows meanwhile.
+            let (bytes, will_shrink) = self.view.with_state(|state| (state.logical_bytes(), state.will_shrink()));
+            if is_over(bytes) {
+                if !will_shrink {
+                    self.raise_no_space();
+                }
+                return Err(status::NO_SPACE.into());
+            }
+        }
+        match self.is_tight() {
+            true => Err(status::NO_SPACE.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether the store has less disk space left than its reserve.
+    pub fn is_tight(&self) -> bool {
+        self.store_space.as_ref().is_some_and(StoreSpace::is_tight)
+    }
+
+    /// The alarm NOSPACE of this member while the journal refuses its writes for lack of space. It ends by itself, so it is
+    /// no part of the replicated state.
+    pub fn journal_alarm(&self) -> Option<Alarm> {
+        let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
+        let member = self.member_id.get().copied().unwrap_or_default();
+        raised.then_some(Alarm { kind: AlarmKind::NoSpace, member })
+    }
+
+    /// Proposes the NOSPACE alarm for all adapters, unless it is active.
+    pub fn raise_no_space(&self) {
+        let member = self.member_id.get().copied().unwrap_or_default();
+        if !self.view.has_alarm(AlarmKind::NoSpace) {
+            self.proposer.submit(Command::Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::NoSpace });
+        }
+    }
+}

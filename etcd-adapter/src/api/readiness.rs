@@ -1,0 +1,54 @@
+//! Readiness and liveness: whether this adapter should serve clients, and whether apply is stuck.
+
+use std::time::Duration;
+
+use super::Shared;
+
+/// Time without an answer from the journal after which this adapter is not ready, because other adapters may still
+/// reach the journal. Longer than a leader election, during which the journal answers no adapter.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Time that apply may be behind the journal before this adapter is not ready.
+const BEHIND_MAX: Duration = Duration::from_secs(5);
+/// Time that apply may wait for entries although the journal is known to have some. After it, apply counts as stuck.
+const STALLED: Duration = Duration::from_secs(10);
+/// Time that apply may spend inside one entry without finishing a key before it counts as stuck. Far above [`STALLED`],
+/// because a decision over millions of keys is one step, and a restarted process would have to repeat it.
+const HUNG: Duration = Duration::from_secs(300);
+
+impl Shared {
+    /// Readiness: whether this adapter serves clients as well as any other. A learner may be ready although it refuses
+    /// most calls, because its clients are not sent to another adapter, and its errors tell them why.
+    pub fn is_ready(&self) -> bool {
+        let apply_status = *self.apply_status.lock();
+        self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < SILENCE_MAX)
+            && !self.is_behind()
+            && apply_status.stopped_by_level.is_none()
+            && !(apply_status.doubtful && apply_status.disagrees.is_some())
+            && self.view.broken().is_none()
+    }
+
+    /// Whether apply does not keep up with the journal. Time inside an entry that takes long does not count, because
+    /// every other adapter is inside the same entry.
+    pub fn is_behind(&self) -> bool {
+        self.reads.behind_for().is_some_and(|behind| behind.saturating_sub(self.inside_for()) >= BEHIND_MAX)
+    }
+
+    /// How long apply has been inside the current entry, or zero if it makes no progress there.
+    fn inside_for(&self) -> Duration {
+        let progress = self.work.progress().filter(|progress| progress.advanced.elapsed() < STALLED);
+        progress.map_or(Duration::ZERO, |progress| progress.since.elapsed())
+    }
+
+    /// How long apply has made no progress although there are entries to apply. `None` while that time is acceptable.
+    pub fn stuck_for(&self) -> Option<Duration> {
+        if let Some(progress) = self.work.progress() {
+            return Some(progress.advanced.elapsed()).filter(|stalled_for| *stalled_for > HUNG);
+        }
+        let apply_status = *self.apply_status.lock();
+        // Without a leader there is nothing to apply, and a restart would not help.
+        let behind = self.has_leader() && self.reads.behind_for().is_some_and(|behind| behind > STALLED);
+        let stalled_for = apply_status.since.elapsed();
+        // After a restart, apply would stop again at the entry that needs a higher feature level.
+        (behind && apply_status.stopped_by_level.is_none() && stalled_for > STALLED).then_some(stalled_for)
+    }
+}
