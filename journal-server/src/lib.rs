@@ -17,6 +17,7 @@ pub mod node;
 pub mod process;
 pub mod raft;
 pub mod refusal;
+pub mod reload;
 pub mod server;
 pub mod state;
 pub mod view;

@@ -10,7 +10,8 @@ use journal_server::config::{Config, LoadError, Log};
 use journal_server::process::address_override::AddressOverrides;
 use journal_server::process::env::Env;
 use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
-use journal_server::server::{self, Server};
+use journal_server::reload;
+use journal_server::server::Server;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[global_allocator]
@@ -105,7 +106,7 @@ fn log_to_stderr(log: &Log) -> std::io::Result<()> {
 async fn run(config: Config) -> ExitReason {
     let started = async {
         let start = |why: String| Failure { exit: ExitReason::Start, why };
-        let connector = TcpConnector::new(server::client_tls(&config), config.tls.is_none());
+        let connector = TcpConnector::new(reload::client_tls(&config), config.tls.is_none());
         let connector = connector.map_err(|error| Failure { exit: ExitReason::Config, why: error.to_string() })?;
         let mut terminate = signal(SignalKind::terminate()).map_err(|error| start(error.to_string()))?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| start(error.to_string()))?;

@@ -1,0 +1,109 @@
+//! Loads the TLS certificates and the access rules of a node, and reloads them when their files change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use journal_client::tls::{Identity as Certificate, Reloading, ShowsCertificate, Tls};
+use proto::Trouble;
+
+use crate::api::rules::Rules;
+use crate::config::Config;
+use crate::process::env::Env;
+
+pub(crate) fn acceptor(config: &Config) -> Result<Option<Arc<Reloading<rustls::ServerConfig>>>, String> {
+    let Some(tls) = client_tls(config) else { return Ok(None) };
+    // Install the metrics recorder first, because the expiry of the certificate is recorded right away.
+    crate::process::metrics::handle();
+    let tls = Reloading::new(tls, |tls| tls.server_config(&[b"h2", b"http/1.1"])).map_err(|error| error.to_string())?;
+    export_expiry(&tls);
+    Ok(Some(Arc::new(tls)))
+}
+
+/// Reads changed certificate files, and exports when the certificate in use ends, so that an alert can fire before.
+fn export_expiry(tls: &Reloading<rustls::ServerConfig>) {
+    if let Some(certificate) = tls.certificate() {
+        metrics::gauge!("journal_tls_certificate_expiry_seconds").set(certificate.ends as f64);
+    }
+}
+
+/// The certificates that this node shows, as a server and as a client of the other nodes.
+pub fn client_tls(config: &Config) -> Option<Tls> {
+    config.tls.as_ref().map(|tls| Tls {
+        ca: tls.ca.clone(),
+        identity: Some(Certificate { cert: tls.cert.clone(), key: tls.key.clone() }),
+        server_name: None,
+    })
+}
+
+pub(crate) fn rules(config: &Config) -> Result<Rules, String> {
+    let peer_names = config.tls.as_ref().map(|tls| tls.peer_names.clone());
+    match &config.rules {
+        None => Ok(Rules::open(peer_names)),
+        Some(path) => {
+            let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+            Rules::parse(path, &text, peer_names)
+        }
+    }
+}
+
+/// Reads changed certificate files also while no client connects, so that mistakes in them are logged soon, and the
+/// metric of the expiry is right.
+pub(crate) async fn reload_certificates(tls: Arc<Reloading<rustls::ServerConfig>>, every: Duration) {
+    loop {
+        tokio::time::sleep(every).await;
+        let tls = tls.clone();
+        // A failure is a panic, which ends the process by itself.
+        let _ = tokio::task::spawn_blocking(move || export_expiry(&tls)).await;
+    }
+}
+
+pub(crate) async fn reload_rules(rules: Rules, path: std::path::PathBuf, every: Duration, env: Env) {
+    let mut last = None;
+    loop {
+        tokio::time::sleep(every).await;
+        let read = path.clone();
+        match env.blocking(move || std::fs::read_to_string(read)).await {
+            Ok(text) if last.as_ref() != Some(&text) => {
+                if let Err(why) = rules.replace(&path, &text) {
+                    metrics::counter!("journal_reload_failures_total").increment(1);
+                    tracing::error!(
+                        trouble = %Trouble::RELOAD_FAILED,
+                        "changed rules cannot be used, the old ones stay: {why}"
+                    );
+                }
+                last = Some(text);
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(trouble = %Trouble::RELOAD_FAILED, "{}: {error}; the old rules stay", path.display())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::caller::Caller;
+    use crate::api::rules::Action;
+    use journal_log::disk::real::RealFs;
+
+    #[tokio::test]
+    async fn an_emptied_rule_file_denies_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("rules.toml");
+        let everybody = "[[rule]]\nwho = [\"*\"]\nmay = [\"read\"]\njournals = [\"*\"]";
+        let rules = Rules::parse(&path, everybody, None).unwrap();
+        std::fs::write(&path, "").unwrap();
+        let denied = async {
+            while rules.decide(&Caller::Anonymous, Action::Read, "a").is_ok() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let env = Env::production(Arc::new(RealFs));
+        tokio::select! {
+            () = reload_rules(rules.clone(), path, Duration::from_millis(1), env) => {}
+            denied = tokio::time::timeout(Duration::from_secs(10), denied) => denied.unwrap(),
+        }
+    }
+}
