@@ -69,27 +69,27 @@ const SHORT_REQUEST_BYTES: usize = 1 << 10;
 
 /// What all services of an adapter share.
 pub struct Shared {
-    pub config: Config,
-    pub cluster_id: u64,
+    pub(crate) config: Config,
+    pub(crate) cluster_id: u64,
     /// Constant for the life of the process. Set by the first `Hello`.
     pub member_id: std::sync::OnceLock<u64>,
     pub view: View,
     pub proposer: Proposer,
-    pub reads: ReadConfirmation,
-    pub hub: Hub,
+    pub(crate) reads: ReadConfirmation,
+    pub(crate) hub: Hub,
     pub snapshots: Snapshots,
     pub checkpoints: Arc<parking_lot::Mutex<checkpoint::Progress>>,
-    pub leases: Arc<parking_lot::Mutex<LeaseClock>>,
-    pub apply_status: SharedApplyStatus,
+    pub(crate) leases: Arc<parking_lot::Mutex<LeaseClock>>,
+    pub(crate) apply_status: SharedApplyStatus,
     /// Progress of apply inside the current entry.
-    pub work: Work,
-    pub calls: Arc<Calls>,
+    pub(crate) work: Work,
+    pub(crate) calls: Arc<Calls>,
     pub memory: Budget,
-    pub metrics: Arc<Metrics>,
-    pub tokens: Tokens,
-    pub passwords: Passwords,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) tokens: Tokens,
+    pub(crate) passwords: Passwords,
     /// Disk space of the store, if the store has a directory.
-    pub store_space: Option<StoreSpace>,
+    pub(crate) store_space: Option<StoreSpace>,
 }
 
 impl Shared {
