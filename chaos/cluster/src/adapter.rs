@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use parking_lot::Mutex;
+use anyhow::{Context, bail};
 use tokio::time::{Instant, sleep};
 
 use super::http;
-use super::process::{Process, Signal};
+use super::process::{ProcessSlot, Signal, log_end, remove_variables};
 use super::{local, sibling_program};
 use crate::procfs;
 
@@ -37,7 +36,7 @@ pub struct AdapterOptions {
 pub struct Adapter {
     options: AdapterOptions,
     program: PathBuf,
-    process: Mutex<Option<Process>>,
+    process: ProcessSlot,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,7 +63,7 @@ impl Adapter {
             None => sibling_program("etcd-adapter")?,
         };
         std::fs::create_dir_all(&options.home).with_context(|| format!("cannot create {}", options.home.display()))?;
-        Ok(Adapter { options, program, process: Mutex::new(None) })
+        Ok(Adapter { options, program, process: ProcessSlot::default() })
     }
 
     pub fn name(&self) -> &str {
@@ -90,7 +89,7 @@ impl Adapter {
 
     /// The process that was started: the supervisor, if there is one.
     pub fn pid(&self) -> Option<u32> {
-        self.process.lock().as_ref().map(Process::pid)
+        self.process.pid()
     }
 
     /// The adapter process, if a supervisor started one.
@@ -106,10 +105,6 @@ impl Adapter {
 
     /// Starts the process. The adapter is not ready yet when this returns.
     pub fn start(&self) -> anyhow::Result<()> {
-        let mut process = self.process.lock();
-        if let Some(running) = process.as_mut() {
-            ensure!(running.ended().is_some(), "{} is running already", self.name());
-        }
         let (client, metrics) = (self.endpoint(), self.metrics_endpoint());
         let peer = local(self.options.client_port + 1);
         let mut command = Command::new(&self.program);
@@ -129,12 +124,8 @@ impl Adapter {
         }
         command.args(&self.options.flags);
         // Environment variables of the user's shell must not configure the adapter.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
-            command.env_remove(name);
-        }
-        let started = Process::spawn(command, &self.log());
-        *process = Some(started.with_context(|| format!("cannot start {}", self.program.display()))?);
-        Ok(())
+        remove_variables(&mut command, "ETCD_");
+        self.process.start(self.name(), command, &self.log())
     }
 
     /// Waits until it is ready.
@@ -156,37 +147,26 @@ impl Adapter {
 
     /// Whether its process is alive. A paused one is.
     pub fn runs(&self) -> bool {
-        self.process.lock().as_mut().is_some_and(|process| process.ended().is_none())
+        self.process.runs()
     }
 
     /// The exit status of its last process, if that has ended.
     pub fn end(&self) -> Option<ExitStatus> {
-        self.process.lock().as_mut().and_then(Process::ended)
+        self.process.end()
     }
 
     /// Waits for its process to end, at most for `max_wait`.
     pub async fn wait_end(&self, max_wait: Duration) -> Option<ExitStatus> {
-        let deadline = Instant::now() + max_wait;
-        loop {
-            let end = self.end();
-            if end.is_some() || self.pid().is_none() || Instant::now() >= deadline {
-                return end;
-            }
-            sleep(Duration::from_millis(5)).await;
-        }
+        self.process.wait_end(max_wait).await
     }
 
     /// Kills it without warning, as a crash would.
     pub fn kill9(&self) {
-        *self.process.lock() = None;
+        self.process.kill9();
     }
 
     pub fn send(&self, signal: Signal) {
-        if let Some(process) = self.process.lock().as_mut()
-            && process.ended().is_none()
-        {
-            process.signal(signal);
-        }
+        self.process.send(signal);
     }
 
     /// Asks it to stop, and kills it after `grace`. Returns whether it had to be killed.
@@ -202,10 +182,6 @@ impl Adapter {
 
     /// The end of its log, for error messages.
     pub fn log_end(&self) -> String {
-        let text = std::fs::read(self.log()).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let lines: Vec<&str> = text.lines().collect();
-        let last = lines[lines.len().saturating_sub(8)..].join("\n    ");
-        format!("the end of {}:\n    {last}", self.log().display())
+        log_end(&self.log())
     }
 }

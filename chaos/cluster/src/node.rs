@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 
 use super::http::{self, Page};
 use super::layout::NodeLayout;
 use super::local;
-use super::process::{Process, Signal};
+use super::process::{ProcessSlot, Signal, log_end, remove_variables};
 
 /// A node of a [`Cluster`](super::Cluster). Any task may start, stop or disturb it at any time.
 #[derive(Debug)]
@@ -24,7 +23,7 @@ pub struct Node {
     server: PathBuf,
     flags: Vec<String>,
     more: Mutex<More>,
-    process: Mutex<Option<Process>>,
+    process: ProcessSlot,
 }
 
 /// Flags and environment variables of this node only.
@@ -49,7 +48,7 @@ impl Node {
     ) -> anyhow::Result<Node> {
         std::fs::create_dir_all(&home).with_context(|| format!("cannot create {}", home.display()))?;
         let more = Mutex::new(More { flags: Vec::new(), environment });
-        Ok(Node { node, home, server, flags, more, process: Mutex::new(None) })
+        Ok(Node { node, home, server, flags, more, process: ProcessSlot::default() })
     }
 
     pub fn name(&self) -> &str {
@@ -82,7 +81,7 @@ impl Node {
 
     /// Its process, while there is one.
     pub fn pid(&self) -> Option<u32> {
-        self.process.lock().as_ref().map(Process::pid)
+        self.process.pid()
     }
 
     /// Adds flags, from the next start on. Replaces those of an earlier call.
@@ -97,63 +96,47 @@ impl Node {
 
     /// Starts the process. The node is not ready yet when this returns.
     pub fn start(&self) -> anyhow::Result<()> {
-        let mut process = self.process.lock();
-        if let Some(running) = process.as_mut() {
-            ensure!(running.ended().is_some(), "{} is running already", self.name());
-        }
         let mut command = Command::new(&self.server);
         command.arg(format!("--data-dir={}", self.dir().display())).args(&self.flags);
         // Environment variables of the user's shell must not configure the nodes.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("JOURNAL_")) {
-            command.env_remove(name);
-        }
+        remove_variables(&mut command, "JOURNAL_");
         let more = self.more.lock();
         command.args(&more.flags).envs(&more.environment);
-        let started = Process::spawn(command, &self.log());
-        *process = Some(started.with_context(|| format!("cannot start {}", self.server.display()))?);
-        Ok(())
+        self.process.start(self.name(), command, &self.log())
     }
 
     /// Whether its process is alive. A paused one is.
     pub fn runs(&self) -> bool {
-        self.process.lock().as_mut().is_some_and(|process| process.ended().is_none())
+        self.process.runs()
     }
 
     /// The exit status of its last process, if that has ended.
     pub fn end(&self) -> Option<ExitStatus> {
-        self.process.lock().as_mut().and_then(Process::ended)
+        self.process.end()
     }
 
     /// Waits for its process to end, at most for `max_wait`.
     pub async fn wait_end(&self, max_wait: Duration) -> Option<ExitStatus> {
-        let deadline = Instant::now() + max_wait;
-        loop {
-            let end = self.end();
-            if end.is_some() || self.pid().is_none() || Instant::now() >= deadline {
-                return end;
-            }
-            sleep(Duration::from_millis(5)).await;
-        }
+        self.process.wait_end(max_wait).await
     }
 
     /// Kills it as a crash would: nothing is flushed, and no other node is notified.
     pub fn kill9(&self) {
-        // Dropping the process kills it, and waits until its ports are free.
-        *self.process.lock() = None;
+        self.process.kill9();
     }
 
     /// Asks it to stop cleanly.
     pub fn terminate(&self) {
-        self.send(Signal::Terminate);
+        self.process.send(Signal::Terminate);
     }
 
     /// Suspends the process: its sockets stay open, but nothing answers.
     pub fn pause(&self) {
-        self.send(Signal::Stop);
+        self.process.send(Signal::Stop);
     }
 
     pub fn resume(&self) {
-        self.send(Signal::Continue);
+        self.process.send(Signal::Continue);
     }
 
     /// Deletes its data directory, as after a disk replacement. The node must be stopped.
@@ -182,25 +165,12 @@ impl Node {
 
     /// The end of its log, for error messages.
     pub fn log_end(&self) -> String {
-        let log = self.log();
-        let text = std::fs::read(&log).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let lines: Vec<&str> = text.lines().collect();
-        let last = lines[lines.len().saturating_sub(8)..].join("\n    ");
-        format!("the end of {}:\n    {last}", log.display())
+        log_end(&self.log())
     }
 
     /// Its directory, with data and log.
     pub fn home(&self) -> &Path {
         &self.home
-    }
-
-    fn send(&self, signal: Signal) {
-        if let Some(process) = self.process.lock().as_mut()
-            && process.ended().is_none()
-        {
-            process.signal(signal);
-        }
     }
 }
 

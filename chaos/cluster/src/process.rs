@@ -9,6 +9,11 @@ use std::io;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{OnceLock, mpsc};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
 /// The signals that tests send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +61,76 @@ impl Drop for Process {
             let _ = self.child.wait();
         }
     }
+}
+
+/// The process of a node or an adapter, from one start to the next. Any task may use it at any time.
+#[derive(Debug, Default)]
+pub(super) struct ProcessSlot(Mutex<Option<Process>>);
+
+impl ProcessSlot {
+    /// Starts `command`, unless the last process still runs. Errors call the process `name`.
+    pub fn start(&self, name: &str, command: Command, log: &Path) -> anyhow::Result<()> {
+        let mut process = self.0.lock();
+        if let Some(running) = process.as_mut() {
+            ensure!(running.ended().is_some(), "{name} is running already");
+        }
+        let program = Path::new(command.get_program()).to_owned();
+        let started = Process::spawn(command, log);
+        *process = Some(started.with_context(|| format!("cannot start {}", program.display()))?);
+        Ok(())
+    }
+
+    pub fn pid(&self) -> Option<u32> {
+        self.0.lock().as_ref().map(Process::pid)
+    }
+
+    pub fn runs(&self) -> bool {
+        self.0.lock().as_mut().is_some_and(|process| process.ended().is_none())
+    }
+
+    pub fn end(&self) -> Option<ExitStatus> {
+        self.0.lock().as_mut().and_then(Process::ended)
+    }
+
+    pub async fn wait_end(&self, max_wait: Duration) -> Option<ExitStatus> {
+        let deadline = Instant::now() + max_wait;
+        loop {
+            let end = self.end();
+            if end.is_some() || self.pid().is_none() || Instant::now() >= deadline {
+                return end;
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    pub fn kill9(&self) {
+        // Dropping the process kills it, and waits until its ports are free.
+        *self.0.lock() = None;
+    }
+
+    pub fn send(&self, signal: Signal) {
+        if let Some(process) = self.0.lock().as_mut()
+            && process.ended().is_none()
+        {
+            process.signal(signal);
+        }
+    }
+}
+
+/// Keeps `command` from inheriting the environment variables whose names begin with `prefix`.
+pub(super) fn remove_variables(command: &mut Command, prefix: &str) {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with(prefix)) {
+        command.env_remove(name);
+    }
+}
+
+/// The end of a log, for error messages.
+pub(super) fn log_end(log: &Path) -> String {
+    let text = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let lines: Vec<&str> = text.lines().collect();
+    let last = lines[lines.len().saturating_sub(8)..].join("\n    ");
+    format!("the end of {}:\n    {last}", log.display())
 }
 
 mod spawner {
