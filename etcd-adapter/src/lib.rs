@@ -6,6 +6,10 @@
 //! [`memory`] bounds what clients make it hold. [`adapter`] starts these parts and ends them in order. [`transfer`]
 //! moves a whole state between etcd's files and journals.
 //!
+//! [`auth`] tells who a client is. `periodic_tasks` is the work that no client asks for: lease expiry, auto-compaction,
+//! feature levels and alarms. [`config`] reads the settings once, [`metrics`] counts, and [`process`] has what the
+//! process needs besides etcd's semantics.
+//!
 //! The process that people start is a supervisor ([`standby`]): it owns the sockets, runs the adapter as its child, and
 //! fails clients over to another machine's adapter while its own cannot serve them.
 //!

@@ -6,6 +6,9 @@
 //!
 //! [`identity`] is who a node is, from its first start on. [`process`] is what a node has once: its disk, its health, its
 //! metrics and its way to end. [`view`] is what operators see of a cluster.
+//!
+//! [`config`] reads the settings once, and [`reload`] reads certificates and access rules whenever they change.
+//! [`refusal`] is how a node tells a caller why it refuses a request.
 
 pub mod api;
 pub mod config;

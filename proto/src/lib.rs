@@ -1,7 +1,7 @@
 //! The wire format: generated messages, and newtypes for ids, names and positions.
 //!
-//! Generated types stay at the edges (`api/`, `transport.rs`, `raft/`); all other code uses the newtypes of
-//! `types.rs`.
+//! The journal's client and the adapter use the newtypes of `types.rs`. The inside of journal-server (`raft/`, `state/`
+//! and the crate `journal-log`) uses bare `u64` for nodes, groups and positions.
 
 pub mod codec;
 pub mod schema;

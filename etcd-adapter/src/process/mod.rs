@@ -1,3 +1,7 @@
+//! What the process needs besides etcd's semantics. Towards clients: [`drain`], the failover [`tunnel`], and the
+//! [`served`] position. Towards the machine and its operator: [`store_space`], [`liveness`], [`supervisor_stats`],
+//! [`service_manager`], [`log_format`] and [`progress_bar`].
+
 pub mod drain;
 pub mod liveness;
 pub mod log_format;

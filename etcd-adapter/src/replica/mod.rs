@@ -1,3 +1,15 @@
+//! This adapter's copy of the journal's state.
+//!
+//! A start opens a store ([`boot`]), applies what the store lacks ([`replay`], checked by [`history`]), notices a
+//! restored journal ([`generation`]), and takes the adapter's [`name`]. It reports its [`progress`] meanwhile.
+//!
+//! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the [`store`]. Reads use
+//! the [`view`], after a ReadIndex if they are [`linearizable`]. Watchers get new changes from [`watch`] and older ones
+//! from [`past`]. Long readers hold a [`snapshot`].
+//!
+//! In the background, [`lease_clock`] decides when leases expire, [`auto_compaction`] when to compact, [`checkpoint`]
+//! writes checkpoints, and [`agreement`] compares state hashes. [`mod@env`] is what the simulation replaces.
+
 pub mod agreement;
 pub mod apply;
 pub mod auto_compaction;

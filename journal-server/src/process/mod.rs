@@ -1,3 +1,7 @@
+//! What a node has once, whatever journals it runs: its [`disk`], its [`health`] checks, its [`fatal`] errors, its
+//! [`metrics`] and [`latencies`], and the threads for blocking work ([`offload`]). [`address_override`] redirects
+//! connections to other nodes, and [`mod@env`] is what the simulation replaces.
+
 pub mod address_override;
 pub mod disk;
 pub mod env;
