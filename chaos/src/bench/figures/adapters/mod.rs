@@ -13,7 +13,7 @@ mod scene;
 mod snapshot;
 mod tool;
 
-pub use scene::{WARM_UP, closed};
+pub use scene::closed;
 
 use super::{Plan, Table};
 use scene::{ADAPTERS, side, wanted};

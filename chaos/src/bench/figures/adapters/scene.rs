@@ -10,7 +10,7 @@ use futures::StreamExt;
 use journal_client::{Journal, RemoteJournal};
 use tempfile::TempDir;
 
-use super::super::Plan;
+use super::super::plan::{ADAPTER_WARM_UP, Plan};
 use crate::bench::load::{self, Commits, Outcome, Profile};
 use local_cluster::etcd::Etcd;
 use local_cluster::{Adapter, AdapterOptions, Cluster, Options, place_in_memory};
@@ -199,9 +199,6 @@ impl Scene {
     }
 }
 
-/// Seconds at the beginning of a load that are not measured.
-pub const WARM_UP: Duration = Duration::from_secs(2);
-
 /// A closed loop on the whole scene. [`Scene::load`] fills in the endpoints and processes.
 pub fn closed(profile: Profile, clients: usize, keys: u64, value_bytes: usize, seconds: u64) -> load::LoadPlan {
     load::LoadPlan {
@@ -213,7 +210,7 @@ pub fn closed(profile: Profile, clients: usize, keys: u64, value_bytes: usize, s
         watchers: 100,
         keys,
         value_bytes,
-        warm_up: WARM_UP,
+        warm_up: ADAPTER_WARM_UP,
         length: Duration::from_secs(seconds),
         seed: 1,
         server_pids: Vec::new(),

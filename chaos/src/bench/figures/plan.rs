@@ -1,0 +1,61 @@
+//! The plan of a run: which figures it measures, and for how long.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+
+/// Seconds at the beginning of a load that are not measured.
+pub(super) const ADAPTER_WARM_UP: Duration = Duration::from_secs(2);
+
+/// What to measure, and how long.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// A directory on the disk to be measured.
+    pub dir: PathBuf,
+    /// The root of the repository, with the scripts that build the programs to compare with.
+    pub repository: PathBuf,
+    /// If not empty, only figures whose name begins with one of these.
+    pub only: Vec<String>,
+    pub warm_up_s: u64,
+    pub duration_s: u64,
+    /// Pairs of runs per comparison; the median counts.
+    pub pairs: usize,
+    /// Number of leaders to kill, and to move.
+    pub kills: usize,
+    pub idle_s: u64,
+    /// The same as `duration_s` for the many loads on adapters.
+    pub adapter_duration_s: u64,
+    /// Size of the journal for the restart figures.
+    pub restart_bytes: u64,
+    /// Length of the load that shows what checkpoints leave on the disks.
+    pub write_minutes: u64,
+}
+
+impl Plan {
+    pub(super) fn wants(&self, names: &[&str]) -> bool {
+        self.only.is_empty() || names.iter().any(|name| self.only.iter().any(|only| name.starts_with(only)))
+    }
+
+    /// Describes the lengths of the loads.
+    pub fn lengths(&self) -> String {
+        let Plan { pairs, warm_up_s, duration_s, adapter_duration_s, .. } = self;
+        let adapter_warm_up_s = ADAPTER_WARM_UP.as_secs();
+        format!(
+            "{pairs} pairs, loads of {duration_s} s after {warm_up_s} s, of adapters {adapter_duration_s} s after \
+             {adapter_warm_up_s} s"
+        )
+    }
+
+    /// A fresh directory for one cluster.
+    pub(super) fn fresh(&self, name: &str) -> anyhow::Result<tempfile::TempDir> {
+        std::fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {}", self.dir.display()))?;
+        let prefix = format!("figures-{name}-");
+        Ok(tempfile::Builder::new().prefix(&prefix).tempdir_in(&self.dir)?)
+    }
+}
+
+/// Prints progress, because a run takes hours.
+pub(super) fn print_step(line: impl AsRef<str>) {
+    eprintln!("==> {}", line.as_ref());
+}
