@@ -164,9 +164,9 @@ impl ClusterService {
         node == context.groups.shared().node() || self.node.reachable(NodeId(node))
     }
 
-    /// Refuses to remove a replacement while the node that it replaces could stay. The removal would take that node
-    /// along, but an operator who gives up a replacement means only the new node.
-    fn takes_nobody_along(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
+    /// Refuses to remove a replacement while the node that it replaces could stay. The removal would remove that node,
+    /// too, but an operator who gives up a replacement means only the new node.
+    fn removes_no_other_node(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let old = context
             .groups
             .with_catalogue(|catalogue| leaving_without_need(catalogue, node, |it| self.answers(context, it)));
@@ -224,7 +224,7 @@ impl ClusterService {
             }
             Change::Promote(node) => MemberChange::Promote { node },
             Change::Remove(node) => {
-                self.takes_nobody_along(context, node)?;
+                self.removes_no_other_node(context, node)?;
                 self.can_go_on_without(context, node)?;
                 MemberChange::Remove { node }
             }
