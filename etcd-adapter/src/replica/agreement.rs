@@ -31,8 +31,8 @@ pub enum Verdict {
     Unknown,
     /// That adapter agrees.
     Agrees,
-    /// That adapter has another state. If `give_way`, this replica's store must be dropped and the journal replayed.
-    Disagrees { give_way: bool },
+    /// That adapter has another state. If `rebuild`, this replica's store must be dropped and the journal replayed.
+    Disagrees { rebuild: bool },
 }
 
 /// This replica's last state hashes, and how the live producers compare with it.
@@ -122,7 +122,7 @@ impl Agreement {
         let (with_us, against) = self.votes();
         let first = own.is_some_and(|own| self.compared.keys().all(|other| own < *other));
         let our_turn = first || now.saturating_duration_since(since) > TURN;
-        Verdict::Disagrees { give_way: against > with_us || (against == with_us && our_turn) }
+        Verdict::Disagrees { rebuild: against > with_us || (against == with_us && our_turn) }
     }
 
     /// How many other adapters were compared.
@@ -208,12 +208,12 @@ mod tests {
         let mut alone = replica();
         alone.compare(Some(YOUNGEST), OLDER, status_report(20, 7), now);
         let verdict = alone.compare(Some(YOUNGEST), YOUNGER, status_report(20, 7), now);
-        assert_eq!(verdict, Verdict::Disagrees { give_way: true });
+        assert_eq!(verdict, Verdict::Disagrees { rebuild: true });
         assert!(alone.is_doubtful());
         let mut among_two = replica();
         among_two.compare(Some(OLDER), YOUNGER, status_report(20, 200), now);
         let verdict = among_two.compare(Some(OLDER), YOUNGEST, status_report(20, 7), at(90, now));
-        assert_eq!(verdict, Verdict::Disagrees { give_way: false });
+        assert_eq!(verdict, Verdict::Disagrees { rebuild: false });
         assert!(!among_two.is_doubtful());
     }
 
@@ -221,29 +221,23 @@ mod tests {
     fn of_two_that_disagree_the_older_is_rebuilt_first() {
         let now = Instant::now();
         let mut older = replica();
-        assert_eq!(older.compare(Some(OWN), YOUNGER, status_report(20, 7), now), Verdict::Disagrees { give_way: true });
+        assert_eq!(older.compare(Some(OWN), YOUNGER, status_report(20, 7), now), Verdict::Disagrees { rebuild: true });
         let mut younger = replica();
-        assert_eq!(
-            younger.compare(Some(OWN), OLDER, status_report(20, 7), now),
-            Verdict::Disagrees { give_way: false }
-        );
+        assert_eq!(younger.compare(Some(OWN), OLDER, status_report(20, 7), now), Verdict::Disagrees { rebuild: false });
         assert!(younger.is_doubtful(), "of two it is unknown which one is right");
         let still = younger.compare(Some(OWN), OLDER, status_report(20, 7), at(31, now));
-        assert_eq!(still, Verdict::Disagrees { give_way: true });
+        assert_eq!(still, Verdict::Disagrees { rebuild: true });
     }
 
     #[test]
     fn after_a_replay_in_vain_the_other_adapter_is_rebuilt() {
         let now = Instant::now();
         let mut corrupt = replica();
-        assert_eq!(
-            corrupt.compare(Some(OWN), OLDER, status_report(20, 7), now),
-            Verdict::Disagrees { give_way: false }
-        );
+        assert_eq!(corrupt.compare(Some(OWN), OLDER, status_report(20, 7), now), Verdict::Disagrees { rebuild: false });
         // The older one has rebuilt its store. It is another producer now, and the younger of the two.
         corrupt.retain(|producer| producer != OLDER);
         let verdict = corrupt.compare(Some(OWN), YOUNGER, status_report(20, 7), at(3, now));
-        assert_eq!(verdict, Verdict::Disagrees { give_way: true });
+        assert_eq!(verdict, Verdict::Disagrees { rebuild: true });
     }
 
     #[test]
@@ -262,7 +256,7 @@ mod tests {
         let now = Instant::now();
         let mut replica = replica();
         let differs = replica.compare_content(Some(OWN), OLDER, false, now);
-        assert_eq!(differs, Verdict::Disagrees { give_way: false });
+        assert_eq!(differs, Verdict::Disagrees { rebuild: false });
         assert_eq!(replica.compare(Some(OWN), OLDER, status_report(20, 200), now), differs);
         assert_eq!(replica.compare_content(Some(OWN), OLDER, true, now), Verdict::Agrees);
         assert!(replica.is_unanimous());

@@ -81,16 +81,16 @@ impl Applier {
     pub(super) fn act_on(&mut self, verdict: Verdict, whose: Position, position: Position) -> Result<(), Fatal> {
         self.apply_status.lock().compared += u64::from(verdict != Verdict::Unknown);
         let mut replay = false;
-        if let Verdict::Disagrees { give_way } = verdict {
+        if let Verdict::Disagrees { rebuild } = verdict {
             // If the replays did not help, the adapter stays up and is not ready, because an operator has to look.
-            replay = give_way && self.replays.begin(REPLAYS_MAX);
+            replay = rebuild && self.replays.begin(REPLAYS_MAX);
             let is_other = |member: &&Member| member.producer == Some(whose);
             let member = self.state.read().members().find(is_other).map(|member| member.name.clone());
             tracing::error!(
                 trouble = %Trouble::DISAGREES,
                 member,
                 %position,
-                give_way,
+                rebuild,
                 replay,
                 "two adapters disagree about the state"
             );

@@ -267,7 +267,7 @@ async fn after_two_replays_in_vain_an_adapter_stays_up_disputed() {
         let mut applier = applier(Arc::new(Memory::new()));
         applier.replays = replays.clone();
         applier.apply(vec![run(Position(1), &payloads([]))]).unwrap();
-        // This adapter is the oldest, which gives way in a tie.
+        // This adapter is the oldest, which rebuilds its store in a tie.
         applier.own = Some(Position::NONE);
         let hash = if hash == 0 { applier.apply_status.lock().hash } else { hash };
         let status_report = StatusReport {
