@@ -14,7 +14,7 @@ use std::path::Path;
 
 use proto::Position;
 
-const FILE: &str = "last-shown";
+const FILE: &str = "served-position";
 
 /// Who writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
