@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_child_accepts_where_its_guard_listens() {
+    async fn the_adapter_process_accepts_on_the_supervisors_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = format!("unix://{}", dir.path().join("socket").display());
         let urls = [url("http://127.0.0.1:0").unwrap(), url(&path).unwrap()];

@@ -69,7 +69,7 @@ pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
     let standby_adapters = Arc::new(StandbyAdapters::new(&config)?);
     let _asking = standby_adapters.keep_asking();
     let restarts = Restarts::new(reached(&config));
-    let guard = Supervisor {
+    let supervisor = Supervisor {
         failover: Failover::new(&config, listeners.clone(), standby_adapters)?,
         manager: ServiceManager(config.notify_socket.clone()),
         config,
@@ -81,7 +81,7 @@ pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
         restarts,
         inside: None,
     };
-    guard.run(Signals::new()?).await
+    supervisor.run(Signals::new()?).await
 }
 
 struct Signals {
