@@ -146,7 +146,7 @@ impl StandbyAdapters {
         match &tunnel {
             Ok(_) => {
                 if state.failures >= WARN_AFTER {
-                    tracing::info!(url, "this adapter could stand in again");
+                    tracing::info!(url, "standby adapter available again");
                 }
                 *state = StandbyState { ready: Some(Instant::now()), failures: 0 };
             }
@@ -159,7 +159,7 @@ impl StandbyAdapters {
                     tracing::warn!(
                         trouble = %Trouble::NO_STANDBY,
                         url,
-                        "this adapter could not stand in if this one failed: {why}"
+                        "standby adapter unavailable for a failover: {why}"
                     );
                 }
             }
