@@ -379,7 +379,7 @@ impl View {
         loop {
             let last = comparison.step(self.0.state.read().index(), STEP_KEYS);
             let places = comparison.wanted();
-            self.0.store.visit(&places, &mut |_, row| comparison.see(row.value))?;
+            self.0.store.visit(&places, &mut |_, row| comparison.compare_value(row.value))?;
             // A step may visit deleted keys only, so a step without a live key does not end the comparison.
             if last || comparison.has_failed() {
                 return Ok(comparison.holds());

@@ -36,7 +36,7 @@ impl<'a> Comparison<'a> {
     /// Visits up to `steps` keys. Returns whether no further keys matter.
     pub fn step(&mut self, index: &Index, steps: usize) -> bool {
         let Comparison { compare, range, bound, digest, next, places, keys, all } = self;
-        let mut see = |version: &Version| {
+        let mut visit = |version: &Version| {
             *keys += 1;
             match &compare.target {
                 CompareTarget::Value(value) => {
@@ -53,21 +53,22 @@ impl<'a> Comparison<'a> {
         };
         if range.is_single() {
             if let Some(version) = index.at(range.from(), *bound).filter(|version| !version.is_tombstone()) {
-                see(version);
+                visit(version);
             }
             return true;
         }
-        *next = index.walk(range, *bound, next.as_ref(), steps, &mut |_, version| see(version));
+        *next = index.walk(range, *bound, next.as_ref(), steps, &mut |_, version| visit(version));
         next.is_none()
     }
 
-    /// The places of the values to pass to [`Comparison::see`] before the next step. Empty if the comparison has
+    /// The places of the values to pass to [`Comparison::compare_value`] before the next step. Empty if the comparison has
     /// failed.
     pub fn wanted(&mut self) -> Vec<At> {
         if self.all { std::mem::take(&mut self.places) } else { Vec::new() }
     }
 
-    pub fn see(&mut self, value: &[u8]) {
+    /// Compares one of the values that [`Comparison::wanted`] named with the target.
+    pub fn compare_value(&mut self, value: &[u8]) {
         if let CompareTarget::Value(target) = &self.compare.target {
             self.all &= verdict(self.compare.result, value.cmp(target));
         }

@@ -34,8 +34,8 @@ impl ContentHash {
             return Err(Refusal::Compacted);
         }
         let ContentHash { floor, bound, next, sum } = self;
-        let mut see = |key: &Key, version: &_| *sum = sum.wrapping_add(hash::of_version(key, version));
-        *next = index.content(next.as_deref().unwrap_or_default(), *floor, *bound, steps, &mut see);
+        let mut visit = |key: &Key, version: &_| *sum = sum.wrapping_add(hash::of_version(key, version));
+        *next = index.content(next.as_deref().unwrap_or_default(), *floor, *bound, steps, &mut visit);
         Ok(next.is_none())
     }
 

@@ -236,12 +236,12 @@ impl<'a> Draft<'a> {
             let mut stored = Vec::new();
             for at in comparison.wanted() {
                 match self.fresh(at) {
-                    Some(value) => comparison.see(value),
+                    Some(value) => comparison.compare_value(value),
                     None => stored.push(at),
                 }
             }
             if !stored.is_empty() {
-                self.values.show(&stored, &mut |value| comparison.see(value))?;
+                self.values.show(&stored, &mut |value| comparison.compare_value(value))?;
             }
             if last || comparison.has_failed() {
                 return Ok(comparison.holds());
