@@ -17,7 +17,7 @@ use crate::process::progress_bar::{self, ProgressBar, UPDATE_EVERY, write_left};
 use crate::replica::apply::{Applier, SharedApplyStatus};
 
 /// Interval between two progress lines in the log.
-const TOLD_EVERY: Duration = Duration::from_secs(5);
+const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// The step that a start is in.
 #[derive(Default)]
@@ -50,7 +50,7 @@ impl Progress {
         self.enter(step);
         let mut work = pin!(work);
         let mut bar = stderr::terminal().map(ProgressBar);
-        let every = if bar.is_some() { UPDATE_EVERY } else { TOLD_EVERY };
+        let every = if bar.is_some() { UPDATE_EVERY } else { LOG_EVERY };
         loop {
             match (timeout(every, &mut work).await, &mut bar) {
                 (Ok(ended), _) => return ended,
