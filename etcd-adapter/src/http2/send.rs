@@ -98,7 +98,7 @@ impl<A: Handler> Session<A> {
             let Some((stream, waker)) = self.streams.turn(slot) else { return };
             if let Some(inbox) = &stream.inbox {
                 let consumed = inbox.collect();
-                stream.give_room(consumed, &mut self.out);
+                stream.grow_window(consumed, &mut self.out);
                 stream.count_body(&mut self.bodies);
             }
             // Backpressure: poll for the next piece only after the previous one is sent.

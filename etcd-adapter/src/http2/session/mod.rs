@@ -110,7 +110,7 @@ pub struct Session<A: Handler> {
     waiting: BTreeSet<u32>,
     taken: Arc<ConsumedBytes>,
     /// Wakes the connection when enough bytes were taken for a WINDOW_UPDATE.
-    room: Arc<SlotWake>,
+    window_wake: Arc<SlotWake>,
     /// Raised when a response must be dropped because others need its memory.
     pub(super) overdue: Arc<Flag>,
     receive_window: i64,
@@ -155,11 +155,11 @@ impl<A: Handler> Session<A> {
         frame::write_settings(&settings, &mut out);
         frame::write_window_update(0, CONNECTION_WINDOW - frame::WINDOW_DEFAULT, &mut out);
         let wakes = Arc::new(Wakes::default());
-        let room = SlotWake::new(&wakes, NO_SLOT);
+        let window_wake = SlotWake::new(&wakes, NO_SLOT);
         Session {
             handler,
             streams: Streams::new(wakes.clone()),
-            overdue: Flag::new(room.clone()),
+            overdue: Flag::new(window_wake.clone()),
             wakes,
             ready: VecDeque::new(),
             outgoing: Outgoing::default(),
@@ -184,8 +184,8 @@ impl<A: Handler> Session<A> {
             paused: BTreeSet::new(),
             resume_at: 0,
             waiting: BTreeSet::new(),
-            taken: Arc::new(ConsumedBytes::new(CONNECTION_WINDOW as usize / 4, room.clone().into())),
-            room,
+            taken: Arc::new(ConsumedBytes::new(CONNECTION_WINDOW as usize / 4, window_wake.clone().into())),
+            window_wake,
             receive_window: i64::from(CONNECTION_WINDOW),
             unreported: 0,
             send_window: i64::from(frame::WINDOW_DEFAULT),
@@ -293,7 +293,7 @@ impl<A: Handler> Session<A> {
     pub fn run(&mut self) -> bool {
         self.wakes.drain(&mut self.ready);
         // Clear the flag before its causes are handled, so that a later cause wakes the connection again.
-        self.room.taken();
+        self.window_wake.taken();
         self.end_overdue();
         let mut done = false;
         // Calls that are woken meanwhile have their turn next time.

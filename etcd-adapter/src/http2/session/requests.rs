@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::windows::{ROOM_STEP, STREAM_WINDOW};
+use super::windows::{STREAM_WINDOW, WINDOW_STEP};
 use super::{Phase, Session, WAITING_MAX, Wrong};
 use crate::http2::Handler;
 use crate::http2::frame::{self, GRPC_PREFIX_BYTES, Header, Reason, flag};
@@ -150,7 +150,7 @@ impl<A: Handler> Session<A> {
         self.gathered += fields.map_size();
         let kind = request.headers().get(http::header::CONTENT_TYPE);
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        let (inbox, body) = inbox(begun, is_grpc, waker, ROOM_STEP, self.taken.clone());
+        let (inbox, body) = inbox(begun, is_grpc, waker, WINDOW_STEP, self.taken.clone());
         stream.inbox = Some(inbox);
         stream.bare = request.method() == http::Method::HEAD;
         stream.work = Work::Serving(self.handler.serve(request.map(|()| body)));
@@ -204,10 +204,10 @@ impl<A: Handler> Session<A> {
                 }
                 let begins = begins_message(message, self.handler.message_bytes_max());
                 // The message is kept, so only the padding counts as consumed.
-                stream.give_room(length - content.len(), &mut self.out);
+                stream.grow_window(length - content.len(), &mut self.out);
                 if !begins {
                     self.serve_gathered(slot)?;
-                } else if !end && stream.lacks_room().is_some() {
+                } else if !end && stream.lacks_window().is_some() {
                     self.waiting.insert(id);
                     self.let_in();
                 }
@@ -225,7 +225,7 @@ impl<A: Handler> Session<A> {
                         self.gathered += content.len();
                     }
                 }
-                stream.give_room(consumed, &mut self.out);
+                stream.grow_window(consumed, &mut self.out);
                 stream.count_body(&mut self.bodies);
                 if stream.body > BODY_BYTES_FREE && !self.memory.allows(self.bodies) {
                     self.memory.count_refused();
@@ -265,7 +265,7 @@ impl<A: Handler> Session<A> {
             return Ok(());
         };
         // The gathered bytes count as consumed.
-        stream.give_room(message.len(), &mut self.out);
+        stream.grow_window(message.len(), &mut self.out);
         self.serve(slot, &head, message.freeze())?;
         self.ready.push_back(slot);
         Ok(())

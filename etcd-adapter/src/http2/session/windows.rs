@@ -14,7 +14,7 @@ use crate::http2::streams::{Stream, Work};
 pub(super) const STREAM_WINDOW: u32 = frame::WINDOW_DEFAULT;
 pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Consumed bytes after which a stream gets a WINDOW_UPDATE.
-pub(super) const ROOM_STEP: usize = STREAM_WINDOW as usize / 2;
+pub(super) const WINDOW_STEP: usize = STREAM_WINDOW as usize / 2;
 
 impl<A: Handler> Session<A> {
     pub(super) fn on_window_update(&mut self, id: u32, payload: &[u8]) -> Result<(), Wrong> {
@@ -56,7 +56,7 @@ impl<A: Handler> Session<A> {
         {
             let slot = self.streams.find(id);
             if let Some(stream) = slot.and_then(|slot| self.streams.get(slot))
-                && let Some(length) = stream.lacks_room()
+                && let Some(length) = stream.lacks_window()
             {
                 let rest = length - stream.message_bytes();
                 // One message is admitted whatever its length, unless other connections leave no memory at all.
@@ -100,16 +100,16 @@ impl<C> Stream<C> {
     }
 
     /// The length of the stream's message, if the client needs a larger window to send the rest.
-    pub(super) fn lacks_room(&self) -> Option<usize> {
+    pub(super) fn lacks_window(&self) -> Option<usize> {
         let Work::Gathering { message, .. } = &self.work else { return None };
         let length = 5 + frame::number(message.get(1..)?)? as usize;
         (length as i64 - message.len() as i64 > self.receive_window).then_some(length)
     }
 
     /// Grows the stream's window by the bytes that were consumed, in large steps.
-    pub(in crate::http2) fn give_room(&mut self, consumed: usize, out: &mut Vec<u8>) {
+    pub(in crate::http2) fn grow_window(&mut self, consumed: usize, out: &mut Vec<u8>) {
         self.unreported += consumed;
-        if self.unreported >= ROOM_STEP && self.receiving {
+        if self.unreported >= WINDOW_STEP && self.receiving {
             frame::write_window_update(self.id, self.unreported as u32, out);
             self.receive_window += self.unreported as i64;
             self.unreported = 0;
