@@ -30,7 +30,7 @@ async fn one_full_disk_does_not_stop_appends() {
         append(&journal, &format!("{number}")).await.unwrap();
     }
     eventually("the metrics show the low disk space", Duration::from_secs(10), async || {
-        shown(cluster.node(full), "journal_space_level").await.is_some_and(|room| room > 0.0)
+        shown(cluster.node(full), "journal_space_level").await.is_some_and(|level| level > 0.0)
     })
     .await;
 

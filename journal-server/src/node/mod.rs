@@ -211,7 +211,7 @@ impl Node {
     }
 
     /// Why an entry is not admitted for lack of disk space. None if there is enough.
-    fn lacks_room(&self, urgent: bool) -> Option<Refusal> {
+    fn lacks_space(&self, urgent: bool) -> Option<Refusal> {
         let own = self.disk.space_level();
         let peer_disks = self.peer_disks.lock();
         if peer_disks.can_take_over(own, urgent) && !self.handover.failed.load(Ordering::Relaxed) {
@@ -232,7 +232,7 @@ impl Node {
     /// If only this node is short of disk space, transfers its leaderships to nodes that are not.
     async fn transfer_when_short_of_space(&self, groups: &Groups) {
         let failed = self.peer_disks.lock().can_take_over(self.disk.space_level(), false)
-            && !groups.hand_over(|id| self.peer_disks.lock().has_room_to_lead(id)).await;
+            && !groups.hand_over(|id| self.peer_disks.lock().has_space_to_lead(id)).await;
         self.handover.failed.store(failed, Ordering::Relaxed);
     }
 
@@ -285,7 +285,7 @@ impl Admission for Node {
     }
 
     fn admit(&self, urgent: bool, bytes: usize) -> Result<(), Refusal> {
-        match self.lacks_room(false) {
+        match self.lacks_space(false) {
             None => Ok(()),
             Some(_) if urgent => self.admit_urgent(bytes),
             Some(refusal) => Err(refusal),
@@ -297,7 +297,7 @@ impl Admission for Node {
             self.urgent.refused.increment(1);
             Err(refusal)
         };
-        if let Some(refusal) = self.lacks_room(true) {
+        if let Some(refusal) = self.lacks_space(true) {
             return refuse(refusal);
         }
         if let Err(wait) = self.urgent.urgent_rate_limit.lock().pay(bytes, Instant::now()) {
@@ -310,6 +310,6 @@ impl Admission for Node {
     }
 
     fn admit_piece(&self) -> Result<(), Refusal> {
-        self.lacks_room(true).map_or(Ok(()), Err)
+        self.lacks_space(true).map_or(Ok(()), Err)
     }
 }

@@ -105,10 +105,10 @@ impl PeerDisks {
         let others = self.voters.iter().map(|node| self.space_level(*node));
         let space_levels: Vec<Option<SpaceLevel>> = others.chain([Some(own)]).collect();
         let one_is_short = space_levels.iter().flatten().any(|space_level| !space_level.admits(urgent));
-        let has_room = |space_level: &&Option<SpaceLevel>| {
+        let has_space = |space_level: &&Option<SpaceLevel>| {
             space_level.map_or(!one_is_short, |space_level| space_level.admits(urgent))
         };
-        space_levels.iter().filter(has_room).count() * 2 > space_levels.len()
+        space_levels.iter().filter(has_space).count() * 2 > space_levels.len()
     }
 
     /// Whether a leadership may be transferred to this node: it has reported lately, and its disk is not so slow that
@@ -118,14 +118,14 @@ impl PeerDisks {
     }
 
     /// Whether a node can lead instead of this one, whose disk is short of space.
-    pub fn has_room_to_lead(&self, node: u64) -> bool {
+    pub fn has_space_to_lead(&self, node: u64) -> bool {
         self.space_level(node) == Some(SpaceLevel::Ok) && self.may_lead(node)
     }
 
     /// Whether another voter can lead while this node, whose space level is `own`, refuses such entries: a majority
     /// admits them, and one of its nodes is fit to lead.
     pub fn can_take_over(&self, own: SpaceLevel, urgent: bool) -> bool {
-        !own.admits(urgent) && self.admit(own, urgent) && self.voters.iter().any(|node| self.has_room_to_lead(*node))
+        !own.admits(urgent) && self.admit(own, urgent) && self.voters.iter().any(|node| self.has_space_to_lead(*node))
     }
 
     /// Whether a node should lead instead of this one, whose disk is slow or hangs. If it hangs, any node whose disk is

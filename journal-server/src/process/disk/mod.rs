@@ -131,7 +131,7 @@ impl Disk {
     }
 
     /// Whether a follower takes a request that has this many bytes of ordinary entries in it.
-    pub fn has_room_for(&self, ordinary_bytes: u64) -> bool {
+    pub fn has_space_for(&self, ordinary_bytes: u64) -> bool {
         self.0.reserve_use.lock().takes(self.space_level(), ordinary_bytes)
     }
 
