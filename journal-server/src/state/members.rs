@@ -94,7 +94,7 @@ mod tests {
     }
 
     /// Carries out steps on a view until none is left. Nodes that a step waits for catch up at once.
-    fn carry(catalogue: &Catalogue, view: &mut GroupView) -> Vec<MemberStep> {
+    fn reconcile(catalogue: &Catalogue, view: &mut GroupView) -> Vec<MemberStep> {
         let mut steps = Vec::new();
         loop {
             let step = next_step(catalogue, view);
@@ -150,7 +150,7 @@ mod tests {
         let (mut state, mut view) = formed();
         let what = MemberChange::Replace { old: 2, new: 9, member: member(9) };
         let catalogue = change(&mut state, 5, what);
-        let steps = carry(&catalogue, &mut view);
+        let steps = reconcile(&catalogue, &mut view);
         assert!(matches!(steps[0], MemberStep::AddLearner { node: 9, .. }));
         assert!(matches!(&steps[1], MemberStep::WaitFor(nodes) if nodes.contains(&9)));
         assert_eq!(steps[2], MemberStep::SetVoters([1, 3, 9].into()));
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(next_step(&catalogue, &view), MemberStep::WaitFor([3].into()));
         // Node 3 never comes back: a new node takes its place, and nodes 2 and 3 leave together.
         let catalogue = change(&mut state, 7, MemberChange::Replace { old: 3, new: 9, member: member(9) });
-        assert!(carry(&catalogue, &mut view).contains(&MemberStep::SetVoters([1, 9].into())));
+        assert!(reconcile(&catalogue, &mut view).contains(&MemberStep::SetVoters([1, 9].into())));
     }
 
     #[test]
@@ -185,7 +185,7 @@ mod tests {
         let mut position = 10;
         let mut run = |state: &mut GroupState, view: &mut GroupView, what| {
             let catalogue = change(state, position, what);
-            carry(&catalogue, view);
+            reconcile(&catalogue, view);
             state.apply(position + 1, &Command::ChangeCarried { change_id: position, group_id: 0 });
             position += 2;
         };
