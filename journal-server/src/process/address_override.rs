@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_detour_leads_elsewhere_and_everything_else_goes_straight() {
+    async fn an_override_redirects_only_its_own_address() {
         let there = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = there.local_addr().unwrap().to_string();
         let table = [("node-b.example.org:7400".to_owned(), address.clone())].into();
