@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn one_beat_that_agrees_in_between_begins_the_count_anew() {
+    fn one_status_report_that_agrees_resets_the_count() {
         let status_reports = [(TWO, 10, false), (TWO, 20, true), (TWO, 30, false)];
         assert_eq!(report(&mut History::new(ONE, [TWO]), &status_reports), None);
     }

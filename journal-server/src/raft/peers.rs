@@ -263,14 +263,14 @@ mod tests {
         let address = other.serve().await;
         let peers = fake_peer::peers();
         for _ in 0..10 {
-            let beat = async |group_id| {
+            let send_heartbeat = async |group_id| {
                 let heartbeat = peer::AppendEntries { group_id, ..peer::AppendEntries::default() };
                 let peer = peers.get(2, &address);
                 let sent = peer.control(control_request::Kind::Heartbeat(heartbeat), Duration::from_secs(5)).await;
                 let Ok(control_reply::Kind::Heartbeat(reply)) = sent else { panic!("{sent:?}") };
                 assert_eq!(reply.term, group_id, "the answer to another call");
             };
-            join_all((1..=500).map(beat)).await;
+            join_all((1..=500).map(send_heartbeat)).await;
         }
         assert_eq!(other.control_streams(), 1, "streams for 5000 heartbeats");
     }
