@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documentation_explains_every_trouble_and_every_alert_is_named_for_one() {
+    fn troubles_and_alerts_are_documented_and_share_names() {
         let (page, rules) = (docs("troubles.md"), docs("alerts.yaml"));
         let names = page.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
         let explained: BTreeSet<&str> = names.flat_map(|names| names.split('`')).filter(|name| *name != ", ").collect();
