@@ -25,7 +25,7 @@ pub struct Checkpoint {
     pub registered: Option<Registered>,
 }
 
-/// What is recorded of a checkpoint that is written to its end.
+/// The metadata of a checkpoint that is written completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Registered {
     /// The last entry that the checkpoint covers.

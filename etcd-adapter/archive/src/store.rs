@@ -69,7 +69,7 @@ impl Timeline {
     }
 }
 
-/// What is recorded of an archived journal.
+/// The metadata of an archived journal.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JournalRecord {
     format: u32,
@@ -77,7 +77,7 @@ pub struct JournalRecord {
     pub entry_bytes_max: u64,
 }
 
-/// What is recorded of an archived checkpoint.
+/// The metadata of an archived checkpoint.
 #[derive(Serialize, Deserialize)]
 struct CheckpointRecord {
     end: u64,
@@ -206,7 +206,7 @@ impl Archive {
         Ok(timeline)
     }
 
-    /// What is archived of a timeline.
+    /// Lists the archived entries and checkpoints of a timeline.
     pub async fn contents(&self, timeline: Timeline) -> anyhow::Result<Contents> {
         let parts = self.parts(&self.entries(timeline)).await?;
         let directories = self.store.list_with_delimiter(Some(&self.checkpoints(timeline))).await?.common_prefixes;

@@ -146,7 +146,7 @@ struct File {
     /// Gone once the file is whole.
     writer: Option<Writer>,
     bytes: u64,
-    /// What is written and not sent yet.
+    /// Bytes of the file that are written and not sent yet.
     written: Vec<u8>,
 }
 

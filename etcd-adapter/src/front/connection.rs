@@ -78,7 +78,7 @@ pub struct Front {
 /// Answers the requests of one connection.
 struct ConnectionHandler {
     front: Front,
-    /// What is known of the client without its calls.
+    /// The credentials that come from the connection itself, and not from a call.
     client: Credentials,
     drain: Drain,
 }

@@ -36,7 +36,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// What is wrong now, as far as this adapter knows without asking the journal.
+    /// The current troubles, as far as this adapter knows them without asking the journal.
     pub fn troubles(&self) -> BTreeSet<Trouble> {
         let stats = supervisor_stats::stats();
         let certificates = self.metrics.certificates.all();

@@ -317,8 +317,8 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
     page.counter("adapter_checkpoints_given_up_total", &progress.given_up);
 }
 
-/// What is stored and changed, by the first two parts of the keys: for Kubernetes, by kind. Names of keys are not shown
-/// while authentication protects them.
+/// Writes the metrics of stored data and of changes, grouped by the first two parts of the keys: for Kubernetes, by
+/// kind. Names of keys are not shown while authentication protects them.
 fn by_part(page: &mut Page, shared: &Shared) {
     if shared.view.has_auth() {
         return;

@@ -26,7 +26,7 @@ pub trait HealthSource: Send + Sync + 'static {
     fn metrics(&self, with_users: bool) -> String;
     /// The adapter's position and the state hash there, as JSON.
     fn hash(&self) -> String;
-    /// What is stored below a prefix, by the next part of the keys, as JSON. The error says why it is not shown.
+    /// The usage below a prefix, grouped by the next part of the keys, as JSON; or the reason why it is not shown.
     fn usage(&self, _prefix: &str) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }

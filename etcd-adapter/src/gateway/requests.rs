@@ -59,7 +59,7 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
 pub struct Requests<B> {
     body: B,
     method: &'static Method,
-    /// What was read and not passed on yet.
+    /// Bytes of the body that were read and not passed on yet.
     text: BytesMut,
     object: Object,
     bytes_max: usize,

@@ -73,7 +73,7 @@ impl InMemory {
         self.store.lock().clone()
     }
 
-    /// What is left if the process is killed now: the store up to its last flush.
+    /// A copy of the data that would survive if the process were killed now: the store up to its last flush.
     pub fn killed(&self) -> InMemory {
         let left = self.memory().copy();
         left.crash();

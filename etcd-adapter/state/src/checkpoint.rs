@@ -218,7 +218,7 @@ pub enum Item {
 /// Reads a checkpoint, piece by piece.
 pub struct Decoder {
     stream: Decompressor<'static>,
-    /// What is decompressed and does not make a whole item yet.
+    /// Decompressed bytes that are not a whole item yet.
     rest: Vec<u8>,
     last: At,
     records: u64,

@@ -37,7 +37,7 @@ pub struct Shared {
     pub peers: Arc<Peers>,
     pub admission: Arc<dyn Admission>,
     pub limits: Limits,
-    /// What is left of [`NODE_INFLIGHT_BYTES`].
+    /// The unused part of [`NODE_INFLIGHT_BYTES`].
     pub inflight: Arc<Semaphore>,
     /// Of all journals that this node leads: the same times as `journal_append_commit_seconds`.
     pub append_latencies: Mutex<RecentLatencies>,

@@ -62,7 +62,8 @@ impl TailCursor {
             if self.next < mark.tail {
                 match self.read(mark).await {
                     Ok(run) => return Ok(run),
-                    // Trimmed after the marks were read and before the log was: start again with the new marks.
+                    // The journal was trimmed between reading the progress and reading the log. Retry with the new
+                    // progress.
                     Err(_) if self.was_trimmed() => continue,
                     Err(error) => return Err(TailEnd::Failed(error.to_string())),
                 }

@@ -83,7 +83,7 @@ impl Health {
         self.report().iter().all(|line| line.ready)
     }
 
-    /// What is wrong, as `trouble: reason`.
+    /// The current troubles, each as `trouble: reason`.
     pub fn troubles(&self) -> Vec<String> {
         let troubles = self.0.lock();
         troubles.values().filter_map(State::trouble).map(|(trouble, reason)| format!("{trouble}: {reason}")).collect()

@@ -29,7 +29,7 @@ pub struct Checkpoint {
     pub registered: Option<Registered>,
 }
 
-/// What is recorded of a checkpoint that is written completely.
+/// The metadata of a checkpoint that is written completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Registered {
     /// The last entry of the parent journal that the checkpoint covers.

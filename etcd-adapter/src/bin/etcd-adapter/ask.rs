@@ -48,7 +48,7 @@ struct Usage {
     clients: Vec<Client>,
 }
 
-/// What is stored below one part of the keys.
+/// The usage of all keys below one prefix.
 #[derive(Deserialize)]
 struct Part {
     part: String,

@@ -44,7 +44,7 @@ pub enum Mismatch {
     Differs(Position),
 }
 
-/// What is found of the local store.
+/// The condition of the local store at a start.
 enum Local {
     Usable(Store, Box<State>),
     Unusable,

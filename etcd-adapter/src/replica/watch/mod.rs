@@ -168,7 +168,7 @@ struct UnfinishedRevision {
     waiting: Vec<Item>,
 }
 
-/// What is queued for one session together, so that no revision is ever split.
+/// Events that enter the queue of one session together, so that no revision is ever split.
 #[derive(Default)]
 struct StagedEvents {
     items: Vec<Item>,
@@ -177,7 +177,7 @@ struct StagedEvents {
     bytes: usize,
 }
 
-/// What is published together, in order.
+/// One part of the changes that are published together. Parts are in the order of their revisions.
 enum Part {
     /// Changes of any number of revisions.
     Rows(Vec<Row>),

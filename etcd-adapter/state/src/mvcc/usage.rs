@@ -1,4 +1,4 @@
-//! What is stored, by the leading parts of the keys (disk usage, for keys).
+//! Usage by key prefix, as `du` shows it for directories.
 //!
 //! Kubernetes' keys are paths, such as `/registry/pods/default/web-0`. The index holds sums, so each part costs a few
 //! searches, however many keys it has.
@@ -39,7 +39,7 @@ pub fn leading_parts(key: &[u8], count: usize) -> &[u8] {
 }
 
 impl Index {
-    /// What is stored below a prefix, by the next part of the keys, in their order.
+    /// The usage below a prefix, grouped by the next part of the keys, in the order of the keys.
     pub fn usage(&self, prefix: &Bytes) -> Vec<Usage> {
         let all = below(prefix);
         let (mut usage, mut rest, mut from) = (Vec::new(), self.live_in(&all), prefix.clone());

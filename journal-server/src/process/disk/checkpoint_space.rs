@@ -18,7 +18,7 @@
 pub struct CheckpointSizes {
     /// The newest registered one; 0: there is none.
     pub newest: u64,
-    /// What is written of the next one.
+    /// Bytes of the next checkpoint that are written already.
     pub next: u64,
 }
 

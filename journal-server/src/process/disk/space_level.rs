@@ -8,7 +8,8 @@ use std::fmt;
 
 use crate::config;
 
-/// What is still admitted. Each level refuses all that the ones before it refuse.
+/// The free disk space, as a level that decides which writes are admitted. Each level also refuses all writes that the
+/// levels before it refuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum SpaceLevel {

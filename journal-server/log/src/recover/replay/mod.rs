@@ -584,7 +584,7 @@ impl Whole {
     }
 }
 
-/// What is known about the end of a segment's frames.
+/// Where the frames of a segment end, as far as recovery knows.
 enum FramesEnd {
     /// The next segment's header states it.
     Stated(SegmentHeader),
