@@ -121,7 +121,7 @@ pub(super) struct Pipe {
     pub ends: u8,
 }
 
-/// The writer waits while so many bytes are in flight in one direction.
+/// Limit on the bytes in flight in one direction. At the limit the writer waits, as with a full socket buffer.
 pub(super) const PIPE_BYTES: usize = 1 << 20;
 
 impl Wire {

@@ -15,10 +15,10 @@ use crate::auth::Credentials;
 use etcd_state::command::Command;
 use etcd_state::mvcc::{Answer, Member as StateMember};
 
-/// A learner may be promoted if its last status report (it sends one every second) is at most this old ...
+/// Maximum age of a learner's last status report for a promotion. A learner sends one every second.
 const LIVE_WITHIN: Duration = Duration::from_secs(3);
-/// ... and names an applied position at most this many positions below the report's own. So much is in progress at any
-/// moment.
+/// Maximum lag of a learner for a promotion: the positions between its last status report and the applied position in
+/// that report. It is not 0, because some entries are in progress at any moment.
 const BEHIND_MAX: u64 = 1000;
 
 /// Reasons why a learner was not promoted, as the metrics count them: the errors that clients get, or `other`.

@@ -156,7 +156,7 @@ impl Client {
         self.put_with(key, lease, 0).await
     }
 
-    /// Puts a value that ends with so many bytes that cannot be compressed.
+    /// Puts a value that ends with the given number of bytes that cannot be compressed.
     pub async fn put_with(&mut self, key: Bytes, lease: i64, bytes: usize) -> Outcome {
         let tag = self.tag();
         let mut noise = vec![0; bytes];

@@ -71,7 +71,7 @@ impl Layout {
     }
 }
 
-/// The levels of branch pages above so many leaves, from the lowest: the number of children, and of pages.
+/// The levels of branch pages above the given number of leaves, from the lowest: the number of children, and of pages.
 fn levels(leaves: u64) -> impl Iterator<Item = (u64, u64)> {
     let mut children = leaves;
     std::iter::from_fn(move || {

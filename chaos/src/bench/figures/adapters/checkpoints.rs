@@ -17,7 +17,8 @@ pub const NAMES: [&str; 3] = ["checkpoint_p99", "checkpoint_rate", "checkpoint_d
 const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
 const CLIENTS: usize = 256;
-/// Old versions are removed so often. Kubernetes does it every five minutes, and writes much less in a second.
+/// Interval between two compactions. Kubernetes compacts every five minutes, but it writes much more slowly than this
+/// benchmark.
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
 /// Longest time until the next checkpoint begins, or ends.
 const TIMEOUT: Duration = Duration::from_secs(600);
