@@ -336,7 +336,7 @@ fn read_error(part: &Part, error: anyhow::Error) -> TailError {
     if error.is::<object_store::Error>() {
         return unavailable(error);
     }
-    tracing::error!("{error:#}");
+    tracing::error!("a part of the archive cannot be read: {error:#}");
     TailError::Gap { start: part.to }
 }
 

@@ -93,7 +93,7 @@ fn code_of(error: &anyhow::Error) -> ExitCode {
     if let Some(standby::AdapterExited(status)) = error.downcast_ref() {
         return status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from);
     }
-    tracing::error!("{error:#}");
+    tracing::error!("the adapter exits with an error: {error:#}");
     match is_for_good(error) {
         true => ExitCode::from(standby::FOR_GOOD),
         false => ExitCode::FAILURE,
