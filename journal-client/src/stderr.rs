@@ -5,7 +5,8 @@
 //! counted.
 //!
 //! `tracing-appender` does not do that: it limits the number of lines and not their bytes, logs nothing about what it
-//! dropped, and flushes when a guard is dropped, which `process::exit` never does. [`flush`] flushes before that.
+//! dropped, and flushes when a guard is dropped, which `process::exit` never does. [`flush`] flushes before that
+//! (`docs/adr/0027-own-log-writer.md`).
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
