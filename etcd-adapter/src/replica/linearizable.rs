@@ -1,8 +1,12 @@
 //! Linearizable reads (ReadIndex): one request to the journal confirms all the reads that wait. Each read is answered
 //! once this adapter has applied everything up to the confirmed tail.
 //!
-//! An answer counts only for reads that arrived before its request was sent. No clock decides anything: the leader is
-//! asked every time, and confirms its leadership by a quorum round.
+//! An answer counts only for reads that arrived before its request was sent. No clock decides anything: the leader
+//! confirms its leadership by a quorum round for every request.
+//!
+//! If commands wait to be sent, this adapter's next entry confirms the read instead ([`Proposer::confirm_read`]). That
+//! entry is first sent after the read arrived, so it follows every write that was acknowledged before the read. If it
+//! is not applied within 50 ms, the read falls back to a request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
