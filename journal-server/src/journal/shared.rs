@@ -1,4 +1,7 @@
-//! What the groups of a node share, and the limits of what they hold.
+//! The resources that all groups of a node share, and the limits on their memory.
+//!
+//! Two limits on undecided entries give clients backpressure: [`NODE_INFLIGHT_BYTES`] for the whole node, and
+//! `Limits::stream_bytes` for each append stream. At either limit the node reads no more entries from a stream.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;

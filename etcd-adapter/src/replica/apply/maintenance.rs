@@ -1,4 +1,12 @@
-//! What apply does between entries: flushes the store, serves snapshots, and drops what compactions made unreadable.
+//! Maintenance between entries: apply flushes the store, opens snapshots, and drops compacted versions.
+//!
+//! A compaction frees nothing at once. Its versions are dropped in two steps:
+//!
+//! 1. The index forgets them, which frees memory. This begins 10 s after the compaction (`FORGET_AFTER` in `config/`),
+//!    so that reads under way can finish, and only once the compaction is flushed. It pauses while a snapshot or a
+//!    content hash walks the index.
+//! 2. A sweep deletes their rows, which frees space in the store. No sweep begins while a snapshot is open, so a
+//!    checkpoint or a backup delays this step until it ends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

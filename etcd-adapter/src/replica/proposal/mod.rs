@@ -3,6 +3,10 @@
 //! [`Proposer`] is the handle: it takes commands and waits for their replies. One task ([`Proposals`]) packs waiting
 //! commands into entries and sends them; the applier reports what became of them. A reply comes from apply, never
 //! from the append. A command takes effect at most once, whatever happens to connections, leaders and processes.
+//!
+//! Backpressure: commands that wait for their replies share a budget of 64 MiB. Further commands, up to 256 MiB, queue
+//! for that budget until their request timeout. A command beyond that limit or that timeout is refused with
+//! [`ProposeError::TooMany`].
 
 mod outbox;
 mod task;

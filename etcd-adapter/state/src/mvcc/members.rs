@@ -2,9 +2,9 @@
 //!
 //! A **producer** is one member from one `Hello` to the next. An adapter sends a `Hello` at each start, after an outage
 //! of the journal, and after a refusal for lack of space. The id of a producer is the position of its `Hello`. Apply
-//! takes exactly the entry `last + 1` of a live producer and skips everything else, so an entry that is sent twice or
-//! delayed takes effect at most once. A `Hello` is a compare-and-set on the current producer of its name: it ends the
-//! previous producer on all adapters at the same position.
+//! takes exactly the entry `last + 1` of a live producer and skips everything else (`admit` in `apply.rs`), so an entry
+//! that is sent twice or delayed takes effect at most once. A `Hello` is a compare-and-set on the current producer of
+//! its name: it ends the previous producer on all adapters at the same position.
 //!
 //! A **member** is a line of MemberList. There is one for each name that a producer had, and one for each member that
 //! an operator added. As in etcd, it stays when its process ends, until it is removed. A `Hello` with the URLs of an

@@ -1,7 +1,16 @@
 //! Slow disk detection: rates a disk that answers slowly or not at all, and decides what to do about it.
 //!
+//! | A sync takes, by default | Health | Reaction |
+//! |---|---|---|
+//! | 100 ms (`disk-degraded`) | degraded | The node logs and reports it. |
+//! | 1 s (`disk-slow`) | slow | The node transfers its leaderships to healthier nodes, at most once a minute. |
+//! | 10 s (`disk-failed`), and has not returned | failed | The node exits with code 5. |
+//!
+//! This file only decides. `Disk::watch_health` logs and exits, and the task in `node/` that exchanges health reports
+//! with the peers transfers the leaderships.
+//!
 //! Pure: the inputs are the latency of each sync, the age of the oldest sync under way, and the disk health that the
-//! peers report. Shared storage slows every node at once, so a node leaves only while a majority of its peers is well.
+//! peers report. Shared storage slows every node at once, so a node exits only while a majority without it is healthy.
 
 use std::fmt;
 use std::time::Duration;
