@@ -66,12 +66,12 @@ impl HoleFacts {
     }
 
     /// Whether any member never had the entry. If none did, the voters in force need not be looked up.
-    pub fn is_open(&self, answers: &[PeerAnswer]) -> bool {
-        self.never_had(answers).next().is_some()
+    pub fn is_ruled_out_by_any(&self, answers: &[PeerAnswer]) -> bool {
+        self.ruled_out_by(answers).next().is_some()
     }
 
     /// The members that never had the entry, and their votes.
-    fn never_had<'a>(&'a self, answers: &'a [PeerAnswer]) -> impl Iterator<Item = (u64, Vote)> + 'a {
+    fn ruled_out_by<'a>(&'a self, answers: &'a [PeerAnswer]) -> impl Iterator<Item = (u64, Vote)> + 'a {
         let bound = self.acknowledged_upto();
         answers.iter().filter_map(move |answer| {
             let state = answer.state.as_ref().ok()?;
@@ -83,7 +83,7 @@ impl HoleFacts {
     pub fn rule(&self, answers: &[PeerAnswer]) -> Decision {
         let mut without = BTreeSet::new();
         let mut newest: Option<Vote> = None;
-        for (node, vote) in self.never_had(answers) {
+        for (node, vote) in self.ruled_out_by(answers) {
             without.insert(node);
             newest = newest.filter(|newest| newest.term >= vote.term).or(Some(vote));
         }
@@ -156,7 +156,7 @@ mod tests {
     const THREE: &[&[u64]] = &[&[1, 2, 3]];
 
     #[test]
-    fn two_of_three_that_never_had_it_are_enough_and_one_is_not() {
+    fn two_of_three_voters_must_rule_the_entry_out() {
         let shorter = LogId::new(5, 9);
         assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), answer(3, 7, shorter)]), cut(3, 7));
         assert_eq!(case(THREE).rule(&[answer(2, 6, shorter)]), Decision::Wait);

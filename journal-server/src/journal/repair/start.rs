@@ -131,7 +131,7 @@ async fn cut(
 ) -> io::Result<bool> {
     let vote = look(shared, log, Damaged::vote).await?;
     let mut facts = HoleFacts::new(&hole, vote, Vec::new());
-    if !facts.is_open(answers) {
+    if !facts.is_ruled_out_by_any(answers) {
         return Ok(false);
     }
     if voters.as_ref().is_none_or(|(below, _)| *below != hole.first) {
