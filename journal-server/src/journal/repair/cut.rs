@@ -1,34 +1,51 @@
-//! When may a node give up an entry that it held and cannot read any more? Pure.
+//! Decides whether a node may cut a damaged entry that no peer can return. Pure.
 //!
-//! An entry E, damaged here, may have been acknowledged by this node. If a leader counted that acknowledgement, E may
-//! be committed, and cutting E could lose it. So E is cut only if it is certain that no leader has counted, or can ever
-//! count, this node's copy.
+//! This node may have acknowledged the damaged entry E. If a leader counted that acknowledgement, E may be committed,
+//! and cutting E could lose it. So E is cut only if it is certain that no leader has counted, or can ever count, this
+//! node's copy.
 //!
-//! **The rule.** Let `b` be the newest term in which this node may have acknowledged E: the term of E, or
-//! that of the node's own durable vote if the vote is a leader's (a node acknowledges only under such a
-//! vote; a vote that is a mere promise to a candidate has acknowledged nothing in its term). A voter
-//! *never had it* if its log lacks E while its durable vote is of a term above `b`. E may be cut if,
-//! without those voters, no set of the voters in force below E has a majority left. Before the cut the
-//! node makes the newest of their votes its own.
+//! # The rule
 //!
-//! **Why this is safe.** Assume that a leader L of term `t` has E committed, counting this node.
-//! - If `t` > `b`: this node acknowledges nothing above `b` before it stores E anew. So L did not count it.
-//! - If `t` <= `b`: E needs a majority of at least one set of voters in force below it. (One is enough where E itself
-//!   ends a change of voters: from that entry on the new set decides alone, and it is one of the two below. Any other
-//!   set takes over only through a joint one, whose entry needs a majority of the older set too.) So one of the voters
-//!   that never had it, V, has acknowledged E in term `t`. V has since voted in a term above `b` >= `t`, and cannot
-//!   have acknowledged E in term `t` after that vote. So it did before, and a leader M of a term above `t`, whose log
-//!   lacks E, removed E from V's log. But the log of every leader above `t` holds what was committed in `t`. A
-//!   contradiction; and V, bound by its vote, gives no such acknowledgement later.
-//! - V's *durable* vote and log count, because both must outlive a crash of V.
-//! - The vote that this node stores keeps it from acknowledging anything again to a leader of a term up to `b`, which
-//!   might believe that this node still has E.
+//! `b` is the newest term in which this node may have acknowledged E. It is the higher of two terms:
 //!
-//! It is not enough that the voter's term is above the term of E, because a later leader, which still leads, may have
-//! sent E again: it has this node's acknowledgement and lacks only V's.
+//! - The term of the last entry of the hole that begins with E. The term of E is not above it.
+//! - The term of this node's durable vote, if that vote is for an established leader (`committed`). If it is only a
+//!   promise to a candidate, the term before it, because a node acknowledges entries only to an established leader.
 //!
-//! In a hole of several positions only the first one is judged, because the others cannot be committed without it. The
-//! voters in force are those of the last membership below it: in the same log, by the chain.
+//! A voter *rules E out* if its durable vote has a term above `b`, and its log lacks E: the log ends before the
+//! position of E, or has another entry there. A log that is trimmed or damaged there proves nothing.
+//!
+//! The *voter sets* are those of the last membership below E: one set, or two during a change (joint consensus). That
+//! membership is in the same log as E, as the chain proves.
+//!
+//! E may be cut if every majority of every voter set contains a voter that rules E out. Before the cut, this node
+//! stores the newest vote of those voters as its own.
+//!
+//! # Why this is safe
+//!
+//! Assume that a leader of term `t` commits E, and counts this node's acknowledgement.
+//!
+//! - Case `t` > `b`. This node has acknowledged nothing in term `t`, and will not acknowledge E before it has stored E
+//!   again. So the leader did not count the damaged copy.
+//! - Case `t` <= `b`.
+//!   1. A majority of at least one voter set has acknowledged E in term `t`. (If E itself ends a change of voters, the
+//!      new set decides alone, but it is one of the two voter sets. Any other set takes over only through a joint
+//!      membership, whose entry also needs a majority of the older set.)
+//!   2. By the rule, this majority contains a voter V that rules E out.
+//!   3. V has voted in a term above `b`, and so above `t`. After that vote V cannot acknowledge anything in term `t`,
+//!      neither so far nor later. So V acknowledged E before that vote.
+//!   4. V lacks E now. So a leader of a term above `t`, whose log lacks E, has removed E from the log of V.
+//!   5. But every leader of a term above `t` holds all entries that were committed in `t`. This is a contradiction.
+//!
+//! Only the *durable* vote and log of V count, because both must survive a crash of V.
+//!
+//! The vote that this node stores keeps it from acknowledging anything more to a leader of a term up to `b`. Such a
+//! leader might believe that this node still has E.
+//!
+//! It is not enough that the term of V is above the term of E. A later leader, which still leads, may have sent E
+//! again. It may have this node's acknowledgement already, and wait only for that of V.
+//!
+//! In a hole of several positions, E is the first one. The others cannot be committed without it.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +58,7 @@ use journal_log::{Hole, LogId, Vote};
 pub struct HoleFacts {
     /// First position of the lowest hole.
     pub first: u64,
-    /// The id there, where it is known.
+    /// The log id at `first`, if it is known.
     pub identity: Option<LogId>,
     /// The last id of the hole: no entry in it is of a later term.
     pub after: LogId,
@@ -65,12 +82,13 @@ impl HoleFacts {
         HoleFacts { first: hole.first, identity, after: hole.after, vote, voters }
     }
 
-    /// Whether any member never had the entry. If none did, the voters in force need not be looked up.
+    /// Whether at least one member rules the entry out. If none does, the entry cannot be cut, and the caller need not
+    /// look up the voter sets.
     pub fn is_ruled_out_by_any(&self, answers: &[PeerAnswer]) -> bool {
         self.ruled_out_by(answers).next().is_some()
     }
 
-    /// The members that never had the entry, and their votes.
+    /// The members that rule the entry out, and their votes.
     fn ruled_out_by<'a>(&'a self, answers: &'a [PeerAnswer]) -> impl Iterator<Item = (u64, Vote)> + 'a {
         let bound = self.acknowledged_upto();
         answers.iter().filter_map(move |answer| {
@@ -80,6 +98,7 @@ impl HoleFacts {
         })
     }
 
+    /// Applies the rule to the answers of the other members.
     pub fn rule(&self, answers: &[PeerAnswer]) -> Decision {
         let mut without = BTreeSet::new();
         let mut newest: Option<Vote> = None;
@@ -93,13 +112,13 @@ impl HoleFacts {
         };
         let all_blocked = !self.voters.is_empty() && self.voters.iter().all(blocked);
         match newest {
-            // Stored as a promise only: the leader of that term has to prove itself to this node as to any other.
+            // Store the vote as a promise only, because this node has not heard from a leader of that term itself.
             Some(vote) if all_blocked => Decision::Cut { vote: Vote { committed: false, ..vote } },
             _ => Decision::Wait,
         }
     }
 
-    /// The newest term in which this node may have acknowledged anything.
+    /// The newest term in which this node may have acknowledged anything: `b` in the rule.
     fn acknowledged_upto(&self) -> u64 {
         let own = match self.vote {
             Some(vote) if vote.committed => vote.term,
@@ -109,6 +128,7 @@ impl HoleFacts {
         own.max(self.after.term)
     }
 
+    /// Whether a member's answer proves that its log lacks the entry.
     fn lacks(&self, state: &Answer) -> bool {
         if state.last.is_none_or(|last| last.position < self.first) {
             return true;
@@ -117,7 +137,7 @@ impl HoleFacts {
         match (there, self.identity) {
             (Some(there), Some(own)) => there != own,
             (Some(there), None) => there.term > self.after.term,
-            // Damaged there too, or missing in the answer.
+            // The entry is damaged on that member, too, or its answer does not include the position.
             (None, _) => false,
         }
     }
