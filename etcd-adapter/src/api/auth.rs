@@ -78,7 +78,7 @@ impl AuthService {
             });
             let user = user.ok_or(status::AUTH_NOT_ENABLED)?.ok_or(status::AUTH_FAILED)?;
             let hash = user.password.ok_or(status::NO_PASSWORD_USER)?;
-            if !shared.passwords.fits(password.to_owned(), hash).await {
+            if !shared.passwords.matches(password.to_owned(), hash).await {
                 return Err(status::AUTH_FAILED.into());
             }
             if let Some(token) = shared.tokens.issue(shared, name, revision).await? {

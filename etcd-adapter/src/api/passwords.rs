@@ -44,7 +44,7 @@ impl Passwords {
     }
 
     /// Whether a password has this hash.
-    pub async fn fits(&self, password: String, hash: PasswordHash) -> bool {
+    pub async fn matches(&self, password: String, hash: PasswordHash) -> bool {
         self.compute(move || bcrypt::verify(password, &hash.0).ok()).await.unwrap_or(false)
     }
 
@@ -65,19 +65,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_hash_fits_its_password_and_no_other() {
+    async fn a_hash_matches_only_its_own_password() {
         let passwords = Passwords::new(4, Drive::Threads, Random::default());
         let longest = "ä".repeat(PASSWORD_BYTES_MAX / 2);
         for password in ["", "secret", &longest] {
             let hash = passwords.hash(password.to_owned()).await.unwrap();
             assert!(hash.0.starts_with("$2a$04$") && hash != passwords.hash(password.to_owned()).await.unwrap());
-            assert!(passwords.fits(password.to_owned(), hash.clone()).await);
-            assert!(!passwords.fits("other".to_owned(), hash).await);
+            assert!(passwords.matches(password.to_owned(), hash.clone()).await);
+            assert!(!passwords.matches("other".to_owned(), hash).await);
         }
         assert_eq!(passwords.hash(longest + "x").await, Err(TooLong));
         // Hashed by the library that etcd uses.
         let hash = PasswordHash("$2a$04$9.MHZxBm.l910O95jq7IlOc6X7ghJdrnaSH1AZofIaDNIKR5aAPX.".into());
-        assert!(passwords.fits("a secret".into(), hash).await);
-        assert!(!passwords.fits(String::new(), PasswordHash::default()).await, "an empty hash fits nothing");
+        assert!(passwords.matches("a secret".into(), hash).await);
+        assert!(!passwords.matches(String::new(), PasswordHash::default()).await, "no password matches an empty hash");
     }
 }
