@@ -21,13 +21,13 @@ pub struct Passwords {
     drive: Drive,
     random: Random,
     /// One for each hash that may be computed at the same time.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Passwords {
     pub fn new(cost: u32, drive: Drive, random: Random) -> Passwords {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        Passwords { cost, drive, random, places: Arc::new(Semaphore::new((processors / 2).max(1))) }
+        Passwords { cost, drive, random, permits: Arc::new(Semaphore::new((processors / 2).max(1))) }
     }
 
     /// Hashes a password with a new salt.
@@ -50,10 +50,10 @@ impl Passwords {
 
     /// Computes a hash. `None` if it fails or the process ends.
     async fn compute<T: Send + 'static>(&self, hash: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
-        let place = self.places.clone().acquire_owned().await.ok()?;
-        // A hash that was begun is finished even if its client has gone, so it keeps its place.
+        let permit = self.permits.clone().acquire_owned().await.ok()?;
+        // A hash that was begun is finished even if its client has gone, so it keeps its permit.
         let hash = move || {
-            let _place = place;
+            let _permit = permit;
             hash()
         };
         self.drive.run(hash).await.flatten()
