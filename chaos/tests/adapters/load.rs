@@ -1,4 +1,4 @@
-//! `chaos load` as users and scripts run it.
+//! Runs the program `chaos load`, as users and scripts do.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -11,8 +11,9 @@ use crate::support::Deployment;
 
 const RATE: u64 = 500;
 
-/// Only few operations of a closed loop wait during a pause of the server, but in an open loop the pause counts for
-/// all operations that are due during it.
+/// The server pauses for 400 ms. A closed loop sends nothing new meanwhile, so only one operation of each client is
+/// slow. An open loop has a fixed rate, so every operation that is due during the pause is slow (no coordinated
+/// omission).
 #[tokio::test]
 async fn an_open_loop_measures_the_whole_cost_of_a_pause() {
     let deployment = Deployment::ephemeral().await;

@@ -1,4 +1,5 @@
-//! A node that had caught up and then died becomes a voter.
+//! An operator promotes a learner that had caught up and then died. The promotion must wait until the learner is back,
+//! and the cluster must accept writes meanwhile.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ async fn a_dead_learner_becomes_a_voter_only_after_its_return() {
     let added = admin.change_members(Change::AddLearner { address: learner.endpoint().to_string() }).await.unwrap();
     carried_out(&admin, &added).await;
 
-    // With this voter, three of four nodes would have to be up.
+    // Kill the learner and one of the three voters. If the learner became a voter now, a majority would be three of
+    // four nodes, and only two are up.
     learner.kill9();
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     let (_, follower) = cluster.others(leader).find(|(number, _)| *number != 3).unwrap();

@@ -1,5 +1,5 @@
-//! Password hashing (bcrypt). A hash takes tens of milliseconds of a processor, on purpose. So hashes are computed on
-//! threads of their own, and few at a time: clients that log in must not stop those that work.
+//! Password hashing (bcrypt). By design, one hash takes tens of milliseconds of CPU time. So hashes are computed on
+//! separate threads, and on half of the cores at most, because logins must not delay other requests.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::replica::env::{Drive, Random};
 /// Longest password in bytes. bcrypt would ignore the rest.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Why a password cannot be hashed, in the words of etcd's library.
+/// Why a password cannot be hashed, with the message of etcd's bcrypt library.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("bcrypt: password length exceeds 72 bytes")]
 pub struct TooLong;
@@ -20,7 +20,7 @@ pub struct Passwords {
     cost: u32,
     drive: Drive,
     random: Random,
-    /// One for each hash that may be computed at the same time.
+    /// One permit for each hash that may be computed at the same time.
     permits: Arc<Semaphore>,
 }
 
@@ -39,11 +39,11 @@ impl Passwords {
         salt.chunks_mut(8).for_each(|part| part.copy_from_slice(&self.random.next().to_ne_bytes()));
         let cost = self.cost;
         let hashed = self.compute(move || bcrypt::hash_with_salt(password, cost, salt).ok()).await;
-        // The version that etcd writes.
+        // etcd writes hashes with the prefix `$2a$`.
         Ok(PasswordHash(hashed.map(|hashed| hashed.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default()))
     }
 
-    /// Whether a password has this hash.
+    /// Whether the password matches the hash.
     pub async fn matches(&self, password: String, hash: PasswordHash) -> bool {
         self.compute(move || bcrypt::verify(password, &hash.0).ok()).await.unwrap_or(false)
     }
@@ -51,7 +51,7 @@ impl Passwords {
     /// Computes a hash. `None` if it fails or the process ends.
     async fn compute<T: Send + 'static>(&self, hash: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
         let permit = self.permits.clone().acquire_owned().await.ok()?;
-        // A hash that was begun is finished even if its client has gone, so it keeps its permit.
+        // Move the permit into the closure, because the computation continues even if the client disconnects.
         let hash = move || {
             let _permit = permit;
             hash()
@@ -75,7 +75,7 @@ mod tests {
             assert!(!passwords.matches("other".to_owned(), hash).await);
         }
         assert_eq!(passwords.hash(longest + "x").await, Err(TooLong));
-        // Hashed by the library that etcd uses.
+        // This hash comes from the library that etcd uses.
         let hash = PasswordHash("$2a$04$9.MHZxBm.l910O95jq7IlOc6X7ghJdrnaSH1AZofIaDNIKR5aAPX.".into());
         assert!(passwords.matches("a secret".into(), hash).await);
         assert!(!passwords.matches(String::new(), PasswordHash::default()).await, "no password matches an empty hash");

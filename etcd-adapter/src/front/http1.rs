@@ -1,7 +1,7 @@
-//! HTTP/1.1, through hyper, with the limits that the HTTP/2 server has built in.
+//! Serves HTTP/1.1 with hyper, and enforces the same limits as the HTTP/2 server.
 //!
-//! The memory of a large response is held until the client has read it. If others wait for that memory and the client
-//! does not read, the connection is closed, because it has only one response at a time.
+//! A large response holds answer memory until the client has read the response. If the client stops reading while other
+//! responses wait for memory, the server closes the connection, because HTTP/1.1 cannot cancel a single response.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -25,13 +25,14 @@ use tonic::body::Body;
 use crate::memory::ResponseMemory;
 use crate::memory::answers::{PAYER, Payer};
 
-/// Time for the headers of the next request, as in etcd. It includes the time without a request, and clients keep idle
-/// connections for minutes.
+/// Timeout for reading the headers of the next request, as in etcd. It is long because it includes the idle time
+/// between requests, and clients keep idle connections for minutes.
 const HEADERS_MAX: Duration = Duration::from_secs(300);
-/// Bytes of headers that are accepted, and of output that waits for the client. Some clients send 80 KiB of metadata.
+/// Limit on the headers of a request, and on buffered output, in bytes. Some clients send 80 KiB of metadata.
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// Serves a connection until the client closes it. Once `leaving` is cancelled, it ends after the present request.
+/// Serves a connection until the client closes it. Once `leaving` is cancelled, the connection closes after the current
+/// request.
 pub async fn serve<I, F>(io: I, leaving: &CancellationToken, respond: impl Fn(Request<Incoming>) -> F) -> io::Result<()>
 where
     I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -44,7 +45,8 @@ where
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADERS_MAX).max_buf_size(BUFFER_BYTES);
-    // As etcd writes them, because some simple clients compare them letter by letter.
+    // Write header names in title case (`Content-Type`), as etcd does, because some simple clients compare them
+    // case-sensitively.
     builder.title_case_headers(true);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
     let serving = async {
@@ -74,11 +76,11 @@ where
     PAYER.scope(Payer::default(), serving).await
 }
 
-/// The body of a response. It reports how the client reads it.
+/// The body of a response. It reports to the memory budget how many bytes were sent.
 struct SentBody {
     body: Body,
     held: Option<ResponseMemory>,
-    /// Length of the last frame, until the next one is asked for.
+    /// Length of the last frame. It counts as sent when hyper polls for the next one.
     frame_bytes: usize,
 }
 

@@ -1,18 +1,21 @@
-//! The portable form of a state: everything that can be read at or above its compact revision, as a stream of bytes.
+//! The format of a checkpoint: a state as a stream of bytes, with everything that can be read at or above its compact
+//! revision.
 //!
-//! The stream begins with the records of the state ([`MetaKey`]), in any order, and goes on with its rows, in theirs. It
-//! is compressed with zstd and cut into pieces anywhere, so that a row of any size fits. The last piece is the
-//! [`Manifest`], which says what the reader must find.
+//! The stream begins with the records, in any order: leases, members and the other parts of the state that have no
+//! revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by their places ([`At`]). The stream is
+//! compressed with zstd and cut into pieces at any byte, so a row may be larger than a piece. The last piece is the
+//! [`Manifest`], with the counts and hashes that a reader verifies.
 //!
 //! ```text
 //! piece    = 1, a part of the compressed stream  |  2, the manifest
 //! stream   = records and rows, then 0
 //! record   = 1, key, value
-//! row      = 2, revision above the last row's, number within it, key, create±, version, lease±, value
-//! deletion = 3, revision above the last row's, number within it, key
+//! row      = 2, revision delta, sub, key, create±, version, lease±, value
+//! deletion = 3, revision delta, sub, key
 //! ```
 //!
-//! Numbers and lengths are written as in entries ([`crate::command::wire`]).
+//! `revision delta` is the row's revision minus that of the previous row, and `sub` is the row's number within its
+//! revision. `±` marks a signed number. Numbers and lengths are written as in entries ([`crate::command::wire`]).
 
 use std::io;
 
@@ -26,11 +29,11 @@ use crate::mvcc::{At, Key, MetaKey, Revision, Row};
 
 /// The largest piece, in bytes.
 pub const PIECE_BYTES: usize = 256 << 10;
-/// Fast enough for a store of some gigabytes, and half the size of what Kubernetes writes.
+/// The zstd level. Level 1 is fast enough for a store of some gigabytes, and halves the size of Kubernetes' objects.
 const COMPRESSION_LEVEL: i32 = 1;
-/// The longest record or row. Entries are shorter.
+/// Limit on one record or row when reading, in bytes. No valid row reaches it, because journal entries are shorter.
 const ITEM_BYTES_MAX: usize = 256 << 20;
-/// Bytes that are decompressed at once, or a little more, so that a small piece cannot take much memory.
+/// Approximate number of bytes that one step decompresses. Limited because a small piece may expand to very many bytes.
 const STEP_BYTES: usize = 256 << 10;
 
 const PART: u8 = 1;
@@ -44,7 +47,7 @@ const DELETION: u8 = 3;
 /// The version of the manifest and of the stream.
 const FORMAT: u8 = 1;
 
-/// What a checkpoint says of itself.
+/// The last piece of a checkpoint: its position, and the counts and hashes of its content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
     /// The last entry that the checkpoint covers, and the checksum of its payload. An imported state has no such entry:
@@ -72,7 +75,7 @@ pub enum Unreadable {
     Compression(#[from] io::Error),
     #[error("it is of format {0}, which this program does not know: upgrade it")]
     Format(u8),
-    #[error("its {what} are {found}, and it should have {expected}")]
+    #[error("it has {found} {what}, but its manifest lists {expected}")]
     Incomplete { what: &'static str, found: u64, expected: u64 },
     #[error("something follows its end")]
     Longer,
@@ -94,7 +97,8 @@ impl Encoder {
         Encoder::with_pieces_of(PIECE_BYTES)
     }
 
-    /// Cuts into smaller pieces, where nothing longer can be kept.
+    /// Like [`Encoder::new`], with pieces of at most `bytes_max`, for a journal whose entries must be shorter than
+    /// [`PIECE_BYTES`].
     pub fn with_pieces_of(bytes_max: usize) -> io::Result<Encoder> {
         let stream = Compressor::new(vec![PART], COMPRESSION_LEVEL)?;
         let piece_bytes = bytes_max.clamp(2, PIECE_BYTES);
@@ -111,7 +115,7 @@ impl Encoder {
         self.write()
     }
 
-    /// Adds the next row in the order of places.
+    /// Adds one row. Rows must be added in the order of their places: by revision, then by their number within it.
     pub fn row(&mut self, row: &Row) -> io::Result<()> {
         debug_assert!(row.at.main >= self.last, "rows come in order");
         self.rows += 1;
@@ -143,7 +147,7 @@ impl Encoder {
         (written.len() >= self.piece_bytes).then(|| cut(written, self.piece_bytes))
     }
 
-    /// Ends the stream. Returns the last pieces; the counts in the manifest need not be filled in.
+    /// Ends the stream. Returns the last pieces; this call fills in the counts of the manifest.
     pub fn finish(mut self, manifest: Manifest) -> io::Result<Vec<Bytes>> {
         self.item.push(END);
         self.write()?;
@@ -182,7 +186,7 @@ impl Manifest {
         out.into()
     }
 
-    /// Reads the last piece of a checkpoint. None if the piece is another one.
+    /// Reads the last piece of a checkpoint. Returns `None` for any other piece.
     pub fn decode(piece: &Bytes) -> Result<Option<Manifest>, Unreadable> {
         let mut reader = FieldReader::new(piece.clone());
         if reader.byte()? != MANIFEST {
@@ -255,7 +259,7 @@ impl Decoder {
             self.stream.run(&mut from, &mut out).map_err(Unreadable::from)?;
             let is_full = out.pos() == out.capacity();
             self.items(take)?;
-            // A full buffer may leave something in the decompressor.
+            // If the buffer was filled, the decompressor may hold more output.
             if from.pos() == piece.len() - 1 && !is_full {
                 return Ok(None);
             }

@@ -1,4 +1,6 @@
-//! etcd's rules of KV, where the adapter's API layer has a part in them.
+//! Tests of the rules of etcd's KV service that the adapter's API layer helps to implement.
+//!
+//! A prefix of a test's name, such as `hdr_2` or `kv_r2`, is the id of the row in `docs/SURFACE.md` that it proves.
 
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::range_request::{SortOrder, SortTarget};
@@ -112,7 +114,7 @@ async fn kv_r2_a_streamed_range_is_the_range_in_pieces() {
 #[tokio::test]
 async fn kv_r2_a_streamed_range_ends_where_a_compaction_overtakes_it() {
     let mut world = World::new().await;
-    // More than the buffers hold while the client does not read.
+    // Write more than the buffers can hold, so that the stream stalls while the client does not read.
     let value = "x".repeat(500_000);
     for number in 0..30 {
         world.put(&format!("s/{number:02}"), &value).await;

@@ -1,8 +1,8 @@
 //! Proposals: packs client commands into journal entries (batching), and returns the replies that apply computes.
 //!
 //! [`Proposer`] is the handle: it takes commands and waits for their replies. One task ([`Proposals`]) packs waiting
-//! commands into entries and sends them; the applier reports what became of them. A reply comes from apply, never
-//! from the append. A command takes effect at most once, whatever happens to connections, leaders and processes.
+//! commands into entries and sends them; the applier reports their outcomes. A reply comes from apply, never from the
+//! append. A command takes effect at most once, whatever happens to connections, leaders and processes.
 //!
 //! Backpressure: commands that wait for their replies share a budget of 64 MiB. Further commands, up to 256 MiB, queue
 //! for that budget until their request timeout. A command beyond that limit or that timeout is refused with
@@ -29,14 +29,15 @@ pub use task::{EndReason, Proposals, SelfDescription};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
 
-/// Bytes of commands that callers may have waiting or under way together (backpressure). The same limit holds for
-/// commands that were sent and are not applied yet, even if their callers gave up.
+/// The budget for all commands whose callers wait for a reply, in bytes (backpressure). Commands that were sent and are
+/// not applied yet have a second limit of the same size, because they stay in memory after their callers give up.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Bytes of commands that may queue for that budget. Limited, because each command is held in memory meanwhile.
 const QUEUED_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
-/// Time within which a command of the adapter's own must be sent. After that it is dropped.
+/// Time after which a command from [`Proposer::submit`] is dropped if it is not sent yet.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which the journal counts as out of space after a refusal, if no other command is sent.
+/// Time after a refusal for lack of space during which [`Proposer::is_out_of_space`] is true, unless the journal
+/// accepts an ordinary command before.
 const OUT_OF_SPACE_MAX: Duration = Duration::from_secs(60);
 /// Bytes that a command costs beside its contents.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
@@ -48,7 +49,7 @@ const TEXT_OVERHEAD_BYTES: usize = 8;
 /// Why a command has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProposeError {
-    /// No reply within the request timeout. The command may still take effect within that same time again.
+    /// No reply arrived within the request timeout. The command may still take effect during one more request timeout.
     Timeout,
     /// The journal refuses the command for lack of space. The command is not in the journal.
     OutOfSpace,
@@ -99,11 +100,13 @@ struct Inbox {
     readers: Vec<oneshot::Sender<()>>,
     /// The next entry is to contain a status report, and is sent even if no command waits.
     report_due: bool,
-    /// What the task must do because of the applier's reports.
+    /// The action that the applier's reports require of the task.
     action: Option<Action>,
-    /// Until then ordinary commands are refused for lack of space.
+    /// Until this time, the adapter itself refuses ordinary commands, because the journal has just reported a lack of
+    /// space.
     out_of_space_until: Option<Instant>,
-    /// When the journal last refused a command for lack of space. None once it took a later one.
+    /// When the journal last refused a command for lack of space. Reset to `None` when an ordinary command that was
+    /// sent after that time is applied.
     out_of_space: Option<Instant>,
     last_applied: Option<Instant>,
     stopped: bool,
@@ -120,7 +123,8 @@ impl Proposer {
         self.ask(command, caller, Waiter::WaitsUntil).await
     }
 
-    /// Proposes a command of the adapter's own, also while clients are served by another adapter.
+    /// Like [`Proposer::propose`], for a command that the adapter itself issues. It is sent even during a failover,
+    /// when the commands of clients are refused.
     pub async fn propose_here(&self, command: Command) -> ProposeResult {
         self.ask(command, None, Waiter::StaysUntil).await
     }
@@ -172,8 +176,8 @@ impl Proposer {
     }
 
     /// Proposes a command of this adapter's own, and does not wait. A command that cannot be sent soon is dropped,
-    /// because its source looks again and knows more by then. A lease that ended before an outage must not be expired
-    /// at the first moment after it, before its owner could renew it.
+    /// because the caller checks again later, with newer information. A lease that ended before an outage must not be
+    /// expired at the first moment after it, before its owner could renew it.
     pub fn submit(&self, command: Command) {
         let bytes = size_of(&command);
         let waiter = Waiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
@@ -224,7 +228,7 @@ impl Proposer {
             for seen in news {
                 match outbox.on_applied(seen, &mut answered) {
                     Action::None => {}
-                    // The latest turn counts, but nothing undoes a final one.
+                    // A later action replaces an earlier one, unless the earlier one is final.
                     next if !is_final(action) => action = next,
                     _ => {}
                 }
@@ -261,8 +265,9 @@ impl Proposer {
         self.shared.wake.notify_one();
     }
 
-    /// When the last applied own entry was first sent. Entries reached the journal at least until then. A journal
-    /// that takes no more entries may still show this one much later.
+    /// When this adapter first sent the last of its entries that it has applied. The journal accepted entries at least
+    /// until then. The time of applying proves less, because a journal that accepts no more entries may deliver this
+    /// one much later.
     pub fn last_applied(&self) -> Option<Instant> {
         self.shared.inbox.lock().last_applied
     }
@@ -302,8 +307,8 @@ impl Proposer {
         inbox.readers.clear();
     }
 
-    /// Sets whether clients are served by another adapter. Commands that are not sent yet then never will be, and
-    /// their callers are told so. Callers of commands that were sent are told nothing here.
+    /// Sets whether clients are served by another adapter. If so, unsent commands of clients fail with
+    /// [`ProposeError::FailedOver`]. Callers of commands that were sent go on waiting.
     pub fn set_failed_over(&self, failed_over: bool) {
         let mut inbox = self.shared.inbox.lock();
         inbox.failed_over = failed_over;
@@ -329,7 +334,7 @@ impl Proposer {
     }
 }
 
-/// Whether no later report undoes it.
+/// Whether the action is final: no later report replaces it.
 fn is_final(action: Action) -> bool {
     matches!(action, Action::Replaced | Action::Contradiction { .. })
 }

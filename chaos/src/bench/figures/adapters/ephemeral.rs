@@ -1,4 +1,4 @@
-//! Startup time of an adapter that keeps everything in itself.
+//! Startup time of an adapter with `--ephemeral`, which keeps its journal in memory and needs no nodes.
 
 use std::time::Duration;
 
