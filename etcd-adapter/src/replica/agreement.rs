@@ -24,14 +24,15 @@ const HASHES_MAX: usize = 1 << 16;
 /// Time that a disagreement must last in a tie before an adapter that is not the oldest rebuilds its store.
 const TURN: Duration = Duration::from_secs(30);
 
-/// What a status report says about this replica.
+/// The result of comparing another adapter's report with this replica's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The report is about a position whose hash is not remembered.
     Unknown,
-    /// That adapter agrees.
+    /// The other adapter has the same state.
     Agrees,
-    /// That adapter has another state. If `rebuild`, this replica's store must be dropped and the journal replayed.
+    /// The other adapter has a different state. If `rebuild`, this replica's store must be dropped and the journal
+    /// replayed.
     Disagrees { rebuild: bool },
 }
 
@@ -45,7 +46,7 @@ pub struct Agreement {
 struct LastComparison {
     state: bool,
     content: bool,
-    /// Since when both have agreed, or one has not.
+    /// Since when the producer has agreed in both hashes, or has differed in one.
     since: Instant,
 }
 
@@ -56,7 +57,7 @@ impl LastComparison {
 }
 
 impl Agreement {
-    /// `applied` is the next position to apply, and `hash` the state's below it.
+    /// `applied` is the next position to apply, and `hash` is the state hash before that position.
     pub fn new(applied: Position, hash: u128) -> Agreement {
         Agreement { hashes: VecDeque::from([(applied, hash)]), compared: BTreeMap::new() }
     }

@@ -16,7 +16,7 @@ use crate::process::liveness::Liveness;
 use crate::replica::name::Identity;
 use crate::replica::store::{Memory, Store, StoreError};
 
-/// The environment of an adapter. What is absent is the machine's own.
+/// The environment of an adapter. A field that is `None` means the real facility of the machine.
 #[derive(Clone, Default)]
 pub struct Env {
     /// How nodes are reached, instead of TCP.
@@ -44,7 +44,7 @@ pub trait DataDirectory: Send + Sync {
     fn open_new(&self) -> Result<Store, StoreError>;
     /// Puts the new store in the place of the other, which is deleted. Both must be closed.
     fn replace(&self) -> io::Result<()>;
-    /// Deletes what there is.
+    /// Deletes any existing store.
     fn discard(&self) -> io::Result<()>;
     /// The identity that an earlier process left beside the store. If there is none, leaves `drawn` there, unless
     /// nothing can be kept.
@@ -154,7 +154,7 @@ impl WallClock {
 }
 
 impl Default for WallClock {
-    /// The operating system's.
+    /// The clock of the operating system.
     fn default() -> WallClock {
         WallClock::new(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
     }

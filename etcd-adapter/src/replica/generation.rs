@@ -1,4 +1,4 @@
-//! What an adapter does first on a restored journal.
+//! Raises the revision on a restored journal, before an adapter serves it.
 //!
 //! A restore may lose the newest entries, and with them revisions that clients have seen. If the adapters went on from
 //! the last revision that is left, clients would take new objects for old ones. So each restore raises the journal's

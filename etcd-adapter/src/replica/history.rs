@@ -25,7 +25,7 @@ const IN_A_ROW: u32 = 2;
 /// Where the state of a replay begins to differ from the state that adapters had at the time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Dispute {
-    /// The last position with the same state, as far as status reports tell.
+    /// The last position with the same state, according to the status reports.
     pub agreed: Position,
     /// The first known position with different states.
     pub differs: Position,
@@ -51,7 +51,7 @@ impl fmt::Display for Dispute {
 struct Vote {
     agrees: bool,
     in_a_row: u32,
-    /// The last position where it agreed, and the first one since where it did not.
+    /// The last position at which the producer agreed, and the first later one at which it differed.
     agreed: Position,
     differs: Position,
 }
@@ -81,7 +81,7 @@ impl History {
         self.live.remove(&producer);
     }
 
-    /// Takes a producer's status report: `agrees` says whether its adapter had this replay's state at `position`.
+    /// Takes a producer's status report: `agrees` is whether its adapter had this replay's state at `position`.
     pub fn on_report(&mut self, producer: Position, position: Position, agrees: bool) {
         let Some(vote) = self.live.get_mut(&producer) else { return };
         let before = vote.unwrap_or(Vote { agrees, in_a_row: 0, agreed: self.began, differs: position });

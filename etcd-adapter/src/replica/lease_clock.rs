@@ -24,8 +24,8 @@
 //! by [`GRACE`] (2). A lease that was renewed before the clock was set back lasts longer for it, and never shorter. A
 //! tick counts at most a second, so that a process that was stopped does not count that time, either.
 //!
-//! An idle adapter writes an entry once a second. If something seems to be due and `sure` is too old to tell, the clock
-//! asks for an entry.
+//! An idle adapter writes an entry once a second. If a proposal seems to be due and `sure` is too old to decide that,
+//! the clock asks for an entry.
 //!
 //! Pure: time is an argument.
 
@@ -46,7 +46,8 @@ const TICK_COUNTS_MAX: Duration = Duration::from_secs(1);
 /// Time after an interruption in which no lease expires. An owner whose renewal was lost repeats it after half a
 /// second, perhaps on a new connection to another adapter.
 pub const GRACE: Duration = Duration::from_secs(5);
-/// Time by which the other adapters propose an expiry later than the leader. So they propose only what it did not.
+/// Time by which the other adapters propose an expiry later than the leader. So they propose only the expiries that the
+/// leader missed.
 const OTHERS_WAIT: Duration = Duration::from_secs(1);
 /// Time after which a proposal that had no effect is made again.
 const PROPOSE_AGAIN: Duration = Duration::from_secs(3);
@@ -61,14 +62,14 @@ struct Timer {
     ttl: Duration,
     renewed_at: Position,
     ends: Duration,
-    /// Its key in the order of proposals.
+    /// The lease's key in `LeaseClock::order`.
     due: Duration,
 }
 
 struct Contact {
     last_entry: Position,
     since: Duration,
-    /// Whether it has written an entry since the last interruption.
+    /// Whether the producer has written an entry since the last interruption.
     has_written: bool,
 }
 
@@ -92,13 +93,13 @@ pub struct LeaseClock {
     leader: (Option<Position>, Duration),
 }
 
-/// What a tick asks for.
+/// The actions that are due after a tick.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct DueActions {
     pub proposals: Vec<Command>,
     /// Another adapter leads, and has written nothing for too long.
     pub leader_is_silent: bool,
-    /// Something else may be due. An own entry that is sent now will tell.
+    /// More proposals may be due. The clock can decide that once an entry that this adapter sends now is applied.
     pub needs_entry: bool,
 }
 
@@ -354,7 +355,7 @@ mod tests {
         }
     }
 
-    /// So most expiries are proposed once.
+    /// Because of the delay, only the leader proposes most expiries.
     #[tokio::test]
     async fn followers_propose_an_expiry_a_second_later() {
         let mut world = World::new();

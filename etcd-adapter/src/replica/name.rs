@@ -40,7 +40,7 @@ impl Identity {
     }
 }
 
-/// Another adapter has the name, and runs.
+/// Another running adapter has the name.
 #[derive(Debug, thiserror::Error)]
 #[error("another adapter runs under the name `{0}`: each needs its own --name")]
 pub struct InUse(pub String);

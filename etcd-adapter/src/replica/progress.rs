@@ -25,7 +25,7 @@ pub struct Progress(Mutex<Step>);
 
 #[derive(Clone, Default)]
 pub enum Step {
-    /// Finding the journal and what to begin with.
+    /// Finding the journal and the state to start from.
     #[default]
     Finding,
     /// The journal does not answer, for this reason.
@@ -62,7 +62,7 @@ impl Progress {
 }
 
 impl Step {
-    /// The same for a progress bar.
+    /// This step as a line of a progress bar.
     fn drawn(&self) -> progress_bar::ProgressLine {
         let (step, done, total, took, unit) = match self {
             Step::Finding => ("finding the journal and the store", 0, 0, Duration::ZERO, ("", 1)),
@@ -110,12 +110,12 @@ pub struct Loading {
 }
 
 impl Loading {
-    /// `position` and `bytes` are what the checkpoint is recorded with.
+    /// `position` and `bytes` come from the checkpoint's registration.
     pub fn new(position: Position, bytes: u64) -> Loading {
         Loading { position, began: Instant::now(), bytes, loaded: AtomicU64::new(0), rows: AtomicU64::new(0) }
     }
 
-    /// This many more bytes are loaded, and this many rows in all.
+    /// Adds `bytes` to the loaded bytes, and sets the total of loaded rows.
     pub fn advance(&self, bytes: usize, rows: u64) {
         self.loaded.fetch_add(bytes as u64, Ordering::Relaxed);
         self.rows.store(rows, Ordering::Relaxed);

@@ -29,8 +29,8 @@ use etcd_state::mvcc::State;
 
 /// Times that a replay begins anew because the journal was trimmed beyond it.
 const GAPS_MAX: u32 = 5;
-/// Interval at which an adapter whose replay is disputed checks whether others agree with it now, and between two log
-/// lines that say so.
+/// Interval at which an adapter whose replay is disputed checks whether others agree with it now, and interval between
+/// two log lines about the dispute.
 const DISPUTED_EVERY: Duration = Duration::from_secs(1);
 const DISPUTED_LOG_EVERY: Duration = Duration::from_secs(60);
 /// Pause before the first entry of a generation is appended again.
@@ -48,7 +48,7 @@ pub struct ReplayedReplica {
     pub entries: Arc<dyn Journal>,
 }
 
-/// Opens the store and applies what the journal has beyond it, until the state is what the journal's history says.
+/// Opens the store and applies the entries after it, until the state matches the journal's history.
 pub async fn replay(
     config: &Config,
     env: &Env,
@@ -73,7 +73,7 @@ pub async fn replay(
         applier.served_position = served_position;
         applier.resume(dispute);
         applier.replays = env.replays.clone();
-        // Described again, because a newer checkpoint may have been loaded.
+        // Describe the journal again, because a newer checkpoint may have been loaded.
         applier.check_against(&journal.describe().await.unwrap_or_else(|_| description.clone()));
         applier.work = env.liveness.work.clone();
         applier.work.rest();

@@ -65,7 +65,7 @@ struct Request {
 #[derive(Clone, Default)]
 pub struct IndexHold(Arc<()>);
 
-/// What the store holds for a snapshot, until that is revoked.
+/// The engine's snapshot, or `None` once it is revoked.
 type Content = Arc<Mutex<Option<Box<dyn EngineSnapshot>>>>;
 
 impl Snapshots {
@@ -139,7 +139,7 @@ impl Snapshots {
         self.0.lock().walks.clone()
     }
 
-    /// Whether the index may forget: no walk needs what it knows.
+    /// Whether the index may forget: no walk of the index is under way.
     pub fn may_forget(&self) -> bool {
         Arc::strong_count(&self.0.lock().walks.0) == 1
     }
@@ -267,7 +267,7 @@ impl Snapshot {
             }
             let places = &self.places;
             let read = &mut self.read;
-            // Both are in order, and every place has its row.
+            // The rows and the places are sorted, and every place has its row.
             rows.retain(|row| {
                 let belongs = places.get(*read).is_some_and(|place| place.at() == row.at);
                 *read += usize::from(belongs);

@@ -40,7 +40,8 @@ const PAGE_KEY_BYTES_MAX: usize = 4 << 10;
 
 /// Interval of the checks whether entries that are applied are published. That takes one write to the store.
 const PUBLISHED_EVERY: Duration = Duration::from_millis(1);
-/// Longest wait for that. An entry that takes long also holds back those that were applied just before it.
+/// Longest wait until applied entries are published. An entry that takes long also holds back those that were applied
+/// just before it.
 const PUBLISHED_MAX: Duration = Duration::from_secs(1);
 
 /// Yields between two steps of a long read, so that other connections of this thread are served.
@@ -84,7 +85,7 @@ pub struct TxnRead {
     pub pages: Vec<Page>,
 }
 
-/// What reads may show: the state after the last entry whose changes are written to the store.
+/// The state that reads may show: that after the last entry whose changes are written to the store.
 #[derive(Debug, Clone, Copy)]
 pub struct Published {
     pub revision: Revision,
@@ -169,7 +170,7 @@ impl View {
     pub fn publish(&self, published: Published) {
         self.0.logical_bytes.store(published.logical_bytes, Ordering::Relaxed);
         self.0.learners.store(published.learners, Ordering::Release);
-        // Before the revision, so that nothing that was written under the protection of permissions is shown without.
+        // Store this before the revision, so that data that permissions protect is never shown without a check.
         self.0.auth.store(published.auth, Ordering::Release);
         self.0.term.store(published.term, Ordering::Release);
         // The revision is stored before the compact revision, because a reader that sees the new compact revision
@@ -227,8 +228,8 @@ impl View {
         self.0.state.read().alarms().any(|alarm| alarm.kind == kind)
     }
 
-    /// Reads the state under its lock: leases, members, alarms. The state may be ahead of what is published, so what
-    /// clients are shown is read by [`View::published`]. `look` must be short, because apply waits for the lock.
+    /// Reads the state under its lock: leases, members, alarms. The state may be ahead of what is published, so use
+    /// [`View::published`] for data that clients see. `look` must be short, because apply waits for the lock.
     pub fn with_state<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.0.state.read())
     }
@@ -406,8 +407,8 @@ impl View {
         // Filled by index, because the store visits the places in an order of its own.
         let mut kvs = vec![mvccpb::KeyValue::default(); len];
         for (number, part) in places.chunks(FETCH_ROWS).enumerate() {
-            // Counted twice, because the bytes are in memory as a row and again as they are sent. Claimed here,
-            // because only the row tells its size.
+            // Counted twice, because the bytes are in memory as a row and again as they are sent. Claimed here, because
+            // the size is known only from the row.
             let mut see = |i: usize, row: RowRef<'_>| {
                 if claim.grow(2 * (row.key.len() + row.value.len())) {
                     kvs[number * FETCH_ROWS + i] = key_value(&row.to_row(part[i]));

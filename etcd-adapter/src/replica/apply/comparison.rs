@@ -1,5 +1,5 @@
-//! Compares this adapter's state with what other adapters report in the journal: while it replays with their reports of
-//! that time, and later with those of now.
+//! Compares this adapter's state with the status reports of other adapters: with old reports during a replay, and with
+//! current reports afterwards.
 
 use proto::{Position, Trouble};
 use tokio::time::Instant;
@@ -82,7 +82,7 @@ impl Applier {
         self.apply_status.lock().compared += u64::from(verdict != Verdict::Unknown);
         let mut replay = false;
         if let Verdict::Disagrees { rebuild } = verdict {
-            // If the replays did not help, the adapter stays up and is not ready, because an operator has to look.
+            // If the replays did not help, the adapter stays up and is not ready, because an operator must investigate.
             replay = rebuild && self.replays.begin(REPLAYS_MAX);
             let is_other = |member: &&Member| member.producer == Some(whose);
             let member = self.state.read().members().find(is_other).map(|member| member.name.clone());

@@ -98,7 +98,7 @@ impl Applier {
         if self.snapshots.may_forget() {
             self.forget()?;
         }
-        // Only one sweep runs at a time. The next one drops what the index forgets meanwhile.
+        // Only one sweep runs at a time. The next sweep drops the versions that the index forgets meanwhile.
         if self.sweep.as_ref().is_none_or(|sweep| sweep.is_finished())
             && self.snapshots.may_sweep()
             && let Some((since, floor)) = self.forgotten.take()

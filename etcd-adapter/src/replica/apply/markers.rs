@@ -32,7 +32,7 @@ impl Applier {
     }
 
     /// Called after a marker while the adapter catches up, before the batch is written, so that a difference is written
-    /// with it. This takes the time that it takes, because no client is served yet.
+    /// with it. It may block for long, because no client is served yet.
     pub(super) fn compare_with_checkpoint(&mut self, marker: Position) {
         let Some(registered) = self.registered.get(&marker).filter(|_| self.subscribers.is_none()) else { return };
         let mut hash = self.view.with_state(ContentHash::new);
@@ -52,7 +52,7 @@ impl Applier {
         let mut hash = self.view.with_state(ContentHash::new);
         let (view, proposer, walk) = (self.view.clone(), subscribers.proposer.clone(), self.snapshots.walk());
         let stop = CancellationToken::new();
-        // Ends the hash of an earlier marker, if that is still computed: its attempt was replaced.
+        // Cancels the hash of an earlier marker if it is still being computed, because that attempt was replaced.
         self.hashing = Some(stop.clone().drop_guard());
         self.drive.begin(move || {
             let _walk = walk;

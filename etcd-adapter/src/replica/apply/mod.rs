@@ -68,7 +68,7 @@ pub enum Fatal {
     Lost(#[from] ValueLost),
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// Another task met the failure: one that answers a client, flushes or sweeps.
+    /// The store failed in another task: one that answers a client, flushes or sweeps.
     #[error("the store failed: {0}")]
     Broken(String),
     #[error("the journal begins at {start} now, and this adapter has applied up to {applied} only")]
@@ -274,7 +274,7 @@ impl Applier {
             Ok(tail) => tail,
             Err(error) => {
                 tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail cannot be read: {error}");
-                // Without the journal, too, clients can save snapshots.
+                // Run the maintenance, so that clients can save snapshots while the journal is unreachable.
                 self.chores()?;
                 sleep(RETRY).await;
                 return Ok(());
@@ -343,8 +343,8 @@ impl Applier {
     fn is_starved(&self, opened: Instant) -> bool {
         let Some(subscribers) = &self.subscribers else { return false };
         let quiet = self.apply_status.lock().since.elapsed().min(opened.elapsed());
-        // Each new tail stream gets as long as all earlier ones together, because the next run may be large and the
-        // network slow.
+        // Each new tail stream gets as much time as all earlier ones together, because the next run may be large and
+        // the network slow.
         subscribers.reads.behind_for().is_some_and(|behind| behind > STARVED && quiet > STARVED.max(behind / 2))
     }
 
@@ -535,11 +535,11 @@ impl Applier {
         }
     }
 
-    /// Collects what an entry means for this adapter's own proposals.
+    /// Collects the effects of an entry on this adapter's own proposals.
     fn own_news(&mut self, body: EntryBody, applied: Applied, news: &mut Vec<AppliedEntry>) -> Result<(), Fatal> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
         // Read from the entry that ended the producer, because entries applied before it must still be answered. The
-        // state cannot tell, because it only shows what is left at the end of the batch.
+        // state does not have this information, because it shows only the result of the whole batch.
         let ended = self.own.filter(|own| applied.ended.contains(own));
         if let [Command::Hello(hello)] = &body.commands[..]
             && body.producer == Position::NONE

@@ -1,12 +1,12 @@
-//! What an adapter begins with. This is the only place that knows which part of a journal is enough:
+//! Chooses the state that an adapter starts from. Only this file decides which part of a journal is enough:
 //!
 //! 1. the local store, if it is this journal's and the journal still has the entries that come next;
 //! 2. else the newest checkpoint that can be loaded;
 //! 3. else an empty store, if the journal still has its first entry.
 //!
-//! An unusable store is deleted when its successor is whole, or when the first entry is there to fill it anew.
-//! A store that is ahead of the journal is never deleted, because either the journal lost entries or it is another one,
-//! and an operator has to look at both.
+//! An unusable store is deleted when its successor is whole, or when the first entry is there to fill it anew. A store
+//! that is ahead of the journal is never deleted, because either the journal lost entries or it is another one, and an
+//! operator must examine the store and the journal.
 //!
 //! The list of checkpoints comes from any node and may be old. Checkpoints are also replaced, and the journal trimmed
 //! up to them, while one is loaded. So if something is gone, the journal is asked again, for a limited number of times.
@@ -214,8 +214,8 @@ impl Sources<'_> {
         if origin.entry < start {
             return Ok(());
         }
-        // The entry it applied last must be the one that the journal has there. A journal that does not
-        // answer says nothing about the store.
+        // The store's last applied entry must match the journal's entry at that position. Retry if the journal does not
+        // answer, because that proves nothing about the store.
         loop {
             let run = match self.journal.tail(origin.entry).await {
                 Ok(mut tail) => tail.next().await,

@@ -27,7 +27,7 @@ impl DataDirectory for Directory {
         if !exists(&self.store) && exists(&self.new) {
             self.replace()?;
         }
-        // What is there now was not filled to its end.
+        // A new store that still exists at this point is incomplete.
         remove(&self.new)?;
         open(&self.store)
     }

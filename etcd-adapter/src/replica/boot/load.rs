@@ -1,9 +1,9 @@
 //! Loads a checkpoint into a new store: reads its pieces, writes their rows in bulk, and rebuilds the state from them
 //! on the way.
 //!
-//! Nothing of a checkpoint is believed before the rebuilt state has the hashes that the journal's cluster and the
-//! checkpoint itself name. The state hash covers what is live now, the content hash also the history. The records are
-//! written last, because a store without them counts as empty.
+//! A checkpoint is trusted only if the rebuilt state matches the hashes in the catalogue and in the checkpoint's
+//! manifest. The state hash covers the live data, and the content hash also covers the history. The records are written
+//! last, because a store without them counts as empty.
 //!
 //! Memory is bounded by the index, because values are written as they come. The pieces arrive on the runtime's threads
 //! and are read ahead; everything else happens beside them, so the process counts as alive however large the state is.
@@ -39,7 +39,7 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Why a checkpoint was not loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    /// There are newer ones.
+    /// The checkpoint was deleted, because there are newer ones.
     #[error("it was deleted meanwhile")]
     Deleted,
     #[error("none of its pieces arrived for {PIECE_MAX:?}")]

@@ -41,7 +41,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// Bytes that an entry of an ephemeral journal may have: as many as any request is allowed.
 const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
 
-/// What an adapter begins with: its store, and the state that the store holds.
+/// The result of the bootstrap: the adapter's store, and the state that the store holds.
 pub struct Boot {
     pub cluster_id: u64,
     pub store: Store,
@@ -212,7 +212,7 @@ pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> an
     Ok(())
 }
 
-/// Tells a restart of this adapter from another process with its name.
+/// The identity, which distinguishes a restart of this adapter from another process with its name.
 pub fn identity(config: &Config, env: &Env) -> std::io::Result<Identity> {
     let drawn = Identity(env.random.next() as u32);
     match &config.source {

@@ -1,14 +1,14 @@
 //! When a checkpoint is due, and when this adapter begins it.
 //!
-//! A checkpoint is due when the journal after the last one is as long as that one, so that checkpoints write no more
-//! than clients do, and disks hold a bounded multiple of the state. It is also due when a start would take long,
-//! because many small entries are few bytes and much work.
+//! A checkpoint is due when the entries after the last checkpoint take as many bytes as that checkpoint (and at least
+//! `--checkpoint-tail-bytes`), so that checkpoints write no more than clients do, and disks hold a bounded multiple of
+//! the state. It is also due when a start would take long, because many small entries are few bytes and much work.
 //!
 //! After an upload there is a pause of three times its duration, so that an adapter which begins to load the newest
 //! checkpoint can finish before the entries after that checkpoint are trimmed. So no list of readers is needed. There
 //! is no pause while the disks are full.
 //!
-//! Pure: the task passes in what the journal says, and the time.
+//! Pure: the task passes in the journal's description, and the time.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ impl SinceCheckpoint {
     }
 }
 
-/// What this adapter remembers between two looks at the journal.
+/// The state that this adapter keeps between two checks of the journal.
 #[derive(Debug)]
 pub struct Schedule {
     /// Length of the tail in bytes below which only a long replay makes a checkpoint due.
@@ -77,7 +77,7 @@ pub struct Schedule {
     entries_per_second: f64,
     /// Time without a new piece after which an unfinished checkpoint is replaced.
     idle_max: Duration,
-    /// When this adapter last looked at the journal.
+    /// When this adapter last checked the journal.
     looked: Option<Instant>,
     /// The last unfinished checkpoint that this adapter has seen, and a time at which it was not begun yet.
     begun: Option<(JournalId, Option<Instant>)>,
@@ -108,9 +108,9 @@ impl Schedule {
         }
     }
 
-    /// Whether a checkpoint is due. Call this for each look at the journal, because only that shows how long an upload
-    /// took. `is_full` says that the journal refuses writes for lack of space. Only a checkpoint ends that, so it does
-    /// not wait for adapters that load the last one.
+    /// Whether a checkpoint is due. Call this at each check of the journal, because it measures how long an upload
+    /// took. `is_full` means that the journal refuses writes for lack of space. Only a checkpoint frees space, so the
+    /// next one then does not wait for adapters that load the last one.
     pub fn is_due(&mut self, since: &SinceCheckpoint, is_full: bool, now: Instant) -> bool {
         if let Some(newest) = since.newest
             && self.newest.is_none_or(|(known, _)| known != newest)
@@ -138,8 +138,8 @@ impl Schedule {
         self.pause_until.is_none_or(|until| until <= now)
     }
 
-    /// Whether an unfinished checkpoint may be replaced. `tail` is that of its journal, if that is known. Call this for
-    /// each look at the journal, because only that shows whether it grows.
+    /// Whether an unfinished checkpoint may be replaced. `tail` is the tail of the checkpoint's journal, if known. Call
+    /// this at each check of the journal, because it tracks whether that tail grows.
     pub fn is_abandoned(&mut self, unfinished: JournalId, tail: Option<Position>, now: Instant) -> bool {
         let (last_tail, since) = match self.unfinished {
             Some((id, last_tail, since)) if id == unfinished => (last_tail, since),
@@ -225,7 +225,7 @@ mod tests {
         // Begun after 10,000 s, and registered before 10,020 s.
         assert!(!is_due(1, Some(2), 10_005) && !is_due(1, Some(2), 10_010) && !is_due(2, None, 10_020));
         assert!(!is_due(2, None, 10_079) && is_due(2, None, 10_080));
-        // Begun and registered between two looks.
+        // Begun and registered between two checks.
         assert!(!is_due(3, None, 10_085) && !is_due(3, None, 10_099) && is_due(3, None, 10_100));
     }
 

@@ -1,14 +1,14 @@
 //! Checkpoints: the whole state at one position of the journal. One adapter writes it, and all of them check it. An
 //! adapter without a store begins with one, and the journal is trimmed up to it.
 //!
-//! 1. Each adapter looks from time to time whether a checkpoint is due ([`due`]). The first one that finds so begins
-//!    one in the journal's catalogue. That is a leader election: there is one unfinished checkpoint at most, and one
-//!    whose adapter has died is replaced.
+//! 1. Each adapter checks periodically whether a checkpoint is due ([`due`]). The first adapter that finds one due
+//!    begins it in the journal's catalogue. That is a leader election: there is one unfinished checkpoint at most, and
+//!    one whose adapter has died is replaced.
 //! 2. The winner proposes a marker ([`note`]). The checkpoint holds the state after the marker's entry. There the
 //!    winner opens a snapshot, and every adapter computes its content hash and reports it in another note.
 //! 3. The winner writes the pieces, slowly, into a journal of the checkpoint's own.
 //! 4. It registers the checkpoint once the majority of the live adapters has reported the hash of what was written
-//!    ([`votes`]). If two adapters differ, in that hash or in the state hash, it is given up.
+//!    ([`votes`]). If two adapters differ, in that hash or in the state hash, the checkpoint is given up.
 //!
 //! An attempt may end at any of these steps without harm: its pieces are in a journal that is deleted when the next
 //! attempt replaces it, its marker names nothing that is registered, and a late piece or registration is refused.
@@ -27,7 +27,7 @@ use crate::replica::proposal;
 use crate::replica::snapshot::Closed;
 use etcd_state::checkpoint::Unreadable;
 
-/// What this adapter has done for checkpoints, for metrics. The journal's nodes show the checkpoints themselves.
+/// Counters of this adapter's work on checkpoints, for metrics. The journal's nodes show the checkpoints themselves.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Progress {
     /// Bytes written so far of the checkpoint that is being written here.

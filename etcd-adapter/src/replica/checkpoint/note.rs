@@ -37,7 +37,7 @@ impl Note {
     /// The note in a command. `None` if it is another command, or a note that this program does not know.
     pub fn read(command: &Command) -> Option<Note> {
         let Command::Note { tag, body } = command else { return None };
-        // What follows the known fields is for later versions.
+        // Ignore bytes after the known fields, because later versions may add fields.
         let mut reader = FieldReader::new(body.clone());
         let note = match *tag {
             MARKER => reader.uint().map(|id| Note::Marker { checkpoint: JournalId(id) }),

@@ -1,8 +1,9 @@
 //! Writes the pieces of a checkpoint into its journal, and reads them back.
 //!
-//! It must not be felt by clients. Reading and compressing happen on another thread than serving. Pieces are appended
-//! one at a time, and after each piece of work the task rests three times as long as that took. So a checkpoint uses a
-//! quarter of the disks and of one core at most, whatever disks these are (a rate limit without a configured rate).
+//! An upload must not slow down clients. Reading and compressing happen on another thread than serving. Pieces are
+//! appended one at a time, and after each piece of work the task rests three times as long as that took. So a
+//! checkpoint uses a quarter of the disks and of one core at most, whatever disks these are (a rate limit without a
+//! configured rate).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,7 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 pub struct SnapshotPieces {
     snapshot: Snapshot,
     encoder: Encoder,
-    /// What the checkpoint says of itself. The content hash is the sum over the rows so far.
+    /// The checkpoint's manifest. The content hash is the sum over the rows so far.
     pub manifest: Manifest,
 }
 
@@ -48,7 +49,8 @@ impl SnapshotPieces {
             encoder.record(key, &record)?;
             restore.record(key, record).map_err(|why| Closed::Store(why.into()))?;
         }
-        // The content hash covers the rows only. An adapter that needs the checkpoint would refuse it for one record.
+        // The content hash covers the rows only. So check the records here, because one wrong record would make an
+        // adapter refuse the checkpoint.
         let (found, expected) = (restore.without_rows().records_hash(), snapshot.records_hash);
         if found != expected {
             return Err(Closed::Store(Unusable::Hash { found, expected }.into()).into());
@@ -76,7 +78,7 @@ impl SnapshotPieces {
         }
         let mut pieces = Vec::new();
         for row in &rows {
-            // From the row's own bytes, and not from the index, so that a damaged store is noticed here and not by the
+            // Hash the row's own bytes, and not the index, so that a damaged store is noticed here and not by the
             // adapter that needs the checkpoint.
             self.manifest.content_hash = self.manifest.content_hash.wrapping_add(ContentHash::of_row(row));
             self.encoder.row(row)?;

@@ -17,9 +17,9 @@ pub struct Votes(BTreeMap<Position, Reports>);
 /// The content hashes at one marker.
 #[derive(Debug, Default)]
 struct Reports {
-    /// By the producer that reported it.
+    /// The hashes, by the producer that reported each.
     reported: BTreeMap<Position, u128>,
-    /// By the present producer of an adapter that reported its hash under an earlier one.
+    /// Hashes that an adapter reported under an earlier producer, by its current producer.
     inherited: BTreeMap<Position, u128>,
 }
 
@@ -32,13 +32,13 @@ impl Reports {
 /// Whether the adapters agree about the content at a marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Too few have reported theirs.
+    /// Too few adapters have reported their hashes.
     Open,
     /// Two adapters differ.
     Disputed,
     /// The majority of the live adapters has this hash.
     Confirmed(u128),
-    /// This adapter has this hash, and there is no other.
+    /// This adapter has this hash, and is the only live adapter.
     Alone(u128),
 }
 
@@ -70,7 +70,7 @@ impl Votes {
         others.map(|(other, hash)| (*other, *hash == own_hash)).collect()
     }
 
-    /// A `Hello` has replaced a producer. What its adapter has reported counts for the next one, because an adapter
+    /// A `Hello` has replaced a producer. The reports of the old producer count for the new one, because an adapter
     /// begins another producer every second while the journal refuses its writes for lack of space.
     pub fn replace_producer(&mut self, replaced: Position, next: Position) {
         for reports in self.0.values_mut() {
@@ -83,7 +83,8 @@ impl Votes {
     /// `own` is this adapter's producer, and `live` are all that live now.
     pub fn verdict(&self, marker: Position, own: Position, live: &[Position]) -> Verdict {
         let Some(reports) = self.0.get(&marker) else { return Verdict::Open };
-        // Adapters that have ended count here, because one that finds itself in the minority ends in order to replay.
+        // Reports of ended producers count here, because an adapter in the minority ends its producer in order to
+        // replay.
         let mut hashes = reports.reported.values();
         let first = hashes.next();
         if hashes.any(|other| Some(other) != first) {

@@ -1,7 +1,8 @@
-//! The task that makes checkpoints: it looks whether one is due, and then has it written, confirmed and registered.
+//! The task that makes checkpoints: it checks whether one is due, writes it, waits for its confirmation, and registers
+//! it.
 //!
-//! No error here ends the adapter, except that its store cannot be read. An attempt that meets one is given up, and a
-//! later one begins anew.
+//! Only an unreadable store stops the adapter. After any other error the task gives up the attempt, and tries again
+//! later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +59,7 @@ pub struct Writer {
     pub random: Random,
     /// Length of the longest entry that the journal takes.
     pub piece_bytes_max: usize,
-    /// Mean time between two looks at the journal.
+    /// Mean time between two checks of the journal.
     pub every: Duration,
 }
 
@@ -66,7 +67,7 @@ impl Writer {
     /// Makes checkpoints for as long as the adapter runs.
     pub async fn run(self, mut schedule: Schedule) {
         loop {
-            // Adapters look at random times, so that two rarely begin at once.
+            // Adapters check at random times, so that two rarely begin at once.
             let below = u64::try_from(self.every.as_millis()).unwrap_or(u64::MAX);
             sleep(self.every / 2 + Duration::from_millis(self.random.below(below))).await;
             let id = match self.begin(&mut schedule).await {
@@ -205,7 +206,8 @@ mod tests {
 
     use super::*;
 
-    /// The nodes refuse the pieces of a longer one, and without checkpoints the journal fills their disks.
+    /// The nodes refuse the pieces of a checkpoint that is longer than announced, and without checkpoints the journal
+    /// fills their disks.
     #[test]
     fn a_checkpoint_may_be_as_long_as_its_users_and_roles() {
         let users: [(String, User); 0] = [];

@@ -1,7 +1,7 @@
 //! Entries that this adapter has sent and not seen applied: the producer's side of at-most-once delivery (idempotent
 //! producer).
 //!
-//! The [`Outbox`] is pure: no clock, no task, no journal. `proposal/` drives it, and the applier reports what became
+//! The [`Outbox`] is pure: no clock, no task, no journal. `proposal/` drives it, and the applier reports the outcomes
 //! of entries. Both hold its lock for a moment only.
 //!
 //! - A sequence number belongs to one entry, for ever. An entry is sent again with the same bytes.
@@ -33,7 +33,8 @@ pub struct PendingCommand {
 
 pub enum Waiter {
     WaitsUntil(Instant, oneshot::Sender<ProposeResult>),
-    /// The same, for a caller that has no other adapter to ask.
+    /// Like `WaitsUntil`, but the command is also sent during a failover, because its caller cannot use another
+    /// adapter.
     StaysUntil(Instant, oneshot::Sender<ProposeResult>),
     DropAfter(Instant),
 }
@@ -56,8 +57,8 @@ pub struct SentEntry {
     pub seq: u64,
     pub entry: journal_client::Entry,
     pub commands: Vec<PendingCommand>,
-    /// Reads that arrived before this entry was first sent, and are confirmed by it. They are dropped, and ask for
-    /// themselves, when it is sent again.
+    /// Reads that arrived before this entry was first sent, and are confirmed by it. If the entry is sent again, these
+    /// reads are dropped and send a request of their own.
     pub readers: Vec<oneshot::Sender<()>>,
     pub first_sent: Instant,
 }
@@ -70,7 +71,7 @@ impl SentEntry {
     }
 }
 
-/// What the applier reports about an entry that concerns this adapter.
+/// The applier's report about an entry that concerns this adapter.
 #[derive(Debug)]
 pub enum AppliedEntry {
     /// An own entry took effect.
@@ -85,7 +86,7 @@ pub enum AppliedEntry {
     Gone { producer: Position },
 }
 
-/// What the proposer must do because of a report.
+/// The action that a report requires of the proposer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     None,
@@ -95,7 +96,7 @@ pub enum Action {
     NeedsHello,
     /// Another process has this adapter's name.
     Replaced,
-    /// An entry was skipped that must not be.
+    /// Apply skipped an entry that it should have taken.
     Contradiction {
         seq: u64,
         position: Position,
@@ -336,7 +337,7 @@ mod tests {
         assert!(answered.is_empty());
     }
 
-    /// Apply reports many entries at once, and the end of a producer after the birth of the one that replaces it.
+    /// Apply reports many entries at once, and the end of a producer after the start of the one that replaces it.
     #[tokio::test]
     async fn a_late_end_of_the_previous_producer_is_ignored() {
         let mut outbox = started();

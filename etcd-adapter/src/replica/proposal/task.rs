@@ -1,5 +1,5 @@
-//! The task that sends this adapter's entries: its `Hello`, batches of commands, and status reports. It retries what
-//! a broken stream left open, and gives up what is too old.
+//! The task that sends this adapter's entries: its `Hello`, batches of commands, and status reports. It resends the
+//! entries that a broken stream left unresolved, and gives up those that are too old.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -40,7 +40,7 @@ const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
 /// Interval between two log lines about a lack of space, because it may last for days.
 const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// What an adapter states about itself in its `Hello`.
+/// The description of an adapter in its `Hello`.
 #[derive(Debug, Clone)]
 pub struct SelfDescription {
     pub name: String,
@@ -363,15 +363,15 @@ impl Proposals {
     }
 
     /// Proposes unresolved commands again after this process's `Hello` was applied, because none of them took effect.
-    /// They keep their order, and come before commands that were never sent. Commands that the journal takes no more,
-    /// or not now, are refused.
+    /// They keep their order, and come before commands that were never sent. Commands that are too large, or for which
+    /// the journal has no space, are refused.
     fn propose_again(&self) {
         let never = self.shared.outbox.lock().take_unresolved();
         let mut inbox = self.shared.inbox.lock();
         let out_of_space = inbox.out_of_space_until.is_some_and(|until| until > Instant::now());
         let waiting = std::mem::take(&mut inbox.waiting);
         for pending in never.into_iter().flat_map(|sent| sent.commands).chain(waiting) {
-            // Dropping a command tells its caller that its deadline has passed, or that this adapter stops.
+            // The caller of a dropped command gets `Timeout` or `Stopped`.
             if !pending.wanted() || inbox.stopped {
                 continue;
             }
@@ -490,7 +490,7 @@ mod tests {
         Proposals::for_tests(Arc::new(MemoryJournal::new("saying")))
     }
 
-    /// Its `Hello` was applied at position 1.
+    /// A proposer whose `Hello` was applied at position 1.
     fn started() -> (Proposer, Proposals) {
         let (proposer, mut proposals) = alone();
         proposals.shared.outbox.lock().begin_hello(1);
@@ -584,7 +584,7 @@ mod tests {
         assert_eq!([(); 7].map(|()| batch()), [2, 1, 1, 1, 1, 4, 0]);
     }
 
-    /// It would be sent again for ever, and no later command.
+    /// Otherwise the command would be resent for ever, and would block all later commands.
     #[tokio::test]
     async fn a_command_larger_than_an_entry_is_refused_at_once() {
         let (proposer, mut proposals) = alone();
@@ -613,7 +613,8 @@ mod tests {
         assert!(futures::poll!(put()).is_pending(), "a caller that gives up leaves its place");
     }
 
-    /// These reads soon ask for themselves, and would gather while a write waits for an unreachable journal.
+    /// Such reads soon send their own request. Their senders would pile up while a write waits for an unreachable
+    /// journal.
     #[tokio::test]
     async fn abandoned_reads_are_dropped_before_an_entry_is_sent() {
         let (proposer, proposals) = alone();

@@ -88,7 +88,7 @@ pub struct EncodedBatch {
     records: Vec<Record>,
 }
 
-/// What one write to the engine holds.
+/// The part of a batch that goes into one write to the engine.
 #[derive(Clone, Copy, Debug)]
 pub struct Part<'a> {
     pub rows: &'a [Row],

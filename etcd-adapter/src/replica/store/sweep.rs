@@ -1,9 +1,8 @@
 //! Garbage collection of `log`: which rows may be dropped, and the sweeps that drop them.
 //!
 //! A sweep begins after the index has forgotten everything up to the sweep's floor. It asks the index once for all
-//! places that it still knows up to the floor; every row at another place may be dropped. The engine's threads look
-//! at that list and never at the index, because a thread that is preempted while it holds the index lock would block
-//! apply.
+//! places that it still knows up to the floor; every row at another place may be dropped. The engine's threads read
+//! that list and never the index, because a thread that is preempted while it holds the index lock would block apply.
 //!
 //! The row of a value may be dropped at once. A tombstone may not: if it were dropped while a value that it hides is
 //! still in some file, an index rebuilt from `log` would show the deleted key again. So a forgotten tombstone is

@@ -1,7 +1,7 @@
 //! The catch-up reader: one task that serves all watchers that are behind.
 //!
 //! It has a thread of its own, reads the log in pieces, and reads each row once for all watchers on its way, with the
-//! version before it. What it finds goes into the queues of the sessions. A session whose queue is full is left out
+//! version before it. It puts the events into the queues of the sessions. A session whose queue is full is left out
 //! until its client has read on, so a slow client holds up only itself.
 //!
 //! # Why there is no gap and no repetition
@@ -17,8 +17,8 @@
 //! 3. *To the live stream.* If the new place is above the hub's revision, the watcher is synced in the same step. The
 //!    next publication is the first that it does not have.
 //!
-//! A compaction may delete rows while they are read. So the compact revision is looked at after the reading, and a
-//! watcher whose place is below it takes nothing. It is ended instead.
+//! A compaction may delete rows while they are read. So the compact revision is checked after the read. A watcher whose
+//! place is below it gets no events, and is canceled.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -38,12 +38,13 @@ use etcd_state::mvcc::{At, Revision, Row};
 
 /// Watchers that are served at once. Limited because they are listed under the hub's lock.
 const MEMBERS_MAX: usize = 1000;
-/// Events and takers that are looked at while the ring is walked, under the hub's lock: about a millisecond.
+/// Limit on the events and watchers that one walk of the ring visits. The walk holds the hub's lock, and takes about a
+/// millisecond at this limit.
 const LOOKS_MAX: usize = 10_000;
-/// What a lookup of the version before an event counts among these looks.
+/// Cost of looking up the previous version of an event, in the units of [`LOOKS_MAX`].
 const LOOKUP: usize = 100;
-/// Least and most bytes of one piece of the log. Between them it is a quarter of the free memory of watches. A piece
-/// may be as large again by the versions before its rows.
+/// Least and most bytes of one piece of the log. Between them it is a quarter of the free memory of watches. The
+/// previous versions of its rows may double the size of a piece.
 const PIECE_BYTES: RangeInclusive<usize> = 1 << 20..=16 << 20;
 /// Interval of the checks whether there is memory for another piece.
 const MEMORY_EVERY: Duration = Duration::from_millis(100);
@@ -96,7 +97,7 @@ impl Group {
     }
 }
 
-/// What a turn of the reader came to.
+/// The result of one turn of the reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadRound {
     Advanced,

@@ -51,8 +51,8 @@ impl Event {
         self.bare.get_or_init(write).clone()
     }
 
-    /// Keeps the version before for all watchers that want it. It is looked up only if no other watcher has wanted it
-    /// yet. Returns whether it was.
+    /// Keeps the previous version for all watchers that want it. Only the first call looks it up. Returns whether this
+    /// call did.
     pub fn keep_prev<E>(&self, find: impl FnOnce(&Row) -> Result<Option<Row>, E>) -> Result<bool, E> {
         if self.with_prev.get().is_some() {
             return Ok(false);

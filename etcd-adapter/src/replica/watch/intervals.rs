@@ -120,9 +120,9 @@ impl<T: Copy + Ord> Intervals<T> {
             values.iter().copied().for_each(&mut found);
         }
         let changes = self.added.len() + self.removed;
-        // Not after each change, because apply waits for the rebuild, and clients may create and cancel watchers all the
-        // time. With the square root, rebuilds and the walks over `added` cost about the same, however many ranges there
-        // are.
+        // Do not rebuild after each change, because apply waits for the rebuild, and clients may create and cancel
+        // watchers all the time. With the square root, rebuilds and the walks over `added` cost about the same, however
+        // many ranges there are.
         if changes * changes > self.tree.len() {
             self.rebuild();
         }

@@ -57,21 +57,21 @@ pub struct WatcherKey {
     id: i64,
 }
 
-/// What a watcher asked for.
+/// The options of a watch request.
 #[derive(Debug, Clone)]
 pub struct WatchOptions {
     pub keys: Keys,
-    /// The first revision that it wants.
+    /// The first revision that the watcher wants.
     pub from: Revision,
     pub no_put: bool,
     pub no_delete: bool,
     pub prev_kv: bool,
-    /// The newest compaction at its creation. What that hides is not shown to it, although it may be in memory or in
-    /// the store for a while.
+    /// The compact revision when the watcher was created. The watcher gets no compacted versions, although they may
+    /// stay in memory or in the store for a while.
     pub compacted: Revision,
     pub progress: bool,
     pub fragment: bool,
-    /// It reads elsewhere what it misses, so it never falls behind: events are dropped instead.
+    /// The watcher never falls behind. Its events are dropped instead, because its stream reads missed data elsewhere.
     pub newest_only: bool,
 }
 
@@ -95,7 +95,7 @@ impl WatchOptions {
         row.at.main >= self.from && !(if row.is_tombstone() { self.no_delete } else { self.no_put })
     }
 
-    /// Whether it wants the version before a change of this revision.
+    /// Whether the watcher wants the version before a change of this revision.
     pub fn wants_prev(&self, revision: Revision) -> bool {
         self.prev_kv && revision > self.compacted
     }
@@ -104,11 +104,11 @@ impl WatchOptions {
 /// Whether a watcher is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SyncState {
-    /// It is handed every event as it is published.
+    /// The watcher gets every event when the event is published.
     Synced,
-    /// It has been handed everything before this place; the catch-up reader hands it the rest.
+    /// The watcher has all events before this place, and gets the rest from the catch-up reader.
     Behind(At),
-    /// A compaction ended it. Its ID stays taken until the client cancels it, too.
+    /// A compaction ended the watcher. Its ID stays taken until the client cancels it, too.
     Ended,
 }
 
@@ -116,15 +116,15 @@ enum SyncState {
 struct Watcher {
     options: Arc<WatchOptions>,
     sync_state: SyncState,
-    /// The last revision of which it was handed an event, or that it was told by a progress notification.
+    /// The revision of the last event or progress notification that was queued for the watcher.
     handed: Revision,
-    /// Lowest revision at which it may be told progress: the start revision that it asked for, or the newest revision
-    /// at its creation if it asked for none.
+    /// Lowest revision that a progress notification to the watcher may name: the start revision that it asked for, or
+    /// the newest revision at its creation if it asked for none.
     progress_from: Revision,
 }
 
 impl Watcher {
-    /// Whether it may be told that it has everything up to this revision.
+    /// Whether the watcher may get a progress notification for this revision.
     fn has_all(&self, revision: Revision) -> bool {
         self.sync_state == SyncState::Synced && self.progress_from <= revision
     }
@@ -376,12 +376,12 @@ impl HubState {
     fn fall_behind(&mut self, watchers: Vec<WatcherKey>, revision: Revision, staged: &mut BTreeMap<u64, StagedEvents>) {
         for key in watchers {
             self.set_back(key, At::start_of(revision));
-            // So that its session is woken.
+            // Stage an empty item list, so that the watcher's session is woken.
             staged.entry(key.session).or_default();
         }
     }
 
-    /// A watcher does not get the events from this place on out of its queue.
+    /// Moves a watcher back to this place, because its queue will not deliver the events from there on.
     fn set_back(&mut self, key: WatcherKey, from: At) {
         let Some(watcher) = self.watchers.get_mut(&key).filter(|one| one.sync_state != SyncState::Ended) else {
             return;
@@ -407,9 +407,9 @@ impl HubState {
     }
 
     /// Backpressure: while events take more than their part of the memory, the sessions that are furthest behind drop
-    /// what is queued for them. They get it again from the store, once their clients take it. Sessions that had
-    /// everything up to `before` keep what they have, because they had no time to take it yet, and so do those whose
-    /// events are recent, because dropping them would free nothing.
+    /// what is queued for them. They read these events from the store later. Sessions that were up to date at `before`
+    /// keep their queues, because they had no time to read them yet. Sessions with only recent events keep them, too,
+    /// because dropping those would free nothing.
     fn relieve(&mut self, before: Revision, woken: &mut Vec<Arc<Queue>>) {
         if !self.memory.is_full() {
             return;
@@ -470,13 +470,14 @@ impl HubState {
         true
     }
 
-    /// A watcher is to get a revision in parts. Returns false if another watcher of its session gets one already.
+    /// Begins to send a revision to a watcher in parts. Returns false if another watcher of its session is receiving
+    /// parts.
     fn begin(&mut self, key: WatcherKey) -> bool {
         let begun = || UnfinishedRevision { id: key.id, waiting: Vec::new() };
         self.unfinished.entry(key.session).or_insert_with(begun).id == key.id
     }
 
-    /// A watcher gets no further parts of a revision, if it got some.
+    /// Stops sending the parts of a revision to a watcher, if it was receiving any.
     fn release(&mut self, key: WatcherKey) {
         if self.unfinished.get(&key.session).is_some_and(|one| one.id == key.id) {
             let waiting = self.unfinished.remove(&key.session).into_iter().flat_map(|one| one.waiting);

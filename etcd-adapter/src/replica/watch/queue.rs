@@ -16,7 +16,7 @@ use etcd_state::mvcc::{At, Revision};
 /// Bytes of events that one session may have queued. Beyond that its watchers fall behind.
 pub const QUEUE_BYTES_MAX: usize = 4 << 20;
 
-/// What a stream sends to its client, in order.
+/// One message for the client of a stream. Items are sent in order.
 #[derive(Debug, Clone)]
 pub enum Item {
     /// Events of one watcher.
@@ -49,12 +49,13 @@ pub enum Item {
         watcher: i64,
         compacted: Revision,
     },
-    /// One watcher has been told everything up to this revision.
+    /// Progress notification: one watcher has all events up to this revision.
     Progress {
         watcher: i64,
         revision: Revision,
     },
-    /// All watchers of the stream have. Sent `times` times, because the client asked for it that often.
+    /// Progress notification for all watchers of the stream. Sent `times` times, because the client asked for it that
+    /// often.
     ProgressOfAll {
         revision: Revision,
         times: usize,
@@ -84,7 +85,7 @@ struct Content {
     unfinished: bool,
 }
 
-/// What a stream takes from its queue.
+/// The items and flags that a stream takes from its queue.
 #[derive(Debug)]
 pub struct Taken {
     pub items: Vec<Item>,
@@ -112,7 +113,7 @@ impl Queue {
                 *revision = upto;
             }
         }
-        // Counted, because a client that reads nothing, and has events in between, gathers progress, too.
+        // Count these bytes, because progress notifications between events pile up, too, if the client reads nothing.
         self.bytes.fetch_add(of.len() * size_of::<Item>(), Ordering::Relaxed);
         items.extend(of.into_iter().map(|watcher| Item::Progress { watcher, revision: upto }));
     }

@@ -42,8 +42,8 @@ impl Session {
         WatcherKey { session: self.number, id }
     }
 
-    /// Creates a watcher. A `options.from` of 0 asks for all events from now on. These begin after what clients can read,
-    /// which may be more than is handed out. With an `id` of 0, the session chooses one.
+    /// Creates a watcher. If `options.from` is 0, the watcher begins after the revision that clients can read, which
+    /// may be above the last revision that was handed out. With an `id` of 0, the session chooses one.
     pub fn create(&mut self, id: i64, mut options: WatchOptions) -> CreateResult {
         let mut state = self.hub.state.lock();
         let session = self.number;
@@ -150,7 +150,7 @@ impl Drop for Session {
             let mut state = self.hub.state.lock();
             let keys: Vec<_> = self.own(&state).take(ENDED_AT_ONCE).map(|(key, _)| *key).collect();
             if keys.is_empty() {
-                // Only now, because every watcher needs its session.
+                // Remove the session last, because every watcher needs its session.
                 state.sessions.remove(&self.number);
                 state.unfinished.remove(&self.number);
                 return;
