@@ -97,8 +97,8 @@ struct GrantedEntries {
     permit: OwnedSemaphorePermit,
 }
 
-/// What a message holds until Raft has decided all its entries: a part of the node's byte budget, and the leadership,
-/// which is not transferred meanwhile.
+/// The resources that a message holds until Raft has decided all its entries: a part of the node's byte budget, and a
+/// guard that delays a transfer of the leadership.
 #[derive(Debug)]
 struct UndecidedMessage {
     _permit: OwnedSemaphorePermit,
@@ -143,7 +143,7 @@ impl Group {
     }
 
     /// Whether the disk is so far behind, with this journal or with all of the node, that new entries must wait. The
-    /// rings hold all entries that are not written yet. Of those, the undecided ones have a budget of their own.
+    /// rings hold all entries that are not written yet. The undecided entries among them have a separate budget.
     fn is_log_behind(&self) -> bool {
         self.replica.log().queued_bytes() > QUEUED_BYTES_MAX
             || self.shared.options.ring_budget.excess() > NODE_INFLIGHT_BYTES
@@ -151,7 +151,7 @@ impl Group {
 }
 
 impl AppendStream {
-    /// The journal that it appends to, as the label of metrics.
+    /// The journal that the stream appends to, as the label of metrics.
     pub fn metrics_label(&self) -> &str {
         self.group.metrics_label()
     }
@@ -267,8 +267,8 @@ impl AppendStream {
 
     /// Waits until there may be something to answer or to go on with, or the leadership changed.
     pub async fn changed(&mut self) {
-        // Each return gives up the place in the semaphore's queue, because this stream may not be polled again for
-        // long: if it kept its place, it would hold the budget that it is granted, and block all streams that wait
+        // Leave the semaphore's queue whenever this function returns, because this stream may not be polled again for
+        // long. If it stayed in the queue, it would hold the budget that it is granted, and block all streams that wait
         // after it.
         let budget = async {
             let Some(waiting) = &self.waiting else { return std::future::pending().await };
@@ -280,8 +280,8 @@ impl AppendStream {
         tokio::select! {
             biased;
             () = self.outcomes.changed() => {}
-            // Also watched after the stream has ended: its entries are undecided until Raft decides them or the
-            // leadership is lost.
+            // Watch the leadership even after the stream has ended, because its entries are undecided until Raft
+            // decides them or the leadership is lost.
             changed = self.leadership.changed(), if !self.deposed => self.look_at_leadership(changed.is_ok()),
             budget = budget => {
                 let Some(Waiting { entries, since, .. }) = self.waiting.take() else { return };
@@ -297,7 +297,8 @@ impl AppendStream {
         let why = if runs { self.not_leading() } else { Some(refusal::shutting_down()) };
         let Some(why) = why else { return };
         self.end(why);
-        // A leader that transfers its leadership waits until its entries are decided; any other end settles them now.
+        // A leader that transfers its leadership waits until its entries are decided; if the leadership ends in any
+        // other way, they are settled now.
         if !runs || !matches!(&*self.leadership.borrow(), Leadership::Transferring(_)) {
             self.deposed = true;
             self.settle_open();

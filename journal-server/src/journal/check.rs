@@ -33,8 +33,8 @@ pub(super) fn new(replica: Arc<Replica>, stop: CancellationToken) -> (Handle, im
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                // Every caller taken here called before the round below begins, so the round's answer is linearizable
-                // for it.
+                // All these callers arrived before the round below begins, so the round's answer is linearizable for
+                // them.
                 count = waiting.recv_many(&mut round, QUEUE) => if count == 0 { return },
             }
             let tail = tokio::select! {

@@ -1,15 +1,17 @@
-//! What a journal takes in, as its record in the catalogue says: entries, the pieces of a checkpoint, or nothing more.
+//! Admission by the kind of journal. According to its record in the catalogue, a journal accepts entries, the pieces of
+//! a checkpoint, or nothing.
 //!
 //! The pieces of a checkpoint free a full disk in the end, because the journal is trimmed up to the checkpoint. So they
-//! are admitted where ordinary entries are refused, and without the rate limit of urgent entries, which would hold up
-//! those of the adapters for minutes.
+//! are admitted where ordinary entries are refused, and without the rate limit of urgent entries, because pieces would
+//! use up that limit and delay the urgent entries of the adapters for minutes.
 
 use super::Admission;
 use super::append::OfferedEntry;
 use crate::refusal::{Reason, Refusal};
 use crate::state::JournalRecord;
 
-/// Disk space of a checkpoint's log beside its pieces: frame headers, a little for each piece, and what every log has.
+/// Disk space of a checkpoint's log beside its pieces: frame headers, a few bytes for each piece, and the fixed
+/// overhead of a log.
 const LOG_OVERHEAD_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +20,7 @@ pub enum Intake {
     Entries { quota_bytes: u64 },
     /// The pieces of a checkpoint that is being written.
     Pieces { bytes_max: u64 },
-    /// Nothing more, because the checkpoint is registered.
+    /// The journal accepts nothing, because the checkpoint is registered.
     Closed,
 }
 
@@ -39,7 +41,7 @@ impl From<&JournalRecord> for Intake {
 }
 
 impl Intake {
-    /// Admits an entry, or returns why not. `written_bytes` says how much disk space the journal's log takes.
+    /// Admits an entry, or returns why not. `written_bytes` is the disk space that the journal's log takes.
     pub fn admit(
         self,
         entry: &OfferedEntry,

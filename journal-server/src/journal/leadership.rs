@@ -101,8 +101,7 @@ async fn follow(
             *leadership = now;
             changed
         });
-        // A follower waits for events only; a leader also for the moment at which it might have lost its
-        // quorum.
+        // A follower waits only for events. A leader also waits for the moment at which it might have lost its quorum.
         let lost = async {
             match leads {
                 true => tokio::time::sleep(until_lost(status.quorum_age_ms, timing)).await,

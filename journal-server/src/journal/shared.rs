@@ -27,11 +27,11 @@ use journal_log::Options;
 /// gives clients backpressure and bounds the node's memory.
 pub const NODE_INFLIGHT_BYTES: usize = 256 << 20;
 
-/// Memory for recent entries of all journals of a node, as a multiple of what one journal may have (`ring-size`). Fewer
-/// busy journals than this do not notice each other, and hundreds of them take no more memory.
+/// Memory for recent entries of all journals of a node, as a multiple of the limit for one journal (`ring-size`). Up to
+/// this number, busy journals do not compete for memory. More journals share the same total.
 pub const RINGS_MAX: usize = 16;
 
-/// What every group of a node shares.
+/// The resources that all groups of a node share.
 pub struct Shared {
     pub env: Env,
     pub identity: Identity,
@@ -42,7 +42,7 @@ pub struct Shared {
     pub limits: Limits,
     /// The unused part of [`NODE_INFLIGHT_BYTES`].
     pub inflight: Arc<Semaphore>,
-    /// Of all journals that this node leads: the same times as `journal_append_commit_seconds`.
+    /// Recent append latencies of all journals that this node leads: the same times as `journal_append_commit_seconds`.
     pub append_latencies: Mutex<RecentLatencies>,
     pub tasks: TaskTracker,
     pub stop: CancellationToken,
@@ -84,7 +84,8 @@ pub trait Admission: Send + Sync + 'static {
     /// low or the journal is over its quota.
     fn admit_urgent(&self, bytes: usize) -> Result<(), Refusal>;
 
-    /// Whether a piece of a checkpoint is admitted: as long as urgent entries are, without their rate limit.
+    /// Whether a piece of a checkpoint is admitted: whenever the disk space admits urgent entries, but without their
+    /// rate limit.
     fn admit_piece(&self) -> Result<(), Refusal>;
 }
 

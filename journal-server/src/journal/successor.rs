@@ -13,7 +13,7 @@ use crate::refusal::{Reason, Refusal};
 /// than an election takes.
 const LAG_MAX: u64 = 4096;
 
-/// What a leader knows when it chooses a successor.
+/// The voters and their replication progress, from which a leader chooses a successor.
 #[derive(Debug, Clone, Default)]
 pub struct Candidates {
     /// The voters, without the leader and without fenced nodes.
@@ -25,7 +25,8 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// The node that was requested; if none was, the one that holds most of the log among the voters that are `well`.
+    /// Returns the requested node or, without a request, the node that holds most of the log among the voters that are
+    /// `well`.
     pub fn successor(&self, requested: Option<u64>, well: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let refuse = |why: String| Err(Refusal::new(Reason::Invalid, why));
         if let Some(node) = requested {

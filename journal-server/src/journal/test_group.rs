@@ -43,8 +43,8 @@ impl Admission for Roomy {
     }
 }
 
-/// What the groups of a node share, and the node itself as their only voter. `failed` receives the failures that only a
-/// new process can recover from.
+/// The shared resources of a node's groups, and the node itself as their only voter. `failed` receives the failures
+/// that only a new process can recover from.
 pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Member>) {
     let env = Env { drive: Drive::Tasks, ..Env::production(FaultDisk::new(1).mount()) };
     let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();

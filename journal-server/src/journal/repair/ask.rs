@@ -69,7 +69,7 @@ where
         let page = match page(shared, group, source, at, hole.last + 1).await {
             Ok(page) => page,
             Err(why) => {
-                // The answer of the first page still stands.
+                // If a later page fails, the answer of the first page is still valid.
                 let state = first.ok_or(why);
                 return PeerAnswer { source: source.clone(), state };
             }

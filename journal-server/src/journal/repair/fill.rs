@@ -30,7 +30,7 @@ pub struct HoleFiller {
     group: u64,
     log: Log,
     progress: Arc<ProgressTracker>,
-    /// Empty while Raft starts.
+    /// The group's replica. Not set while Raft starts.
     replica: OnceLock<Arc<Replica>>,
     /// Set once the damage for which the group was stopped is repaired.
     recovered: AtomicBool,
@@ -136,8 +136,8 @@ impl HoleFiller {
 
     /// Asks all members once for all missing entries. Returns which holes are still open, and why.
     async fn round(&self) -> String {
-        // Wait for the writer, because a hole in the newest segment can be repaired only once the writer has gone on in
-        // another one. The result does not matter: if the writer has failed, the node ends.
+        // Wait for the writer, because a hole in the newest segment can be repaired only once the writer has moved to
+        // the next segment. The result does not matter: if the writer has failed, the node exits.
         let (done, written) = oneshot::channel();
         self.log.barrier(Box::new(move |result| drop(done.send(result))));
         let _ = written.await;

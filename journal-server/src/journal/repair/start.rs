@@ -56,7 +56,7 @@ pub async fn before_start(
 
 enum Round {
     Whole,
-    /// What the repair waits for, as text.
+    /// The repair must wait, for this reason.
     Waits(String),
 }
 
@@ -168,7 +168,7 @@ async fn cut(
                 );
                 Ok(true)
             }
-            // The disk works, so the log goes on waiting.
+            // The cut was refused, but the disk works. So the repair goes on waiting.
             Err(Error::Refused { why }) => {
                 tracing::warn!(journal = log.name, "the damaged end is not cut: {why}");
                 Ok(false)
