@@ -61,8 +61,8 @@ impl<'a> Comparison<'a> {
         next.is_none()
     }
 
-    /// The places of the values to pass to [`Comparison::compare_value`] before the next step. Empty if the comparison has
-    /// failed.
+    /// The places of the values to pass to [`Comparison::compare_value`] before the next step. Empty if the comparison
+    /// has failed.
     pub fn wanted(&mut self) -> Vec<At> {
         if self.all { std::mem::take(&mut self.places) } else { Vec::new() }
     }
