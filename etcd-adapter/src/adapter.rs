@@ -220,9 +220,10 @@ impl Adapter {
         self.shared.reads.set_failed_over(false);
         let confirmed = tokio::time::timeout(FOLLOW_MAX, self.shared.reads.confirm()).await;
         let accepts = matches!(confirmed, Ok(Ok(()))) || !served_elsewhere;
-        match accepts {
-            true => self.accept(),
-            false => self.shared.reads.set_failed_over(true),
+        if accepts {
+            self.accept()
+        } else {
+            self.shared.reads.set_failed_over(true)
         }
         accepts
     }

@@ -96,9 +96,10 @@ fn log_to_stderr(log: &Log) -> std::io::Result<()> {
     // The reader of the log may be gone. Reporting a failed write to the same closed stderr would panic and end the
     // node.
     let builder = builder.log_internal_errors(false);
-    match log.json {
-        true => builder.json().init(),
-        false => builder.with_ansi(false).init(),
+    if log.json {
+        builder.json().init()
+    } else {
+        builder.with_ansi(false).init()
     }
     Ok(())
 }

@@ -415,9 +415,10 @@ impl crate::raft::ReplicationAdmission for Disk {
     fn takes(&self, entries: &[proto::peer::LogEntry]) -> Result<(), String> {
         let ordinary = entries.iter().filter(|entry| entry.kind == journal_log::Kind::Entry as u32);
         let ordinary_bytes: u64 = ordinary.map(|entry| entry.body.len() as u64).sum();
-        match entries.is_empty() || self.has_space_for(ordinary_bytes) {
-            true => Ok(()),
-            false => Err(self.space_level().to_string()),
+        if entries.is_empty() || self.has_space_for(ordinary_bytes) {
+            Ok(())
+        } else {
+            Err(self.space_level().to_string())
         }
     }
 }

@@ -191,9 +191,10 @@ fn place(key: &[u8]) -> Option<(At, bool)> {
 
 fn row(at: At, is_tombstone: bool, value: Bytes) -> Option<Row> {
     let KeyValue { key, create_revision: create, mod_revision, version, value, lease } = exactly(value)?;
-    let is_whole = match is_tombstone {
-        true => (create, mod_revision, version, lease, value.len()) == (0, 0, 0, 0, 0),
-        false => mod_revision == at.main && (1..=at.main).contains(&create) && version > 0,
+    let is_whole = if is_tombstone {
+        (create, mod_revision, version, lease, value.len()) == (0, 0, 0, 0, 0)
+    } else {
+        mod_revision == at.main && (1..=at.main).contains(&create) && version > 0
     };
     is_whole.then(|| Row { at, key: Key::from(&key[..]), value, create, version, lease })
 }

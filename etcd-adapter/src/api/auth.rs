@@ -139,10 +139,7 @@ service! {
             let AuthUserAddRequest { name, password, options, .. } = request.into_inner();
             // Before the hash, which is expensive.
             self.0.check_root(&client).await?;
-            let password = match options.is_some_and(|options| options.no_password) {
-                true => None,
-                false => Some(self.0.passwords.hash(password).await?),
-            };
+            let password = if options.is_some_and(|options| options.no_password) { None } else { Some(self.0.passwords.hash(password).await?) };
             self.change(&client, AuthCommand::UserAdd { name, password }).await?;
             Ok(Response::new(AuthUserAddResponse { header: self.header() }))
         }

@@ -103,9 +103,10 @@ impl ClusterService {
     async fn promote(&self, client: &Credentials, id: u64) -> Result<Vec<Member>, Status> {
         self.0.check_root(client).await?;
         self.0.confirm().await?;
-        match self.may_be_promoted(id) {
-            true => Ok(self.change(client, Command::MemberPromote { id }, 0).await?.1),
-            false => Err(status::LEARNER_NOT_READY.into()),
+        if self.may_be_promoted(id) {
+            Ok(self.change(client, Command::MemberPromote { id }, 0).await?.1)
+        } else {
+            Err(status::LEARNER_NOT_READY.into())
         }
     }
 
@@ -129,10 +130,7 @@ fn check_urls(urls: &[String]) -> Result<(), Status> {
         Some((scheme, _)) => matches!(scheme, "unix" | "unixs"),
         None => false,
     };
-    match !urls.is_empty() && urls.iter().all(good) {
-        true => Ok(()),
-        false => Err(status::BAD_MEMBER_URLS.into()),
-    }
+    if !urls.is_empty() && urls.iter().all(good) { Ok(()) } else { Err(status::BAD_MEMBER_URLS.into()) }
 }
 
 #[tonic::async_trait]

@@ -50,10 +50,7 @@ impl ElectionService {
         put: PutRequest,
     ) -> Result<Option<ResponseHeader>, Status> {
         let response = self.0.txn(client, while_leading(leader, Op::RequestPut(put))).await?.message;
-        match response.succeeded {
-            true => Ok(response.header),
-            false => Err(status::ELECTION_NOT_LEADER.into()),
-        }
+        if response.succeeded { Ok(response.header) } else { Err(status::ELECTION_NOT_LEADER.into()) }
     }
 
     async fn give_up(&self, client: &Credentials, leader: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {

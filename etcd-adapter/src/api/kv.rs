@@ -460,13 +460,13 @@ async fn stream_range(
         let bytes = response.encoded_len();
         if last {
             response.header = Some(shared.header(revision));
-            response.count = match sorted && page.more {
-                true => {
-                    let rest = command::Range { count_only: true, limit: 0, ..range.clone() };
-                    sent + shared.view.range(&rest, &mut Claim::unbounded()).await?.count
-                }
-                false if sorted => sent,
-                false => count,
+            response.count = if sorted && page.more {
+                let rest = command::Range { count_only: true, limit: 0, ..range.clone() };
+                sent + shared.view.range(&rest, &mut Claim::unbounded()).await?.count
+            } else if sorted {
+                sent
+            } else {
+                count
             };
             response.more = page.more;
         }

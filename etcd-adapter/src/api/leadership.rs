@@ -29,10 +29,7 @@ impl Shared {
     /// The error for clients that need a leader: `elsewhere` if other adapters serve the clients now, `NO_LEADER`
     /// otherwise.
     pub(super) fn no_leader(&self) -> Status {
-        match self.proposer.is_away() {
-            true => status::elsewhere(),
-            false => status::NO_LEADER.into(),
-        }
+        if self.proposer.is_away() { status::elsewhere() } else { status::NO_LEADER.into() }
     }
 
     /// Returns once the journal has had no leader for several checks in a row. Streams that require a leader end then.

@@ -133,9 +133,10 @@ impl Shared {
             Err(refusal) => return Some(Err(status_of_refusal(refusal.into()))),
         };
         // Twice the length, because the keys exist as copies here and again in the encoded response.
-        let keys = match claim.grow(attached.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()) {
-            true => attached.iter().map(|key| Bytes::copy_from_slice(key)).collect(),
-            false => Vec::new(),
+        let keys = if claim.grow(attached.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()) {
+            attached.iter().map(|key| Bytes::copy_from_slice(key)).collect()
+        } else {
+            Vec::new()
         };
         let ttl = self.leases.lock().remaining(id, Instant::now()).unwrap_or(granted_ttl);
         Some(Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys }))

@@ -107,9 +107,10 @@ impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let client = Credentials::of(&request);
         let AlarmRequest { action, member_id, alarm } = request.into_inner();
-        match action == WireAction::Get as i32 {
-            true => self.0.check_known(&client).await?,
-            false => self.0.check_root(&client).await?,
+        if action == WireAction::Get as i32 {
+            self.0.check_known(&client).await?
+        } else {
+            self.0.check_root(&client).await?
         }
         let kind = kinds(alarm)?;
         let action = match WireAction::try_from(action) {

@@ -179,10 +179,11 @@ impl Shared {
     /// memory for its response. Short requests are not counted.
     fn count_request(&self, bytes: usize) -> Result<Option<PoolShare>, Status> {
         let memory = &self.memory.connections;
-        match bytes > SHORT_REQUEST_BYTES {
-            true if bytes > memory.share() => Err(status::TOO_MANY_REQUESTS.into()),
-            is_long => Ok(is_long.then(|| memory.count(bytes))),
+        let is_long = bytes > SHORT_REQUEST_BYTES;
+        if is_long && bytes > memory.share() {
+            return Err(status::TOO_MANY_REQUESTS.into());
         }
+        Ok(is_long.then(|| memory.count(bytes)))
     }
 
     /// Begins a response. `otherwise` is the error if there is no memory for the response in time.

@@ -73,10 +73,7 @@ impl Shared {
     /// written after it lost its permission.
     pub fn check_unchanged(&self, caller: &Caller) -> Result<(), Status> {
         let is_same = || self.view.with_state(|state| state.auth().revision()) == caller.revision;
-        match caller.revision == 0 || is_same() {
-            true => Ok(()),
-            false => Err(status::OLD_AUTH_REVISION.into()),
-        }
+        if caller.revision == 0 || is_same() { Ok(()) } else { Err(status::OLD_AUTH_REVISION.into()) }
     }
 
     /// Refuses a command that apply would refuse, because of an alarm or for lack of permission. Returns the caller to

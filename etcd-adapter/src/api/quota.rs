@@ -27,10 +27,7 @@ impl Shared {
                 return Err(status::NO_SPACE.into());
             }
         }
-        match self.is_tight() {
-            true => Err(status::NO_SPACE.into()),
-            false => Ok(()),
-        }
+        if self.is_tight() { Err(status::NO_SPACE.into()) } else { Ok(()) }
     }
 
     /// Whether the store has less disk space left than its reserve.

@@ -132,9 +132,10 @@ fn unknown(path: &str) -> Status {
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) else {
         return Status::unimplemented(format!("malformed method name: {path:?}"));
     };
-    match KNOWN_SERVICES.contains(&service) {
-        true => Status::unimplemented(format!("unknown method {method} for service {service}")),
-        false => Status::unimplemented(format!("unknown service {service}")),
+    if KNOWN_SERVICES.contains(&service) {
+        Status::unimplemented(format!("unknown method {method} for service {service}"))
+    } else {
+        Status::unimplemented(format!("unknown service {service}"))
     }
 }
 
@@ -168,9 +169,10 @@ const FOR_LEARNERS: [&str; 3] =
 
 /// Refuses calls to a learner, except those of [`FOR_LEARNERS`]. An unknown method keeps its own error.
 fn check_learner(path: &str, shared: &Shared) -> Result<(), Status> {
-    match calls::method(path).is_some() && !FOR_LEARNERS.contains(&path) && shared.is_learner() {
-        true => Err(status::NOT_SUPPORTED_FOR_LEARNER.into()),
-        false => Ok(()),
+    if calls::method(path).is_some() && !FOR_LEARNERS.contains(&path) && shared.is_learner() {
+        Err(status::NOT_SUPPORTED_FOR_LEARNER.into())
+    } else {
+        Ok(())
     }
 }
 
@@ -180,8 +182,5 @@ fn check_metadata(headers: &HeaderMap, shared: &Shared) -> Result<(), Status> {
         return Err(status::INVALID_CLIENT_API_VERSION.into());
     }
     let required = headers.get_all("hasleader").iter().any(|value| value == "true");
-    match required && !shared.has_leader() {
-        true => Err(shared.no_leader()),
-        false => Ok(()),
-    }
+    if required && !shared.has_leader() { Err(shared.no_leader()) } else { Ok(()) }
 }

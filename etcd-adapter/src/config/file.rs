@@ -23,10 +23,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, String>, Vec<String>> {
     if reader.list.is_some() {
         reader.problems.push("config-file: the last list has no closing bracket".into());
     }
-    match reader.problems.is_empty() {
-        true => Ok(reader.settings),
-        false => Err(reader.problems),
-    }
+    if reader.problems.is_empty() { Ok(reader.settings) } else { Err(reader.problems) }
 }
 
 #[derive(Default)]

@@ -347,10 +347,7 @@ fn build(mut given: GivenValues) -> Result<Config, LoadError> {
         file: g.file.take(),
     };
     g.list("feature-gates", feature_gate);
-    match given.problems.is_empty() {
-        true => Ok(config),
-        false => Err(LoadError::Invalid(given.problems)),
-    }
+    if given.problems.is_empty() { Ok(config) } else { Err(LoadError::Invalid(given.problems)) }
 }
 
 fn build_peers(g: &mut GivenValues, name: &str, source: &Source, front: Option<&FrontTls>, clients: &[Url]) -> Peers {
@@ -544,9 +541,10 @@ fn feature_gate(text: &str) -> Result<(), String> {
     ];
     let (name, value) = text.split_once('=').ok_or("write NAME=true or NAME=false")?;
     values::boolean(value)?;
-    match GATES.contains(&name) || name == "TxnModeWriteWithSharedBuffer" {
-        true => Ok(()),
-        false => Err("there is no such feature gate".into()),
+    if GATES.contains(&name) || name == "TxnModeWriteWithSharedBuffer" {
+        Ok(())
+    } else {
+        Err("there is no such feature gate".into())
     }
 }
 

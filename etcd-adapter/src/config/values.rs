@@ -88,10 +88,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         seconds += value.parse::<f64>().map_err(|_| advice())? * factor;
         rest = next;
     }
-    match text.is_empty() {
-        true => Err(advice()),
-        false => Duration::try_from_secs_f64(seconds).map_err(|_| advice()),
-    }
+    if text.is_empty() { Err(advice()) } else { Duration::try_from_secs_f64(seconds).map_err(|_| advice()) }
 }
 
 pub fn millis(text: &str) -> Result<Duration, String> {

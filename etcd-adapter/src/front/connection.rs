@@ -222,9 +222,10 @@ impl ConnectionHandler {
             return response;
         }
         let origin = request.headers().get(header::ORIGIN).cloned();
-        let mut response = match http.gateway && gateway::serves(request.uri().path()) {
-            true => gateway::answer(services, request).await,
-            false => pages.answer(&request).await,
+        let mut response = if http.gateway && gateway::serves(request.uri().path()) {
+            gateway::answer(services, request).await
+        } else {
+            pages.answer(&request).await
         };
         access::add_cors_headers(http, origin.as_ref(), &mut response);
         response

@@ -99,10 +99,13 @@ impl HealthSource for Health {
                 Some(position) => {
                     Err(format!("{}: another adapter has another state at {position}", Trouble::DISAGREES))
                 }
-                None => match shared.view.has_alarm(AlarmKind::Corrupt) {
-                    true => Err(format!("{}: alarm activated: CORRUPT", Trouble::DISAGREES)),
-                    false => Ok(()),
-                },
+                None => {
+                    if shared.view.has_alarm(AlarmKind::Corrupt) {
+                        Err(format!("{}: alarm activated: CORRUPT", Trouble::DISAGREES))
+                    } else {
+                        Ok(())
+                    }
+                }
             },
             Check::SerializableRead => match shared.view.broken() {
                 Some(why) => Err(format!("{}: the store cannot be read: {why}", Trouble::RESTARTS)),
@@ -120,33 +123,44 @@ impl HealthSource for Health {
                     Ok(Err(Unconfirmed::Stopped)) => (Trouble::STOPPING, "this adapter stops"),
                     Ok(Err(Unconfirmed::TooMany)) => (Trouble::NO_JOURNAL, "too many reads wait for its answer"),
                     Ok(Err(Unconfirmed::Timeout)) | Err(_) => {
-                        match shared.reads.last_answer().is_some_and(|answer| answer.at > began) {
-                            true => (Trouble::STALE, "entries that the journal has are not applied yet"),
-                            false => (Trouble::NO_JOURNAL, "the journal does not answer"),
+                        if shared.reads.last_answer().is_some_and(|answer| answer.at > began) {
+                            (Trouble::STALE, "entries that the journal has are not applied yet")
+                        } else {
+                            (Trouble::NO_JOURNAL, "the journal does not answer")
                         }
                     }
                 };
                 Err(format!("{trouble}: {why}"))
             }
             // etcd's message, word for word.
-            Check::NonLearner => match shared.is_learner() {
-                true => Err("not supported for learner".into()),
-                false => Ok(()),
-            },
-            Check::Leader => match shared.has_leader() {
-                true => Ok(()),
-                false => Err("no leader".into()),
-            },
-            Check::NoSpaceAlarm => {
-                match shared.view.has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() {
-                    true => Err("NOSPACE".into()),
-                    false => Ok(()),
+            Check::NonLearner => {
+                if shared.is_learner() {
+                    Err("not supported for learner".into())
+                } else {
+                    Ok(())
                 }
             }
-            Check::CorruptAlarm => match shared.view.has_alarm(AlarmKind::Corrupt) {
-                true => Err("CORRUPT".into()),
-                false => Ok(()),
-            },
+            Check::Leader => {
+                if shared.has_leader() {
+                    Ok(())
+                } else {
+                    Err("no leader".into())
+                }
+            }
+            Check::NoSpaceAlarm => {
+                if shared.view.has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() {
+                    Err("NOSPACE".into())
+                } else {
+                    Ok(())
+                }
+            }
+            Check::CorruptAlarm => {
+                if shared.view.has_alarm(AlarmKind::Corrupt) {
+                    Err("CORRUPT".into())
+                } else {
+                    Ok(())
+                }
+            }
         }
     }
 

@@ -143,9 +143,10 @@ impl Pages {
                 let only = only.trim_end_matches('/');
                 let chosen: Vec<_> =
                     checks.iter().copied().filter(|check| only.is_empty() || check.name() == only).collect();
-                match chosen.is_empty() {
-                    true => text(StatusCode::NOT_FOUND, "404 page not found\n".into()),
-                    false => self.checks(page, &chosen, &query).await,
+                if chosen.is_empty() {
+                    text(StatusCode::NOT_FOUND, "404 page not found\n".into())
+                } else {
+                    self.checks(page, &chosen, &query).await
                 }
             }
         }
@@ -329,10 +330,7 @@ mod tests {
     #[async_trait]
     impl HealthSource for Failing {
         async fn check(&self, check: Check) -> Result<(), String> {
-            match self.0.contains(&check) {
-                true => Err("so it is".into()),
-                false => Ok(()),
-            }
+            if self.0.contains(&check) { Err("so it is".into()) } else { Ok(()) }
         }
 
         fn metrics(&self, _: bool) -> String {

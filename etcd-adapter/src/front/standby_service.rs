@@ -34,11 +34,14 @@ impl StandbyService {
 impl Host for StandbyService {
     fn answer(&self, request: TunnelRequest) -> Answer {
         let serves = !self.own.lock().leaving().is_cancelled() && self.shared.is_ready() && !self.shared.is_learner();
-        match serves {
-            _ if request.journal != self.ourselves.journal => Answer::OtherJournal,
-            _ if request == self.ourselves => Answer::Itself,
-            false => Answer::NotReady,
-            true => Answer::Ready,
+        if request.journal != self.ourselves.journal {
+            Answer::OtherJournal
+        } else if request == self.ourselves {
+            Answer::Itself
+        } else if serves {
+            Answer::Ready
+        } else {
+            Answer::NotReady
         }
     }
 

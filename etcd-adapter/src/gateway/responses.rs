@@ -46,9 +46,8 @@ pub async fn translate(method: &'static Method, response: Response<Body>) -> Res
         Ok(None) => Ok(Response::new(Body::empty())),
         Err(status) => Err(status),
     };
-    let mut translated = translated.unwrap_or_else(|status| match method.streams_responses {
-        true => json(http_status(status.code()), line_of_error(&status)),
-        false => error(&status),
+    let mut translated = translated.unwrap_or_else(|status| {
+        if method.streams_responses { json(http_status(status.code()), line_of_error(&status)) } else { error(&status) }
     });
     // Among the extensions is the memory that the response holds.
     *translated.extensions_mut() = parts.extensions;
@@ -59,9 +58,10 @@ pub async fn translate(method: &'static Method, response: Response<Body>) -> Res
 fn whole(method: &'static Method, message: Bytes) -> Result<Response<Body>, Status> {
     let is_short = message.len() <= WHOLE_BYTES;
     let mut line = Line::new(method, message);
-    Ok(success(match is_short {
-        true => Body::new(Full::new(line.next(usize::MAX)?.0)),
-        false => Body::new(Answer { method, line: Some(line), messages: None }),
+    Ok(success(if is_short {
+        Body::new(Full::new(line.next(usize::MAX)?.0))
+    } else {
+        Body::new(Answer { method, line: Some(line), messages: None })
     }))
 }
 

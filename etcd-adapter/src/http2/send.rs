@@ -213,10 +213,7 @@ impl<A: Handler> Session<A> {
         write_headers(&head.headers, &mut block);
         self.pings.has_sent = true;
         write_block(stream.id, end, &block, &mut self.table_refused, &mut self.out);
-        match end {
-            true => self.finish(slot),
-            false => stream.work = Work::Streaming(body),
-        }
+        if end { self.finish(slot) } else { stream.work = Work::Streaming(body) }
     }
 
     /// Sends one frame of the pending data, or the end of the stream if there is none.

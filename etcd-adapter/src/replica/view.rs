@@ -322,9 +322,10 @@ impl View {
     /// Returns [`ReadError::Late`] if versions visible at `bound` may be deleted by now. The result of the read does
     /// not count then, not even an error about a missing row, because the deletion explains it.
     pub(super) fn in_time<T>(&self, bound: At, read: Result<T, ReadError>) -> Result<T, ReadError> {
-        match At::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
-            true => Err(ReadError::Late),
-            false => self.noted(read),
+        if At::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
+            Err(ReadError::Late)
+        } else {
+            self.noted(read)
         }
     }
 
@@ -427,10 +428,7 @@ impl View {
         if revision > published {
             return Err(Refusal::FutureRevision.into());
         }
-        match revision < self.compact_revision() {
-            true => Err(Refusal::Compacted.into()),
-            false => Ok(()),
-        }
+        if revision < self.compact_revision() { Err(Refusal::Compacted.into()) } else { Ok(()) }
     }
 
     async fn select(&self, request: Range, bound: At, claim: &mut Claim) -> Result<Selection, ReadError> {

@@ -204,9 +204,10 @@ async fn an_answer_larger_than_the_budget_goes_out_alone() {
     let ask = |piecewise: bool| {
         let mut kv = world.kv.clone();
         async move {
-            match piecewise {
-                true => stream(kv).await,
-                false => kv.range(everything()).await.map(|answer| answer.into_inner().encoded_len()),
+            if piecewise {
+                stream(kv).await
+            } else {
+                kv.range(everything()).await.map(|answer| answer.into_inner().encoded_len())
             }
         }
     };

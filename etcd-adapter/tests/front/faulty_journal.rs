@@ -202,9 +202,10 @@ impl Journal for Way {
     async fn check_tail(&self) -> Result<Tail, Error> {
         self.open().await;
         let said = self.journal.check_tail().await?;
-        match self.shorter.load(Ordering::SeqCst) {
-            true => Err(Error::Shorter { tail: said.start, seen: said.tail }),
-            false => Ok(said),
+        if self.shorter.load(Ordering::SeqCst) {
+            Err(Error::Shorter { tail: said.start, seen: said.tail })
+        } else {
+            Ok(said)
         }
     }
 

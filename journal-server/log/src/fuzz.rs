@@ -254,12 +254,11 @@ fn reseal_frame(bytes: &mut [u8], at: usize, segment: u64, offset: u64) {
     if let Some(end) = payload_at.checked_add(payload_len).filter(|end| *end <= bytes.len()) {
         let rows = (get_u32(bytes, at + 44) & 0x00ff_ffff) as usize;
         let table = usize::try_from(get_u64(bytes, at + 184)).unwrap_or(usize::MAX);
-        let checked = match bytes[at + 28] == FrameKind::Entries as u8 {
-            true if table <= payload_len => {
-                reseal_bodies(&mut bytes[payload_at..end], table, rows);
-                &bytes[payload_at..payload_at + table]
-            }
-            _ => &bytes[payload_at..end],
+        let checked = if bytes[at + 28] == FrameKind::Entries as u8 && table <= payload_len {
+            reseal_bodies(&mut bytes[payload_at..end], table, rows);
+            &bytes[payload_at..payload_at + table]
+        } else {
+            &bytes[payload_at..end]
         };
         let crc = crc32fast::hash(checked);
         bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());

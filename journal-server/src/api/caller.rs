@@ -45,9 +45,10 @@ impl Caller {
                 seen.push(name);
             }
         }
-        match seen.is_empty() {
-            true => Err("the certificate has neither a common name nor an alternative name".into()),
-            false => Ok(Caller::Certified { names: seen }),
+        if seen.is_empty() {
+            Err("the certificate has neither a common name nor an alternative name".into())
+        } else {
+            Ok(Caller::Certified { names: seen })
         }
     }
 

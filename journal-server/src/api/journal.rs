@@ -69,11 +69,12 @@ impl journal_server::Journal for JournalService {
         request: Request<wire::CheckTailRequest>,
     ) -> Result<Response<wire::CheckTailReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let group = match request.journal_id == JournalId::SYSTEM.0 {
+        let group = if request.journal_id == JournalId::SYSTEM.0 {
             // The catalogue needs no permission here, because nodes and adapters follow it, and its tail reveals
             // nothing else.
-            true => self.0.open()?.groups.system().clone(),
-            false => self.0.open()?.group(&extensions, Action::Read, request.journal_id)?,
+            self.0.open()?.groups.system().clone()
+        } else {
+            self.0.open()?.group(&extensions, Action::Read, request.journal_id)?
         };
         let (tail, mark) = group.check_tail().await?;
         let term = group.status().term;

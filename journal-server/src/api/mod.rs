@@ -52,10 +52,7 @@ impl ServiceGate {
     }
 
     fn open(&self) -> Result<ServiceContext, Refusal> {
-        match *self.removed.borrow() {
-            true => Err(refusal::removed()),
-            false => self.open_to_nodes(),
-        }
+        if *self.removed.borrow() { Err(refusal::removed()) } else { self.open_to_nodes() }
     }
 
     fn open_to_nodes(&self) -> Result<ServiceContext, Refusal> {

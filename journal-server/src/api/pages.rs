@@ -86,9 +86,10 @@ impl Pages {
         let mut page = String::new();
         for line in checks.iter().filter(|line| verbose || !well(line)) {
             let mark = if well(line) { '+' } else { '-' };
-            page.push_str(&match line.trouble.is_empty() {
-                true => format!("[{mark}] {}: ok\n", line.name),
-                false => format!("[{mark}] {}: {}\n", line.trouble, line.reason),
+            page.push_str(&if line.trouble.is_empty() {
+                format!("[{mark}] {}: ok\n", line.name)
+            } else {
+                format!("[{mark}] {}: {}\n", line.trouble, line.reason)
             });
         }
         page.push_str(&if ok { "ok\n".to_owned() } else { format!("not {what}\n") });

@@ -88,14 +88,13 @@ impl Rules {
 
     /// Whether the caller may do this to the journal of this name.
     pub fn decide(&self, caller: &Caller, action: Action, journal: &str) -> Result<(), AccessDenied> {
-        match self.table.load().permits(caller, action, journal) {
-            true => Ok(()),
-            false => {
-                let (source, hint) = (self.source(), hint(journal));
-                Err(AccessDenied(format!(
-                    "`{caller}` may not {action} journal `{journal}`: no rule in {source} permits it{hint}"
-                )))
-            }
+        if self.table.load().permits(caller, action, journal) {
+            Ok(())
+        } else {
+            let (source, hint) = (self.source(), hint(journal));
+            Err(AccessDenied(format!(
+                "`{caller}` may not {action} journal `{journal}`: no rule in {source} permits it{hint}"
+            )))
         }
     }
 
@@ -110,14 +109,13 @@ impl Rules {
     /// journal up, because every action needs its name, start, tail and leader.
     pub fn decide_any(&self, caller: &Caller, journal: &str) -> Result<(), AccessDenied> {
         let table = self.table.load();
-        match Action::ALL.into_iter().any(|action| table.permits(caller, action, journal)) {
-            true => Ok(()),
-            false => {
-                let (source, hint) = (self.source(), hint(journal));
-                Err(AccessDenied(format!(
-                    "`{caller}` may do nothing with journal `{journal}`: no rule in {source} permits it{hint}"
-                )))
-            }
+        if Action::ALL.into_iter().any(|action| table.permits(caller, action, journal)) {
+            Ok(())
+        } else {
+            let (source, hint) = (self.source(), hint(journal));
+            Err(AccessDenied(format!(
+                "`{caller}` may do nothing with journal `{journal}`: no rule in {source} permits it{hint}"
+            )))
         }
     }
 
@@ -129,20 +127,22 @@ impl Rules {
     pub fn decide_node(&self, caller: &Caller) -> Result<(), AccessDenied> {
         let Some(patterns) = self.peer_names.as_ref() else { return Ok(()) };
         let certified = matches!(caller, Caller::Certified { .. });
-        match certified && caller.names().any(|name| patterns.iter().any(|pattern| matches(pattern, name))) {
-            true => Ok(()),
-            false => Err(AccessDenied(format!(
+        if certified && caller.names().any(|name| patterns.iter().any(|pattern| matches(pattern, name))) {
+            Ok(())
+        } else {
+            Err(AccessDenied(format!(
                 "`{caller}` is not a node of this cluster: none of its certificate's names is among tls-peer-names"
-            ))),
+            )))
         }
     }
 }
 
 /// What to write into the rules, where a pattern does not do what one expects of it.
 fn hint(journal: &str) -> &'static str {
-    match journal == JournalName::SYSTEM {
-        true => " (`*` does not include `system`, the cluster itself: write journals = [\"*\", \"system\"])",
-        false => "",
+    if journal == JournalName::SYSTEM {
+        " (`*` does not include `system`, the cluster itself: write journals = [\"*\", \"system\"])"
+    } else {
+        ""
     }
 }
 
@@ -228,9 +228,8 @@ impl Table {
             Table::Rules(rules) => rules,
         };
         rules.iter().filter(|rule| rule.may.contains(&action)).any(|rule| {
-            let there = rule.journals.iter().any(|pattern| match journal == JournalName::SYSTEM {
-                true => pattern == journal,
-                false => matches(pattern, journal),
+            let there = rule.journals.iter().any(|pattern| {
+                if journal == JournalName::SYSTEM { pattern == journal } else { matches(pattern, journal) }
             });
             there && caller.names().any(|name| rule.who.iter().any(|pattern| matches(pattern, name)))
         })

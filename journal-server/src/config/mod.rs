@@ -254,10 +254,7 @@ fn build(given: &GivenValues) -> Result<Config, LoadError> {
     };
     check_plaintext(&config, given.get(p, "allow-plaintext", values::boolean).unwrap_or(false), p);
 
-    match problems.is_empty() {
-        true => Ok(config),
-        false => Err(LoadError::Invalid(problems)),
-    }
+    if problems.is_empty() { Ok(config) } else { Err(LoadError::Invalid(problems)) }
 }
 
 fn build_tls(given: &GivenValues, problems: &mut Vec<String>) -> Option<Tls> {

@@ -186,10 +186,7 @@ impl GivenValues {
         for setting in SETTINGS.iter().filter(|setting| !setting.default.is_empty()) {
             given.set(setting, setting.default.into(), "the default".into());
         }
-        match given.problems.is_empty() {
-            true => Ok(given),
-            false => Err(LoadError::Invalid(given.problems)),
-        }
+        if given.problems.is_empty() { Ok(given) } else { Err(LoadError::Invalid(given.problems)) }
     }
 
     /// The parsed value of one setting. `None` without a usable value; what is wrong is added to `problems`.

@@ -100,9 +100,10 @@ pub fn text(text: &str) -> Result<String, String> {
 
 pub fn node_name(text: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    match (1..=64).contains(&text.len()) && text.chars().all(allowed) {
-        true => Ok(text.into()),
-        false => Err("use 1 to 64 of a-z A-Z 0-9 - _ .".into()),
+    if (1..=64).contains(&text.len()) && text.chars().all(allowed) {
+        Ok(text.into())
+    } else {
+        Err("use 1 to 64 of a-z A-Z 0-9 - _ .".into())
     }
 }
 
@@ -137,9 +138,10 @@ pub fn member(text: &str) -> Result<(String, String), String> {
 
 /// A name in which `*` stands for any text.
 pub fn pattern(text: &str) -> Result<String, String> {
-    match text.trim_matches('*').is_empty() {
-        true => Err("name something: `*` alone would let any certificate in".into()),
-        false => Ok(text.into()),
+    if text.trim_matches('*').is_empty() {
+        Err("name something: `*` alone would let any certificate in".into())
+    } else {
+        Ok(text.into())
     }
 }
 

@@ -143,9 +143,10 @@ impl Forming {
             }
             members.push(Member { node_id, name: name.clone(), address: address.clone(), voter: true });
         }
-        match first(&self.list) == self.name {
-            true => Step::Record(members),
-            false => Step::Wait(format!("all are there; {} is to form the cluster", first(&self.list))),
+        if first(&self.list) == self.name {
+            Step::Record(members)
+        } else {
+            Step::Wait(format!("all are there; {} is to form the cluster", first(&self.list)))
         }
     }
 
@@ -172,9 +173,10 @@ impl Forming {
 /// Takes an offer into the node file, or says why not. Answer the offer only once the file is synced.
 pub fn take(file: &mut NodeFile, name: &str, list: Option<&InitialCluster>, offer: &Offer) -> Result<(), String> {
     if let Some(cluster) = &file.cluster {
-        return match cluster.id == offer.cluster {
-            true => Ok(()),
-            false => Err(format!("node {} belongs to cluster {}", file.node_id, cluster.id)),
+        return if cluster.id == offer.cluster {
+            Ok(())
+        } else {
+            Err(format!("node {} belongs to cluster {}", file.node_id, cluster.id))
         };
     }
     if offer.cluster.0 == 0 {

@@ -222,9 +222,10 @@ impl NodeFile {
         for _ in 0..body.u32()? {
             groups.insert(JournalId(body.u64()?), body.members()?);
         }
-        match body.0.is_empty() {
-            true => Ok(NodeFile { node_id, cluster, groups }),
-            false => Err(NodeFileError::Damaged("something follows its end")),
+        if body.0.is_empty() {
+            Ok(NodeFile { node_id, cluster, groups })
+        } else {
+            Err(NodeFileError::Damaged("something follows its end"))
         }
     }
 }

@@ -103,18 +103,15 @@ async fn follow(
         });
         // A follower waits only for events. A leader also waits for the moment at which it might have lost its quorum.
         let lost = async {
-            match leads {
-                true => tokio::time::sleep(until_lost(status.quorum_age_ms, timing)).await,
-                false => std::future::pending().await,
+            if leads {
+                tokio::time::sleep(until_lost(status.quorum_age_ms, timing)).await
+            } else {
+                std::future::pending().await
             }
         };
         // A new leader also waits until its first entry is committed.
-        let committed = async {
-            match leads && !settled {
-                true => drop(mark.changed().await),
-                false => std::future::pending().await,
-            }
-        };
+        let committed =
+            async { if leads && !settled { drop(mark.changed().await) } else { std::future::pending().await } };
         tokio::select! {
             biased;
             () = stop.cancelled() => break,

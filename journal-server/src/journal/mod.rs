@@ -441,9 +441,10 @@ async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, sto
             }
         }
         let trimmed = async {
-            match start > done {
-                true => tokio::time::sleep(Duration::from_secs(1)).await,
-                false => drop(mark.wait_for(|mark| mark.start > done).await),
+            if start > done {
+                tokio::time::sleep(Duration::from_secs(1)).await
+            } else {
+                drop(mark.wait_for(|mark| mark.start > done).await)
             }
         };
         tokio::select! {

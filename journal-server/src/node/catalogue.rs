@@ -206,9 +206,10 @@ impl Groups {
     pub fn absent(&self, id: u64) -> Refusal {
         // Read `applied` first: the state that is read afterwards then contains everything that was created below it.
         let applied = self.system.progress().applied;
-        match id < applied && self.name_of(id).is_none() {
-            true => refusal::no_such_journal(id),
-            false => Refusal::new(Reason::NotReady, format!("this node has not heard of a journal {id} yet")),
+        if id < applied && self.name_of(id).is_none() {
+            refusal::no_such_journal(id)
+        } else {
+            Refusal::new(Reason::NotReady, format!("this node has not heard of a journal {id} yet"))
         }
     }
 
@@ -372,9 +373,10 @@ impl Groups {
             // Insert the group before the opening is removed, because a concurrent reader must always find the journal
             // in one of the two places.
             if let Some(group) = group {
-                match give_up.is_cancelled() {
-                    true => group.close().await,
-                    false => drop(groups.journals.write().insert(id, group)),
+                if give_up.is_cancelled() {
+                    group.close().await
+                } else {
+                    drop(groups.journals.write().insert(id, group))
                 }
             }
             groups.closed.write().remove(&id);

@@ -123,10 +123,7 @@ impl Groups {
         for (id, parent, is_registered) in checkpoints {
             let bytes = self.get(id).map_or(0, |group| group.replica().log().written_bytes());
             let sizes = sizes.entry(parent).or_default();
-            match is_registered {
-                true => sizes.newest = bytes,
-                false => sizes.next = bytes,
-            }
+            if is_registered { sizes.newest = bytes } else { sizes.next = bytes }
         }
         sizes
     }

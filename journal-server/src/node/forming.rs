@@ -110,9 +110,10 @@ impl Forming {
         let cluster = ours.ok_or_else(|| not_ready("this node has no cluster itself".into()))?;
         let request = wire::OfferRequest { join: true, level, ..self.offer_out(cluster, &members) };
         let reply = self.send_offer(address, request).await.map_err(not_ready)?;
-        match reply.accepted {
-            true => Ok((probed.node_id.0, probed.name)),
-            false => Err(Refusal::new(Reason::Invalid, format!("{address}: {}", reply.why))),
+        if reply.accepted {
+            Ok((probed.node_id.0, probed.name))
+        } else {
+            Err(Refusal::new(Reason::Invalid, format!("{address}: {}", reply.why)))
         }
     }
 

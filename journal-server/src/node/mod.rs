@@ -223,9 +223,10 @@ impl Node {
         if !own.admits(urgent) {
             return out_of_space(format!("the leader's disk is short of space (level: {own})"));
         }
-        match peer_disks.admit(own, urgent) {
-            true => None,
-            false => out_of_space("too few of the nodes that answer have free disk space".to_owned()),
+        if peer_disks.admit(own, urgent) {
+            None
+        } else {
+            out_of_space("too few of the nodes that answer have free disk space".to_owned())
         }
     }
 

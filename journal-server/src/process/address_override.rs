@@ -20,10 +20,7 @@ pub struct AddressOverrides {
 impl AddressOverrides {
     /// Returns `inner` itself if there are no overrides.
     pub fn around(inner: Arc<dyn Connector>, table: BTreeMap<String, String>) -> Arc<dyn Connector> {
-        match table.is_empty() {
-            true => inner,
-            false => Arc::new(AddressOverrides { table, inner }),
-        }
+        if table.is_empty() { inner } else { Arc::new(AddressOverrides { table, inner }) }
     }
 }
 

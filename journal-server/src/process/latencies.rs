@@ -41,13 +41,14 @@ impl RecentLatencies {
         self.turn(now);
         let mut both = self.younger.clone();
         both.add(&self.elder).expect("they have the same bounds");
-        match both.is_empty() {
-            true => Latencies::default(),
-            false => Latencies {
+        if both.is_empty() {
+            Latencies::default()
+        } else {
+            Latencies {
                 p50: Duration::from_micros(both.value_at_quantile(0.5)),
                 p99: Duration::from_micros(both.value_at_quantile(0.99)),
                 max: Duration::from_micros(both.max()),
-            },
+            }
         }
     }
 

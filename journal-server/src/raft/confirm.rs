@@ -59,10 +59,7 @@ impl LeaderClaim<'_> {
                 with_us.insert(id);
             }
         }
-        match own_term() == status.term {
-            true => Ok(()),
-            false => Err(refusal::not_leader(None)),
-        }
+        if own_term() == status.term { Ok(()) } else { Err(refusal::not_leader(None)) }
     }
 
     /// `None` if the node gave no valid answer in time.

@@ -347,16 +347,14 @@ impl Link {
             return Err(unreachable(format!("it knows of term {its_term}")));
         }
         let last = opened.last.map(|id| journal_log::LogId { term: id.term, position: id.position });
-        match self.has_lost(self.own_term(), last) {
-            true => self.refuse_fenced(),
-            false => Ok(()),
-        }
+        if self.has_lost(self.own_term(), last) { self.refuse_fenced() } else { Ok(()) }
     }
 
     fn refuse_fenced(&self) -> Rpc<()> {
-        match self.acknowledged.is_fenced(self.target) {
-            true => Err(unreachable("fenced: it lost what it had acknowledged, and must be replaced")),
-            false => Ok(()),
+        if self.acknowledged.is_fenced(self.target) {
+            Err(unreachable("fenced: it lost what it had acknowledged, and must be replaced"))
+        } else {
+            Ok(())
         }
     }
 

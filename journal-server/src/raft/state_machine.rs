@@ -261,9 +261,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let id = entry.log_id;
             let may_wait = is_journal && !matches!(entry.payload, EntryPayload::Membership(_));
             let frozen = self.is_frozen();
-            let (outcome, changed) = match frozen {
-                true => (Outcome::Refused(state::Refused::Invalid("the state is frozen".into())), false),
-                false => self.apply_one(id, entry.payload),
+            let (outcome, changed) = if frozen {
+                (Outcome::Refused(state::Refused::Invalid("the state is frozen".into())), false)
+            } else {
+                self.apply_one(id, entry.payload)
             };
             if !self.is_frozen() {
                 self.note_applied(id, changed, may_wait);

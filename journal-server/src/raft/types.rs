@@ -95,10 +95,7 @@ pub(super) fn segment_id(id: &LogId) -> journal_log::LogId {
 }
 
 pub(super) fn vote(vote: journal_log::Vote) -> Vote {
-    match vote.committed {
-        true => Vote::new_committed(vote.term, vote.node),
-        false => Vote::new(vote.term, vote.node),
-    }
+    if vote.committed { Vote::new_committed(vote.term, vote.node) } else { Vote::new(vote.term, vote.node) }
 }
 
 pub(super) fn segment_vote(vote: &Vote) -> journal_log::Vote {
@@ -153,10 +150,7 @@ pub(super) fn id_out(id: &LogId) -> peer::LogId {
 const NUMBERS_END: u64 = journal_log::NUMBERS_END / 2;
 
 fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
-    match number < NUMBERS_END {
-        true => Ok(number),
-        false => Err(malformed(format!("{what} {number}, which no log reaches"))),
-    }
+    if number < NUMBERS_END { Ok(number) } else { Err(malformed(format!("{what} {number}, which no log reaches"))) }
 }
 
 pub(super) fn id_in(id: peer::LogId) -> Result<LogId, Malformed> {

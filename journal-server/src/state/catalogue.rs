@@ -168,9 +168,10 @@ impl Catalogue {
     fn create(&mut self, position: u64, new: &JournalRecord) -> Outcome {
         if let Some((id, record)) = self.by_name(&new.name) {
             let begins_there = new.first == 0 || new.first == record.first;
-            return match record.policy == new.policy && record.parent == new.parent && begins_there {
-                true => Outcome::Journal { id, created: false },
-                false => Outcome::Refused(Refused::Exists),
+            return if record.policy == new.policy && record.parent == new.parent && begins_there {
+                Outcome::Journal { id, created: false }
+            } else {
+                Outcome::Refused(Refused::Exists)
             };
         }
         let invalid = |why: &str| Outcome::Refused(Refused::Invalid(why.to_owned()));

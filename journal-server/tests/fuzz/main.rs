@@ -118,9 +118,10 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut SmallRng) {
         2..=4 => {
             let width = [1, 2, 4, 8][rng.random_range(0..4)];
             let at = if at > 0 { (at - 1) / width * width + 1 } else { 0 };
-            let number = match rng.random_bool(0.5) {
-                true => NUMBERS[rng.random_range(0..NUMBERS.len())],
-                false => rng.random_range(0..100_000),
+            let number = if rng.random_bool(0.5) {
+                NUMBERS[rng.random_range(0..NUMBERS.len())]
+            } else {
+                rng.random_range(0..100_000)
             };
             for (byte, new) in input[at..].iter_mut().zip(&number.to_le_bytes()[..width]) {
                 *byte = *new;
@@ -131,13 +132,14 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut SmallRng) {
             let from = rng.random_range(0..input.len() - len + 1);
             input.copy_within(from..from + len, at);
         }
-        7 => match rng.random_bool(0.5) {
-            true => input.truncate(at.max(1)),
-            false => {
+        7 => {
+            if rng.random_bool(0.5) {
+                input.truncate(at.max(1))
+            } else {
                 let more: Vec<u8> = (0..len).map(|_| rng.random()).collect();
                 input.splice(at..at, more);
             }
-        },
+        }
         _ => {
             let other = &corpus[rng.random_range(0..corpus.len())];
             if at < other.len() {

@@ -176,12 +176,13 @@ impl AdapterProcess {
                 Order::Accept { served_elsewhere } => {
                     let accepts = adapter.take_back(served_elsewhere).await;
                     let (name, addresses) = (&config.name, adapter.addresses.join(","));
-                    match accepts {
-                        true => tracing::info!(name, addresses, "ready to serve client requests"),
-                        false => tracing::warn!(
+                    if accepts {
+                        tracing::info!(name, addresses, "ready to serve client requests")
+                    } else {
+                        tracing::warn!(
                             trouble = %Trouble::FAILED_OVER,
                             "clients stay away: this adapter is behind what they have seen"
-                        ),
+                        )
                     }
                     accepts
                 }

@@ -114,12 +114,11 @@ async fn read(source: &Path, wal_dir: Option<PathBuf>, store: Store) -> anyhow::
     );
     let database = if is_member { member.join("snap/db") } else { source.to_owned() };
     let mut reader = Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
-    let log: Option<Tail<BufReader<File>>> = match is_member {
-        true => {
-            let dir = wal_dir.unwrap_or_else(|| member.join("wal"));
-            Some(Tail::open(&dir, &reader).with_context(|| format!("cannot read {}", dir.display()))?)
-        }
-        false => None,
+    let log: Option<Tail<BufReader<File>>> = if is_member {
+        let dir = wal_dir.unwrap_or_else(|| member.join("wal"));
+        Some(Tail::open(&dir, &reader).with_context(|| format!("cannot read {}", dir.display()))?)
+    } else {
+        None
     };
     let mut line = Line::new("read", std::fs::metadata(&database)?.len());
     Content::read(&mut reader, log, store, &mut |rows, bytes| line.show(rows, bytes)).await

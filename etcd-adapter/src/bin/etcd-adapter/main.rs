@@ -94,10 +94,7 @@ fn code_of(error: &anyhow::Error) -> ExitCode {
         return status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from);
     }
     tracing::error!("the adapter exits with an error: {error:#}");
-    match is_for_good(error) {
-        true => ExitCode::from(standby::FOR_GOOD),
-        false => ExitCode::FAILURE,
-    }
+    if is_for_good(error) { ExitCode::from(standby::FOR_GOOD) } else { ExitCode::FAILURE }
 }
 
 fn begin_log(log: &Log) -> anyhow::Result<()> {
@@ -108,9 +105,10 @@ fn begin_log(log: &Log) -> anyhow::Result<()> {
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
     // If the reader of the log is gone, writing fails. Reporting that failure would fail, too, and end the process.
     let builder = builder.log_internal_errors(false);
-    match log.json {
-        true => builder.event_format(EtcdJson).init(),
-        false => builder.with_ansi(false).init(),
+    if log.json {
+        builder.event_format(EtcdJson).init()
+    } else {
+        builder.with_ansi(false).init()
     }
     Ok(())
 }

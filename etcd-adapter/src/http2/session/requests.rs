@@ -33,13 +33,12 @@ pub(super) struct Block {
 
 impl<A: Handler> Session<A> {
     pub(super) fn on_headers(&mut self, header: Header, block: &[u8]) -> Result<(), Wrong> {
-        match header.has(flag::END_HEADERS) {
-            true => self.on_block(header.stream, header.flags, block),
-            false => {
-                let bytes = block.to_vec();
-                self.block = Some(Block { stream: header.stream, flags: header.flags, bytes, continuations: 0 });
-                Ok(())
-            }
+        if header.has(flag::END_HEADERS) {
+            self.on_block(header.stream, header.flags, block)
+        } else {
+            let bytes = block.to_vec();
+            self.block = Some(Block { stream: header.stream, flags: header.flags, bytes, continuations: 0 });
+            Ok(())
         }
     }
 
@@ -66,12 +65,11 @@ impl<A: Handler> Session<A> {
         if id <= self.last_id {
             self.heads.skip(block)?;
             let Some(slot) = self.streams.find(id) else { return Ok(()) };
-            return match self.streams.get(slot).is_some_and(|stream| stream.receiving) {
-                false => Err(Wrong::Stream(id, Reason::StreamClosed)),
-                // A second header block is trailers, which must end the request.
-                true if !end => Err(Wrong::Stream(id, Reason::Protocol)),
-                true => self.on_end(slot),
-            };
+            if !self.streams.get(slot).is_some_and(|stream| stream.receiving) {
+                return Err(Wrong::Stream(id, Reason::StreamClosed));
+            }
+            // A second header block is trailers, which must end the request.
+            return if end { self.on_end(slot) } else { Err(Wrong::Stream(id, Reason::Protocol)) };
         }
         if id.is_multiple_of(2) {
             return Err(Reason::Protocol.into());

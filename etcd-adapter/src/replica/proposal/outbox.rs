@@ -216,9 +216,10 @@ impl Outbox {
                     return Action::None;
                 }
                 remember(&mut self.skipped, (seq, position));
-                match self.acknowledged.contains(&(seq, position)) {
-                    true => Action::Contradiction { seq, position },
-                    false => Action::None,
+                if self.acknowledged.contains(&(seq, position)) {
+                    Action::Contradiction { seq, position }
+                } else {
+                    Action::None
                 }
             }
             AppliedEntry::Started { nonce, position } => {
@@ -242,24 +243,22 @@ impl Outbox {
             }
             AppliedEntry::Refused { nonce, current } => {
                 self.current = current;
-                match self.pending_hello == Some(nonce) && self.producer != Some(current) {
-                    true => {
-                        self.pending_hello = None;
-                        Action::NeedsHello
-                    }
-                    false => Action::None,
+                if self.pending_hello == Some(nonce) && self.producer != Some(current) {
+                    self.pending_hello = None;
+                    Action::NeedsHello
+                } else {
+                    Action::None
                 }
             }
             AppliedEntry::Gone { producer } => {
                 if self.current == producer {
                     self.current = Position::NONE;
                 }
-                match self.producer == Some(producer) {
-                    true => {
-                        self.producer = None;
-                        Action::NeedsHello
-                    }
-                    false => Action::None,
+                if self.producer == Some(producer) {
+                    self.producer = None;
+                    Action::NeedsHello
+                } else {
+                    Action::None
                 }
             }
         }
@@ -269,10 +268,7 @@ impl Outbox {
     /// takes the entry, as long as its producer lives, so a skip is a contradiction.
     pub fn acknowledge(&mut self, seq: u64, position: Position) -> Action {
         remember(&mut self.acknowledged, (seq, position));
-        match self.skipped.contains(&(seq, position)) {
-            true => Action::Contradiction { seq, position },
-            false => Action::None,
-        }
+        if self.skipped.contains(&(seq, position)) { Action::Contradiction { seq, position } } else { Action::None }
     }
 }
 

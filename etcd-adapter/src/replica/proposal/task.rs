@@ -375,12 +375,12 @@ impl Proposals {
             if !pending.wanted() || inbox.stopped {
                 continue;
             }
-            let refusal = match self.shared.fits(&pending.command, pending.caller.as_ref(), pending.bytes) {
-                _ if inbox.failed_over && matches!(pending.waiter, Waiter::WaitsUntil(..)) => {
-                    Some(ProposeError::FailedOver)
-                }
-                true => (out_of_space && !is_urgent(&pending.command)).then_some(ProposeError::OutOfSpace),
-                false => Some(ProposeError::TooLarge),
+            let refusal = if inbox.failed_over && matches!(pending.waiter, Waiter::WaitsUntil(..)) {
+                Some(ProposeError::FailedOver)
+            } else if self.shared.fits(&pending.command, pending.caller.as_ref(), pending.bytes) {
+                (out_of_space && !is_urgent(&pending.command)).then_some(ProposeError::OutOfSpace)
+            } else {
+                Some(ProposeError::TooLarge)
             };
             match (refusal, pending.waiter) {
                 (Some(why), Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer)) => {
@@ -399,9 +399,10 @@ impl Proposals {
             let mut inbox = self.shared.inbox.lock();
             // Sent commands stay in the outbox, even if their callers give up. While apply does not show them and the
             // outbox is full, only status reports are sent.
-            let batch = match outbox.bytes() >= WAITING_BYTES_MAX || inbox.stopped {
-                true => Vec::new(),
-                false => take_batch(&mut inbox.waiting, self.batch_bytes_max),
+            let batch = if outbox.bytes() >= WAITING_BYTES_MAX || inbox.stopped {
+                Vec::new()
+            } else {
+                take_batch(&mut inbox.waiting, self.batch_bytes_max)
             };
             if batch.is_empty() && !inbox.report_due {
                 return None;

@@ -103,9 +103,10 @@ impl Rocks {
             let place = places[*i];
             let mut skipped = 0;
             while here(&cursor)?.is_some_and(|(at, _)| at < place) {
-                match skipped < 2 * DENSE {
-                    true => cursor.next(),
-                    false => cursor.seek(put_place(place)),
+                if skipped < 2 * DENSE {
+                    cursor.next()
+                } else {
+                    cursor.seek(put_place(place))
                 }
                 skipped += 1;
             }
@@ -260,9 +261,10 @@ impl Engine for Rocks {
         order.sort_unstable_by_key(|i| places[*i]);
         let (Some(first), Some(last)) = (order.first(), order.last()) else { return Ok(()) };
         let (first, last) = (places[*first], places[*last]);
-        match (last.main - first.main) as usize <= places.len() * DENSE {
-            true => self.walk(places, &order, see),
-            false => self.look_up(places, &order, see),
+        if (last.main - first.main) as usize <= places.len() * DENSE {
+            self.walk(places, &order, see)
+        } else {
+            self.look_up(places, &order, see)
         }
     }
 

@@ -70,13 +70,12 @@ impl std::fmt::Debug for Event {
 }
 
 fn encode(row: &Row, prev: Option<&Row>) -> Bytes {
-    let (kind, kv) = match row.is_tombstone() {
-        true => {
-            let key = Bytes::copy_from_slice(&row.key);
-            let tombstone = mvccpb::KeyValue { key, mod_revision: row.at.main, ..Default::default() };
-            (mvccpb::event::EventType::Delete, tombstone)
-        }
-        false => (mvccpb::event::EventType::Put, key_value(row)),
+    let (kind, kv) = if row.is_tombstone() {
+        let key = Bytes::copy_from_slice(&row.key);
+        let tombstone = mvccpb::KeyValue { key, mod_revision: row.at.main, ..Default::default() };
+        (mvccpb::event::EventType::Delete, tombstone)
+    } else {
+        (mvccpb::event::EventType::Put, key_value(row))
     };
     let event = mvccpb::Event { r#type: kind.into(), kv: Some(kv), prev_kv: prev.map(key_value) };
     let len = event.encoded_len();

@@ -291,9 +291,12 @@ mod tests {
     fn one_by_one(ops: &[Op]) -> Option<(BTreeSet<Bytes>, Vec<DeleteRange>)> {
         let (mut puts, mut deletes) = (BTreeSet::new(), Vec::<DeleteRange>::new());
         let is_deleted = |deletes: &[DeleteRange], key: &Bytes| {
-            deletes.iter().any(|delete| match delete.range_end.is_empty() {
-                true => delete.key == *key,
-                false => delete.key <= *key && *key < delete.range_end,
+            deletes.iter().any(|delete| {
+                if delete.range_end.is_empty() {
+                    delete.key == *key
+                } else {
+                    delete.key <= *key && *key < delete.range_end
+                }
             })
         };
         for op in ops {

@@ -33,9 +33,10 @@ pub fn put_value(out: &mut Vec<u8>, row: &Row) {
 pub fn length(key: &[u8], version: &Version) -> usize {
     let place = 17 + usize::from(version.is_tombstone());
     let numbers = [version.create, version.at.main, version.version, version.lease];
-    let fields = match version.is_tombstone() {
-        true => 0,
-        false => field_bytes(version.size as usize) + numbers.map(field_int).iter().sum::<usize>(),
+    let fields = if version.is_tombstone() {
+        0
+    } else {
+        field_bytes(version.size as usize) + numbers.map(field_int).iter().sum::<usize>()
     };
     place + field_bytes(key.len()) + fields
 }

@@ -27,9 +27,10 @@ struct Versions {
 impl Count for Versions {
     fn live(&self) -> Live {
         let versions = 1 + self.older.len() as u64;
-        match self.is_live() {
-            true => Live { keys: 1, bytes: self.latest.size.into(), versions },
-            false => Live { versions, ..Live::default() },
+        if self.is_live() {
+            Live { keys: 1, bytes: self.latest.size.into(), versions }
+        } else {
+            Live { versions, ..Live::default() }
         }
     }
 }

@@ -179,10 +179,7 @@ fn passes(request: &Range, version: &Version) -> bool {
 /// Equal items stay in the order of their keys, in either direction, because etcd answers like this as long as there
 /// are few.
 fn sort_by<T, K: Ord>(found: &mut [T], descends: bool, by: impl Fn(&T) -> K) {
-    match descends {
-        true => found.sort_by_key(|one| std::cmp::Reverse(by(one))),
-        false => found.sort_by_key(by),
-    }
+    if descends { found.sort_by_key(|one| std::cmp::Reverse(by(one))) } else { found.sort_by_key(by) }
 }
 
 fn sort_by_value(found: &mut Vec<Found>, descends: bool, values: &dyn Values) -> Result<(), ValueLost> {
@@ -190,9 +187,10 @@ fn sort_by_value(found: &mut Vec<Found>, descends: bool, values: &dyn Values) ->
     let values = values.values(&places)?;
     let mut pairs: Vec<(Bytes, Found)> = values.into_iter().zip(found.drain(..)).collect();
     // Not with `sort_by`, which would clone the values for each comparison.
-    match descends {
-        true => pairs.sort_by(|a, b| a.0.cmp(&b.0).reverse()),
-        false => pairs.sort_by(|a, b| a.0.cmp(&b.0)),
+    if descends {
+        pairs.sort_by(|a, b| a.0.cmp(&b.0).reverse())
+    } else {
+        pairs.sort_by(|a, b| a.0.cmp(&b.0))
     }
     found.extend(pairs.into_iter().map(|(_, found)| found));
     Ok(())

@@ -92,10 +92,7 @@ impl SegmentHeader {
             previous_truncations: get_u32(bytes, 96),
             previous_versions: get_u32(bytes, 100),
         };
-        match header.is_sane() {
-            true => Ok(header),
-            false => Err(BadHeader::Damaged),
-        }
+        if header.is_sane() { Ok(header) } else { Err(BadHeader::Damaged) }
     }
 
     /// A header for a segment whose own header is lost: the state before it is not known.

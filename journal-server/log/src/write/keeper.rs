@@ -91,9 +91,10 @@ impl Keeper {
 
     fn complain(&self, error: &io::Error) {
         let journal = &*self.shared.options.name;
-        match is_full(error) {
-            true => tracing::warn!(journal, %error, "no disk space for the next segment, trying again"),
-            false => tracing::error!(journal, %error, "looking after the segments failed"),
+        if is_full(error) {
+            tracing::warn!(journal, %error, "no disk space for the next segment, trying again")
+        } else {
+            tracing::error!(journal, %error, "looking after the segments failed")
         }
     }
 

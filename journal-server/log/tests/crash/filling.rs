@@ -212,9 +212,10 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
             Opened::Ready { log, .. } => {
                 assert!(!known, "what is known to be committed was cut");
                 assert_eq!(log.vote(), Some(vote), "cut without the vote");
-                let left = match kept.is_empty() {
-                    true => Vec::new(),
-                    false => log.read_blocking(log.first_position(), u64::MAX, 1 << 20).unwrap(),
+                let left = if kept.is_empty() {
+                    Vec::new()
+                } else {
+                    log.read_blocking(log.first_position(), u64::MAX, 1 << 20).unwrap()
                 };
                 assert!(left == kept, "{:?} is left", log.last());
                 counts.set((counts.get().0, counts.get().1 + 1));

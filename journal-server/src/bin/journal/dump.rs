@@ -146,9 +146,10 @@ fn line_text(out: &mut impl Write, line: &Line, with_entries: bool) -> io::Resul
     for entry in entries.iter().filter(|entry| with_entries || !entry.whole) {
         let bad = if entry.whole { "   " } else { "BAD" };
         write!(out, "            {bad}  {} {:?} {} bytes crc {:08x}", entry.id, entry.kind, entry.len, entry.crc)?;
-        match entry.stamp == Stamp::default() {
-            true => writeln!(out)?,
-            false => writeln!(out, " at {} by {:?}", time(entry.stamp.time_ms()), entry.stamp.writer())?,
+        if entry.stamp == Stamp::default() {
+            writeln!(out)?
+        } else {
+            writeln!(out, " at {} by {:?}", time(entry.stamp.time_ms()), entry.stamp.writer())?
         }
     }
     Ok(())

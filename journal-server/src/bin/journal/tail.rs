@@ -142,9 +142,10 @@ fn write_entry(out: &mut impl Write, entry: &TailEntry, args: &Args) -> std::io:
         _ => {
             let payload = if args.hex { hex(payload) } else { readable(payload) };
             let writer = if entry.writer.is_empty() { "-".into() } else { readable(entry.writer.as_bytes()) };
-            match args.long {
-                true => writeln!(out, "{}\t{}\t{writer}\t{payload}", entry.position, time(entry.time_ms)),
-                false => writeln!(out, "{}\t{payload}", entry.position),
+            if args.long {
+                writeln!(out, "{}\t{}\t{writer}\t{payload}", entry.position, time(entry.time_ms))
+            } else {
+                writeln!(out, "{}\t{payload}", entry.position)
             }
         }
     }

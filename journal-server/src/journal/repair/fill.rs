@@ -87,14 +87,15 @@ impl HoleFiller {
             if !self.is_needed() {
                 deadline = Instant::now() + READ_TIMEOUT;
             }
-            match stopped {
-                true => why = self.round().await,
-                false => match tokio::time::timeout_at(deadline, self.round()).await {
+            if stopped {
+                why = self.round().await
+            } else {
+                match tokio::time::timeout_at(deadline, self.round()).await {
                     Ok(waits) => why = waits,
                     // A peer took longer to answer than readers may wait.
                     Err(_) if why.is_empty() => why = self.names(),
                     Err(_) => {}
-                },
+                }
             }
             if self.log.holes().is_empty() {
                 // A reader whose timeout ended a moment earlier may have stopped the replica already.
@@ -111,9 +112,10 @@ impl HoleFiller {
                     replica.shutdown().await;
                 }
             }
-            match stopped {
-                true => check.not_ready(Trouble::DAMAGED, format!("{journal}: stopped, and waiting for peers: {why}")),
-                false => check.degraded(Trouble::DAMAGED, format!("{journal}: being repaired: {why}")),
+            if stopped {
+                check.not_ready(Trouble::DAMAGED, format!("{journal}: stopped, and waiting for peers: {why}"))
+            } else {
+                check.degraded(Trouble::DAMAGED, format!("{journal}: being repaired: {why}"))
             }
             let wake = Instant::now() + pause;
             tokio::time::sleep_until(if stopped { wake } else { wake.min(deadline) }).await;
@@ -202,9 +204,6 @@ impl HoleFiller {
         let source =
             |(node, member): (u64, crate::state::Member)| Source { node, name: member.name, address: member.address };
         let sources: Vec<Source> = nodes.into_iter().filter(|(node, _)| *node != own).map(source).collect();
-        match sources.is_empty() {
-            true => ask::sources(&self.shared, self.group),
-            false => sources,
-        }
+        if sources.is_empty() { ask::sources(&self.shared, self.group) } else { sources }
     }
 }

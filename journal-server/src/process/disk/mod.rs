@@ -302,17 +302,16 @@ impl Disk {
             return check.ok();
         }
         let trouble = Trouble::DISK_LOW;
-        match space_level > before {
-            true => {
-                tracing::error!(
-                    %trouble,
-                    %space_level,
-                    free_bytes,
-                    kept_for_checkpoints = kept_free,
-                    "the disk is filling up"
-                )
-            }
-            false => tracing::info!(%space_level, free_bytes, kept_for_checkpoints = kept_free, "space returns"),
+        if space_level > before {
+            tracing::error!(
+                %trouble,
+                %space_level,
+                free_bytes,
+                kept_for_checkpoints = kept_free,
+                "the disk is filling up"
+            )
+        } else {
+            tracing::info!(%space_level, free_bytes, kept_for_checkpoints = kept_free, "space returns")
         }
         let refused = match space_level {
             SpaceLevel::Ok | SpaceLevel::Low => "ordinary entries are refused",

@@ -124,10 +124,11 @@ impl SpaceThresholds {
         let mut thresholds = *self;
         thresholds.bytes[0] = thresholds.bytes[0].saturating_add(kept_free);
         let level = thresholds.level(free_bytes, false);
-        match level >= before {
-            true => level,
+        if level >= before {
+            level
+        } else {
             // Never worse than it was, and better only past the margins.
-            false => thresholds.level(free_bytes, true).min(before),
+            thresholds.level(free_bytes, true).min(before)
         }
     }
 

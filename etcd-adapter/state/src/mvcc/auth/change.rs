@@ -67,10 +67,7 @@ impl Auth {
                 if role != ROOT {
                     self.role(role)?;
                 }
-                match user.roles.insert(role.clone()) {
-                    true => Change::of_user(name, Some(user)),
-                    false => Change::default(),
-                }
+                if user.roles.insert(role.clone()) { Change::of_user(name, Some(user)) } else { Change::default() }
             }
             AuthCommand::UserRevokeRole { user, role } if self.enabled && user == ROOT && role == ROOT => {
                 return Err(AuthRefusal::Management);

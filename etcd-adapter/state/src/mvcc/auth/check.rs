@@ -79,9 +79,10 @@ impl Auth {
         }
         let user = self.users.get(&caller.user).ok_or(AuthRefusal::PermissionDenied)?;
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        match user.is_root() || suffices(&roles.map(permitted).collect::<Vec<_>>()) {
-            true => Ok(()),
-            false => Err(AuthRefusal::PermissionDenied),
+        if user.is_root() || suffices(&roles.map(permitted).collect::<Vec<_>>()) {
+            Ok(())
+        } else {
+            Err(AuthRefusal::PermissionDenied)
         }
     }
 }

@@ -564,9 +564,10 @@ fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> 
     let unreadable: Vec<u64> = window.unreadable_from(end).collect();
     let header = window.get(end, FRAME_HEADER_BYTES as u64)?;
     let is_after = |block: &u64| *block >= end + FRAME_HEADER_BYTES as u64;
-    match unreadable.is_empty() || is_zero(&header) && unreadable.iter().all(is_after) {
-        true => Ok(unreadable),
-        false => Err(std::io::Error::other(format!("bytes after {end} cannot be read"))),
+    if unreadable.is_empty() || is_zero(&header) && unreadable.iter().all(is_after) {
+        Ok(unreadable)
+    } else {
+        Err(std::io::Error::other(format!("bytes after {end} cannot be read")))
     }
 }
 
