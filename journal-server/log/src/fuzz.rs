@@ -1,8 +1,8 @@
-//! Entry points for fuzzing the on-disk format: arbitrary bytes take the place of a log's segments. Not used by the
-//! node; `chaos/fuzz/` and `tests/fuzz/` call it.
+//! Entry points for fuzzing the on-disk format: arbitrary bytes serve as a log's segments. Not used by the node;
+//! `chaos/fuzz/` and `tests/fuzz/` call it.
 //!
-//! Opening, reading, verifying and dumping must return for any bytes, and never panic. A log that opens must open again
-//! as the same log.
+//! Opening, reading, verifying and dumping must terminate without a panic on any input. A log that opens once must
+//! reopen with the same state.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -24,10 +24,11 @@ const IDS: Ids = Ids { cluster: 5, node: 6, group: 7 };
 /// Bytes of one segment in an input.
 const SEGMENT_BYTES: usize = 32 << 10;
 const SEGMENTS_MAX: usize = 4;
-/// Assumed offset of a single frame. It is large, so that all offsets before it that the frame mentions are valid.
+/// The offset at which a single frame is assumed to lie. It is large, so that the earlier offsets that the frame refers
+/// to are valid.
 const OFFSET: u64 = 1 << 30;
-/// A flag in the first byte of an input: recompute all checksums, so that the code that needs them to match is tested
-/// as well.
+/// A flag in the first byte of an input: recompute all checksums, so that the fuzzer also reaches the code after the
+/// checksum checks.
 const RESEAL: u8 = 1;
 
 /// Runs every decoder of the format on the same bytes.
@@ -154,7 +155,7 @@ fn picture(log: &Log) -> Picture {
     (log.last(), log.purged(), log.vote(), log.recovered_applied(), log.versions())
 }
 
-/// Reads all that can be read. Holes are no failure, because the input may contain anything.
+/// Reads all readable entries. A hole is not a failure, because the input may contain anything.
 fn read_all(log: &Log) {
     let mut at = log.first_position();
     let end = log.last().map_or(0, |last| last.position.saturating_add(1));

@@ -1,8 +1,8 @@
 //! The storage engine: one journal's log (WAL) as a single ordered stream of checksummed frames in numbered segment
-//! files. It knows files, not Raft.
+//! files. It does not depend on Raft.
 //!
 //! [`open`] runs crash recovery and returns three things: the [`Log`], a handle that can be cloned freely; the
-//! [`Writer`], which one thread or task drives; the [`Keeper`], which preallocates and deletes files beside it.
+//! [`Writer`], which one thread or task drives; the [`Keeper`], which preallocates and deletes files in the background.
 //!
 //! Imports go one way: `types`, `disk` ← `format` ← `shared` ← `write` ← `recover` ← `repair` ← `read` ← `log` ←
 //! `open`.

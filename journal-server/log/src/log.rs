@@ -1,8 +1,9 @@
 //! The handle to one journal's log (its WAL). Calls only enqueue: entries are readable at once, and durable later, in
 //! exactly the order of the calls. One writer empties the queue with group commit.
 //!
-//! Two views of the log exist: the one here, with all that was requested, and the writer's, as it is laid out in
-//! segments. Readers see the first: entries that are not synced yet come from the ring, all others through the index.
+//! Two views of the log exist: this handle's view includes every request, and the writer's view includes only what is
+//! laid out in segments. Readers see the handle's view. They get unsynced entries from the ring (the in-memory cache of
+//! recent entries), and all other entries through the index.
 //!
 //! The queue has no limit of its own, because admission control (backpressure) limits the bytes before entries reach
 //! Raft. Code that admits more must check [`Log::queued_bytes`] first.
@@ -23,8 +24,8 @@ use crate::read;
 use crate::read::scrub::Scrubber;
 use crate::shared::{Item, Shared, State, failed_error};
 
-/// Most chain checksums from other nodes that a log remembers: a few, because each node reports only the one at its own
-/// purge mark.
+/// Most chain checksums from other nodes that a log remembers. A few are enough, because each node reports only the
+/// checksum at its own purge mark.
 const REPORTED_CHAINS_MAX: usize = 8;
 
 /// A handle to the log of one journal on this node. Cheap to clone.
@@ -40,13 +41,13 @@ impl fmt::Debug for Log {
 }
 
 impl Log {
-    /// What log lines call the journal.
+    /// The journal's name in log lines.
     pub fn name(&self) -> &str {
         &self.shared.options.name
     }
 
-    /// Appends entries, whose positions follow the last one. They are readable when this returns. `done` is called when
-    /// a sync covers them and all requests before them.
+    /// Appends entries, which must directly follow the last entry of the log. They are readable when this returns.
+    /// `done` is called when a sync covers them and all earlier requests.
     ///
     /// If one sync makes several appends durable, only the newest `done` is called, and the others are dropped. After a
     /// failure every `done` is called with the error.
@@ -114,7 +115,7 @@ impl Log {
     }
 
     /// Makes `upto` the purge mark: entries up to it cannot be read any more, and the keeper deletes segments that hold
-    /// nothing else. A mark beyond the end of the log empties it.
+    /// only such entries. A mark beyond the end of the log empties the log.
     pub fn purge(&self, upto: LogId) {
         self.enqueue(|shared, state| {
             // There is nothing to remove.
@@ -136,19 +137,19 @@ impl Log {
         });
     }
 
-    /// Notes what Raft knows to be committed. The next frame headers carry it, so it costs no write of its own.
+    /// Records the id that Raft knows to be committed. The next frame headers carry it, so it needs no extra write.
     pub fn commit_hint(&self, committed: LogId) {
         self.hint(|hints| hints.committed = Some(committed));
     }
 
-    /// Notes what has been applied to the replicated state. The next frame headers carry it, too.
+    /// Records the last id applied to the replicated state. The next frame headers carry it, too.
     pub fn applied_hint(&self, applied: LogId) {
         self.hint(|hints| hints.applied = Some(applied));
     }
 
     /// A hint never overtakes earlier requests, because it may refer to their entries and versions. If a crash lost
-    /// those, recovery would drop the hint, and an older valid hint would be lost as well, because only the last one
-    /// counts.
+    /// those requests, recovery would drop the hint. The previous, valid hint would then be lost too, because recovery
+    /// uses only the last hint.
     fn hint(&self, note: impl FnOnce(&mut Hints)) {
         let mut state = self.shared.state.lock();
         if state.queue.is_empty() {
@@ -173,8 +174,8 @@ impl Log {
         });
     }
 
-    /// Installs a snapshot: the log then begins after `version.at`, whose chain checksum is `chain`. Entries after
-    /// exactly that id are kept; if the id is not in the log, all entries are removed.
+    /// Installs a snapshot: the log then begins after `version.at`, whose chain checksum is `chain`. If the log
+    /// contains exactly that id, the entries after it are kept; otherwise all entries are removed.
     pub fn install_snapshot(&self, version: Version, chain: u64, done: Done) {
         let shared = self.shared.clone();
         self.enqueue_answered(done, move |state, done| {
@@ -217,13 +218,13 @@ impl Log {
         self.shared.state.lock().outline.last()
     }
 
-    /// The last entry that is synced on this node, or the purge mark, once that is synced.
+    /// The id of the last entry that is synced on this node. If there is no such entry, the synced purge mark.
     pub fn durable(&self) -> Option<LogId> {
         self.shared.state.lock().durable
     }
 
-    /// The last id that a crash at this moment would leave. Unlike [`Log::durable`] it ignores truncations and
-    /// snapshots that are not written yet.
+    /// The last id that the log would have after a crash at this moment. Unlike [`Log::durable`] it ignores truncations
+    /// and snapshots that are not written yet.
     pub fn written(&self) -> Option<LogId> {
         self.shared.state.lock().written
     }
@@ -233,7 +234,7 @@ impl Log {
         self.shared.state.lock().recovered_commit
     }
 
-    /// The applied hint found at startup, under the same condition.
+    /// The applied hint found at startup, if exactly that id was in the log or is its purge mark.
     pub fn recovered_applied(&self) -> Option<LogId> {
         self.shared.state.lock().recovered_applied
     }
@@ -243,7 +244,7 @@ impl Log {
         self.shared.state.lock().versions.as_slice().to_vec()
     }
 
-    /// The id at a position that is present or is the purge mark's.
+    /// The id at a position, if the log holds an entry or its purge mark there.
     pub fn log_id_at(&self, position: u64) -> Option<LogId> {
         self.shared.state.lock().outline.id_at(position)
     }
@@ -271,8 +272,9 @@ impl Log {
         self.shared.state.lock().purged_chain
     }
 
-    /// Notes a chain checksum that another node reports for a position whose frame is damaged here, so that a purge may
-    /// go through that position. A repair above it is accepted only if it agrees with this checksum.
+    /// Records a chain checksum that another node reports for a position whose frame is damaged on this node, so that
+    /// the log can be purged up to that position. A repair above the position is accepted only if it matches this
+    /// checksum.
     pub fn note_chain(&self, at: LogId, chain: u64) {
         let mut state = self.shared.state.lock();
         if state.outline.contains(at) && !state.reported_chains.contains(&(at, chain)) {
@@ -294,15 +296,16 @@ impl Log {
         (is_cached && !out.is_empty()).then_some(out)
     }
 
-    /// Reads and verifies entries of `[from, to)`: at least one if there is one, then up to `max_bytes`. Ends early at
-    /// the last entry, and before a hole that does not begin at `from`.
+    /// Reads and verifies entries of `[from, to)`, up to `max_bytes`, but at least one entry if the range has any.
+    /// Stops early at the end of the log, and before a hole that does not begin at `from`.
     pub fn read_blocking(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<LogEntry>, Error> {
         read::read_blocking(&self.shared, from, to, max_bytes)
     }
 
-    /// Offers entries from a peer to repair holes. They are accepted only if they prove to be the same: the identities
-    /// match and the chain closes. A segment is rewritten when all its holes are complete and the writer has moved on
-    /// to another segment. Until then the offered entries are kept, and the next offer tries again.
+    /// Offers entries from a peer to repair holes. They are accepted only if they are provably the lost entries: their
+    /// ids and the resulting chain checksum must match. A segment is rewritten when all its holes are complete and the
+    /// writer has moved on to another segment. Until then the offered entries are kept, and the next offer retries the
+    /// rewrite.
     pub fn patch_blocking(&self, entries: &[LogEntry]) -> Result<(), Error> {
         super::repair::patch_blocking(&self.shared, entries)
     }
@@ -317,7 +320,7 @@ impl Log {
         super::repair::recheck(&self.shared)
     }
 
-    /// Holes found while reading that are still open.
+    /// The holes that reads have found and that are still open.
     pub fn holes(&self) -> Vec<Hole> {
         self.shared.holes.lock().iter().map(|open_hole| open_hole.hole.clone()).collect()
     }
@@ -342,13 +345,13 @@ impl Log {
         self.shared.index.read().disk_bytes() + self.shared.spares.spare_bytes()
     }
 
-    /// Disk space in use, without the spare segment and the free rest of the last segment. A trim reduces it.
+    /// Disk space in use, excluding the spare segment and the unused part of the last segment. A trim reduces it.
     pub fn written_bytes(&self) -> u64 {
         self.shared.index.read().written_bytes()
     }
 
-    /// Disk space of the synced entries above a position. Rounded down, by less than [`crate::Options::index_step_bytes`]
-    /// and one frame.
+    /// Disk space of the synced entries above a position. The result may be too low by less than
+    /// [`crate::Options::index_step_bytes`] plus one frame.
     pub fn bytes_above(&self, position: u64) -> u64 {
         self.shared.index.read().bytes_above(position)
     }
@@ -371,7 +374,7 @@ impl Log {
         self.failed().unwrap_or_default()
     }
 
-    /// Closes the log: the writer writes what is queued and a clean-stop mark, syncs, and ends.
+    /// Closes the log: the writer writes the queued requests and a clean-stop mark, syncs, and exits.
     pub fn close(&self) {
         let mut state = self.shared.state.lock();
         state.closing = true;
@@ -405,8 +408,8 @@ impl Log {
         done(Err(refused));
     }
 
-    /// Enqueues a request without an answer. A request that contradicts the log is a bug in the caller: the log stops
-    /// with a fatal error, because a guess could lose entries.
+    /// Enqueues a request that has no callback. A request that contradicts the log is a bug in the caller: the log
+    /// stops with a fatal error, because a guess could lose entries.
     fn enqueue(&self, make: impl FnOnce(&Shared, &mut State) -> Result<Option<Item>, String>) {
         let result = {
             let mut state = self.shared.state.lock();
@@ -429,7 +432,7 @@ impl Log {
 }
 
 impl Outline {
-    /// Adds appended entries, or returns why they do not fit.
+    /// Adds appended entries, or returns an error if they do not continue the log.
     fn take(&mut self, first: LogId, entries: &[LogEntry]) -> io::Result<()> {
         let mut trial_last = self.last();
         for entry in entries {

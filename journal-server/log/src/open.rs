@@ -54,7 +54,7 @@ impl Damaged {
     }
 }
 
-/// Records that a new incarnation begins, and builds the log.
+/// Writes the start of a new incarnation to disk, and builds the log.
 fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Result<Opened, Error> {
     let recovered: Arc<OnceLock<Weak<Shared>>> = Arc::default();
     let lookup = {
@@ -65,15 +65,15 @@ fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Resu
         })
     };
     let mut continuation = Continuation::on(&place, &mut replay, unused, lookup, true);
-    // The State frame of the new incarnation makes permanent what recovery dropped, and proves that all before it was
-    // synced.
+    // The State frame of the new incarnation makes recovery's removals permanent, and proves that all earlier frames
+    // were synced.
     let begin_incarnation = |layout: &mut FrameLayout, ops: &mut DiskOps, opened: bool| {
         if opened { Ok(()) } else { layout.state(ops, SUB_INCARNATION) }
     };
     continuation.write(begin_incarnation).map_err(place.writing())?;
     let Continuation { mut layout, spares, mut index, .. } = continuation;
     index.set_written(layout.registers.outline.purged(), layout.registers.outline.last());
-    // An idle mark is due all the same, because nothing proves yet that the State frame itself was synced.
+    // An idle mark is still needed, because nothing proves yet that the State frame itself was synced.
     layout.proof = SyncProof::Missing;
 
     let registers = &layout.registers;

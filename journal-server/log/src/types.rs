@@ -12,8 +12,8 @@ use bytes::Bytes;
 use proto::ENTRY_OVERHEAD_BYTES;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Identity of a log entry. Two logs that hold the same id hold the same entry there, and the same
-/// log below it.
+/// Identity of a log entry. If two logs hold the same id, they hold the same entry at that position and the same
+/// entries below it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
     pub term: u64,
@@ -32,7 +32,7 @@ impl fmt::Display for LogId {
     }
 }
 
-/// The position that follows an optional id: the log of `None` begins at 0.
+/// The position after `last`, or 0 if `last` is `None`.
 pub(crate) fn next_position(last: Option<LogId>) -> u64 {
     last.map_or(0, |id| id.position + 1)
 }
@@ -69,7 +69,7 @@ impl Kind {
 }
 
 /// When a leader admitted a client's entry, and which client appended it. Entries that no client appended have the
-/// default.
+/// default stamp.
 ///
 /// The time comes from the leader's clock. It may run backward from one entry to the next, so no decision depends on
 /// it. The writer is the name of the client's certificate, empty without TLS.
@@ -85,7 +85,8 @@ impl Stamp {
     /// The length of a name is stored in one byte.
     pub const WRITER_BYTES_MAX: usize = u8::MAX as usize;
 
-    /// A stamp that can be stored: a later time becomes the latest possible one, a longer name is cut.
+    /// Creates a stamp that fits the format: clamps the time to `TIME_MS_MAX` and truncates the name to
+    /// `WRITER_BYTES_MAX`.
     pub fn new(time_ms: u64, writer: Arc<str>) -> Stamp {
         let end = writer.floor_char_boundary(Self::WRITER_BYTES_MAX);
         let writer = if end < writer.len() { writer[..end].into() } else { writer };
@@ -112,7 +113,7 @@ impl WriterTable {
         if writer.is_empty() {
             return 0;
         }
-        // Neighbours usually have the same writer, and then the very same name.
+        // Search from the end and compare pointers first, because consecutive entries usually share the same `Arc`.
         let known = self.0.iter().rposition(|known| Arc::ptr_eq(known, writer) || known == writer);
         let index = known.unwrap_or_else(|| {
             self.0.push(writer.clone());
@@ -160,14 +161,14 @@ impl LogEntry {
         LogEntry { stamp, ..self }
     }
 
-    /// Bytes that the entry counts for, wherever a limit is in bytes.
+    /// The size of the entry as all byte limits count it: the body plus a fixed overhead.
     pub fn weight(&self) -> usize {
         self.body.len() + ENTRY_OVERHEAD_BYTES
     }
 }
 
-/// The chain checksum after one more entry. It depends on nothing but the log, so it is equal on all
-/// nodes at equal log ids; a log that begins has chain 0.
+/// The chain checksum after one more entry. It depends only on the log, so it is equal on all nodes at equal log ids.
+/// The chain of a new, empty log is 0.
 pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) -> u64 {
     const FIXED_BYTES: usize = 37;
     let writer = stamp.writer.as_bytes();
@@ -183,8 +184,8 @@ pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) ->
     xxh3_64(&bytes[..end])
 }
 
-/// The chain of a log that was purged past its own end. The chain before the mark is not known, so it starts again
-/// here.
+/// The chain checksum of a log that was purged past its own end. The chain before the mark is not known, so it restarts
+/// at the mark.
 pub(crate) fn chain_of_mark(mark: LogId) -> u64 {
     chain_next(0, mark, Kind::Blank, 0, &Stamp::default())
 }
@@ -208,12 +209,11 @@ pub struct Ids {
 pub struct Options {
     /// Size in bytes to which a segment is preallocated. A segment grows beyond it if a frame does not fit.
     pub segment_bytes: u64,
-    /// Preallocate the next segment. Without that, writes take longer, and the log takes no more disk space than its
-    /// frames.
+    /// Preallocate the next segment. If false, writes take longer, but the log uses only the disk space of its frames.
     pub preallocate: bool,
     /// Bytes of synced entries kept in memory for readers. Entries that are not synced are kept in any case.
     pub ring_bytes: usize,
-    /// Limits that memory for several logs together.
+    /// A limit on the memory of such entries that several logs share.
     pub ring_budget: Arc<RingBudget>,
     /// Most bytes that one sync covers (a single append may exceed it).
     pub batch_bytes: usize,
@@ -222,25 +222,25 @@ pub struct Options {
     pub frame_bytes: usize,
     /// How long the queue must have been empty before an idle mark is written.
     pub idle_mark: Duration,
-    /// Distance in bytes between the places that the index remembers.
+    /// Distance in bytes between the frames that the sparse index points to.
     pub index_step_bytes: u64,
     /// Create the journal if it does not exist. Otherwise a journal without a readable segment counts as lost.
     pub create: bool,
-    /// Read every segment frame by frame at startup, even where the footer is enough.
+    /// Read every segment frame by frame at startup, even if its footer would suffice.
     pub read_all: bool,
     /// Bytes that one scrubber step reads.
     pub scrub_step_bytes: u64,
     /// Called around every write batch, and every sync that the writer waits for.
     pub sync_watch: Option<Arc<dyn SyncWatch>>,
-    /// The label `journal` of the log's metrics; `None`: its group. The recorder never forgets a label, so logs that
-    /// come and go share one.
+    /// The value of the label `journal` in the log's metrics; `None` uses the group id. Short-lived logs share one
+    /// value, because the metrics recorder never removes a label.
     pub metrics_label: Option<&'static str>,
-    /// What log lines call the journal.
+    /// The journal's name in log lines.
     pub name: Arc<str>,
 }
 
-/// The memory in which several logs keep their recent entries. Each log keeps no more than is still free, so busy logs
-/// have equal parts, and idle logs, which free theirs, take nothing from them.
+/// A memory budget that several logs share for their recent entries. Each log keeps at most as many bytes as the budget
+/// has free, so busy logs get equal shares. Idle logs free their memory, so they do not reduce those shares.
 #[derive(Debug)]
 pub struct RingBudget {
     bytes_max: usize,
@@ -271,20 +271,20 @@ impl RingBudget {
 }
 
 impl Default for RingBudget {
-    /// No limit but that of each log.
+    /// An unlimited budget: only each log's own limit applies.
     fn default() -> Self {
         RingBudget::new(usize::MAX)
     }
 }
 
-/// Measures syncs and write batches while they run, so that a stalled disk is noticed before it answers.
+/// Measures syncs and write batches while they run, so that a stalled disk is detected before the call returns.
 pub trait SyncWatch: fmt::Debug + Send + Sync {
     /// Runs one sync.
     fn watch(&self, sync: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()>;
     /// Begins a sync in simulated time. The sync ends when the returned value is dropped.
     fn begins(&self) -> Box<dyn Send>;
-    /// Begins a write batch. The batch ends when the returned value is dropped. It is watched as a whole, because a
-    /// frozen file system blocks its writes, and its sync never begins.
+    /// Begins a write batch. The batch ends when the returned value is dropped. The whole batch is watched, because a
+    /// frozen file system blocks the writes, so the sync never begins.
     fn batch_begins(&self) -> Box<dyn Send + Sync> {
         Box::new(())
     }
@@ -312,7 +312,7 @@ impl Default for Options {
     }
 }
 
-/// The callback of one call, called once. Dropping it uncalled is allowed only where the call's contract says so.
+/// The completion callback of a request, called once. The log may drop it uncalled only if the request documents that.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Positions that were synced on this node and cannot be read any more.
@@ -321,15 +321,15 @@ pub struct Hole {
     /// First and last damaged position.
     pub first: u64,
     pub last: u64,
-    /// The ids of the positions, where a header still tells them.
+    /// The ids at these positions, if a readable header still records them.
     pub identities: Option<Vec<LogId>>,
     /// The id below `first`, if there is one, and the chain there, if it is known.
     pub before: Option<LogId>,
     pub chain_before: Option<u64>,
-    /// The id at `last`, and the chain there, which repaired entries must arrive at.
+    /// The id at `last`, and the chain checksum there, which the repaired entries must reproduce.
     pub after: LogId,
     pub chain_after: Option<u64>,
-    /// The place on disk.
+    /// The location on disk.
     pub segment: u64,
     pub offset: u64,
     pub end: u64,
@@ -349,7 +349,7 @@ impl fmt::Display for Hole {
 pub enum Error {
     #[error("{what}: {source}")]
     Io { what: String, source: io::Error },
-    /// The files contradict themselves, and no repair exists for that.
+    /// The files are inconsistent, and cannot be repaired.
     #[error("{}: {why}", path.display())]
     Invalid { path: PathBuf, why: String },
     /// Segments that must exist are missing at this path, so entries and votes of this node are lost.
@@ -360,7 +360,7 @@ pub enum Error {
     /// The position was purged; `first` is the lowest one that may be asked for.
     #[error("purged below {first}")]
     Purged { first: u64 },
-    /// The offered entries do not fit, and nothing was changed.
+    /// The offered entries do not match the log, and nothing was changed.
     #[error("refused: {why}")]
     Refused { why: String },
     /// A write or a sync failed earlier. This error is final.

@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Aligned to 4096 bytes, the largest alignment that devices ask for.
+/// Aligned to 4096 bytes, the largest alignment that devices require.
 #[repr(align(4096))]
 struct Zeros([u8; 64 << 10]);
 
@@ -36,7 +36,7 @@ pub trait Fs: Debug + Send + Sync + 'static {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// The paths in a directory, sorted by name.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
-    /// Total bytes of the file system, and those free to this process.
+    /// Total bytes of the file system, and the bytes available to this process.
     fn space(&self, dir: &Path) -> io::Result<Space>;
 }
 
@@ -49,7 +49,7 @@ pub struct Space {
 /// An open file. Handles are shared; there is no cursor.
 #[expect(clippy::len_without_is_empty, reason = "no caller needs is_empty")]
 pub trait File: Debug + Send + Sync + 'static {
-    /// Fills the buffer from `offset`; the end of the file before that is `UnexpectedEof`.
+    /// Fills the buffer from `offset`. Returns `UnexpectedEof` if the file ends before the buffer is full.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of the buffers, one after the other, from `offset`.
     fn write_all_at(&self, buffers: &[io::IoSlice<'_>], offset: u64) -> io::Result<()>;

@@ -33,8 +33,8 @@ const DIRECT_ALIGN: u64 = 4096;
 
 impl Fs for RealFs {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        // From the top down, and including existing directories, because a process may have been killed after it
-        // created a directory and before it synced the parent.
+        // Sync the parent of every directory from the top down, even if the directory exists, because a process may
+        // have been killed after it created a directory and before it synced the parent.
         let mut chain: Vec<&Path> = dir.ancestors().filter(|it| !it.as_os_str().is_empty()).collect();
         chain.reverse();
         for part in chain {
@@ -45,8 +45,8 @@ impl Fs for RealFs {
             };
             let Some(parent) = part.parent() else { continue };
             match self.sync_dir(parent) {
-                // Ignore it: a directory that this process may pass through but not read, or one on a file system
-                // without sync.
+                // Ignore the error, because this process may be allowed to traverse the parent but not to read it, or
+                // the parent's file system may not support sync.
                 Err(error) if !is_new && is_foreign(&error) => {}
                 synced => synced?,
             }
@@ -90,14 +90,14 @@ impl Fs for RealFs {
         let path = CString::new(dir.as_os_str().as_bytes())?;
         let mut stats = MaybeUninit::<libc::statvfs>::zeroed();
         retry(|| {
-            // SAFETY: `path` is a terminated string and `stats` has room for the answer; both outlive
-            // the call.
+            // SAFETY: `path` is a NUL-terminated string and `stats` is large enough for the result; both outlive the
+            // call.
             match unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } {
                 0 => Ok(()),
                 _ => Err(io::Error::last_os_error()),
             }
         })?;
-        // SAFETY: the call succeeded, so the kernel filled it in; it began as zeroes anyway.
+        // SAFETY: the call succeeded, so the kernel filled in `stats`, which was zero-initialized anyway.
         let stats = unsafe { stats.assume_init() };
         Ok(Space {
             total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
@@ -207,7 +207,8 @@ fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Maps "too many open files" to `QuotaExceeded`, because it is no failure of the disk and may pass, like a full disk.
+/// Maps "too many open files" to `QuotaExceeded`, because, like a full disk, it may be temporary and is not a disk
+/// failure.
 pub(crate) fn opened<T>(result: io::Result<T>) -> io::Result<T> {
     result.map_err(|error| match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => io::Error::new(ErrorKind::QuotaExceeded, error),

@@ -2,9 +2,9 @@
 //! `docs/FORMATS.md` describes every byte of it; change both together.
 //!
 //! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. A frame is a header of
-//! [`FRAME_HEADER_BYTES`] and a payload. The header alone carries all small state at this point of the log (vote, purge
-//! mark, hints, last id, chain), so any later frame replaces a lost one: only entries and versions of the state can be
-//! lost with a frame.
+//! [`FRAME_HEADER_BYTES`] and a payload. Every frame header repeats all the small state of the log at that point (vote,
+//! purge mark, hints, last id, chain), so any later frame restores that state if a frame is lost. Only entries and
+//! versions of the state can be lost with a frame.
 //!
 //! All numbers are little-endian; frames begin at multiples of 8.
 
@@ -21,7 +21,8 @@ pub(crate) use segment::{BadHeader, SegmentHeader, decode_trailer, encode_traile
 use super::types::{Ids, Kind, LogEntry, LogId, Stamp, Version, Vote, WriterTable, chain_next};
 
 pub(crate) const FORMAT_VERSION: u32 = 1;
-/// Bytes that a disk is assumed to lose or keep as one. The two copies of a frame never share a block.
+/// The unit, in bytes, that a disk is assumed to lose or keep as a whole. The two copies of a frame never share a
+/// block.
 pub(crate) const BLOCK: u64 = 4096;
 /// Offset of the first frame. Before it lie the segment header and its copy, one block each.
 pub(crate) const DATA_START: u64 = 2 * BLOCK;
@@ -30,7 +31,7 @@ pub(crate) const ENTRY_RECORD_BYTES: usize = 16;
 /// Most distinct writers among the entries of one frame, because a row of the table has one byte for its writer.
 pub(crate) const FRAME_WRITERS_MAX: usize = u8::MAX as usize;
 pub(crate) const TRAILER_BYTES: u64 = 64;
-/// Largest payload in bytes that is written twice, for the kinds that are.
+/// Largest payload in bytes that is written twice. Applies only to frame kinds that have two copies.
 pub(crate) const DOUBLE_PAYLOAD_MAX: usize = 1 << 20;
 
 pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"JfRm");
@@ -50,21 +51,21 @@ pub enum FrameKind {
     /// The whole state at this point, without entries. Opens each segment, and each incarnation within a segment.
     /// Payload: the versions. `aux`: the chain at the purge mark.
     State = 1,
-    /// Consecutive entries of one term. `at`: the first. `aux`: the length of the table. Payload: the table, then the
-    /// bodies.
+    /// Consecutive entries of one term. `at`: the first entry's id. `aux`: the length of the table. Payload: the table,
+    /// then the bodies.
     Entries = 2,
     /// The vote is in the header.
     Vote = 3,
-    /// Everything after `at` (all, if absent) is removed. `aux`: the chain at `at`.
+    /// Removes all entries after `at`, or all entries if `at` is absent. `aux`: the chain at `at`.
     Truncate = 4,
-    /// The purge mark is in the header. `aux`: the chain there. `sub` 1: the log was dropped.
+    /// The purge mark is in the header. `aux`: the chain at the mark. `sub` 1: all entries were dropped.
     Purge = 5,
     /// A version of the state in force from `at` on. Payload: its bytes.
     Version = 6,
-    /// An installed snapshot: the log begins after `at`. `sub` 1: the log was dropped; 0: what follows `at` is kept.
-    /// `aux`: the chain there.
+    /// An installed snapshot: the log begins after `at`. `sub` 1: all entries were dropped; 0: the entries after `at`
+    /// are kept. `aux`: the chain at `at`.
     Snapshot = 7,
-    /// Carries no data, and only proves that all before it is synced. `sub`: 1 idle, 2 clean stop, 3 long idle.
+    /// Carries no data, and only proves that all earlier frames are synced. `sub`: 1 idle, 2 clean stop, 3 long idle.
     Mark = 8,
     /// The end of a segment. Payload: its index.
     Seal = 9,
@@ -80,9 +81,9 @@ impl FrameKind {
 
     /// True if the frame is written twice, in two different blocks, before the same sync. One good copy is enough.
     ///
-    /// A mark shares its block with the frames that it proves, so the loss of that block would look like the end of the
-    /// log. Its second copy prevents that. The idle mark has none, because it may follow every entry, and a second copy
-    /// takes up to a block.
+    /// A mark shares its block with the frames that it proves to be synced, so the loss of that block would look like
+    /// the end of the log. The mark's second copy prevents that. The idle mark has no second copy, because an idle mark
+    /// may follow every entry, and a second copy uses up to a block.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
         matches!(self, State | Vote | Truncate | Purge | Version | Snapshot) || (self == Mark && sub != SUB_IDLE)
@@ -107,13 +108,13 @@ fn is_possible(id: LogId) -> bool {
     id.term < NUMBERS_END && id.position < NUMBERS_END
 }
 
-/// The header of a frame. Vote, purge mark and hints are those in force *with* this frame; `last`,
-/// `chain` and the counters are those *before* it.
+/// The header of a frame. The vote, purge mark and hints include the effect of this frame; `last`, `chain` and the
+/// counters describe the log *before* this frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FrameHeader {
     pub segment: u64,
     pub offset: u64,
-    /// The incarnation that wrote the frame. It never falls within a segment.
+    /// The incarnation that wrote the frame. It never decreases within a segment.
     pub incarnation: u32,
     pub kind: FrameKind,
     pub sub: u8,
@@ -121,13 +122,14 @@ pub struct FrameHeader {
     pub copy: bool,
     /// This is the first of two copies.
     pub doubled: bool,
-    /// Distance to the next frame; of a first copy, to the frame after the second.
+    /// Distance in bytes to the next frame. In a first copy: to the frame after the second copy.
     pub frame_len: u32,
     pub payload_len: u32,
-    /// CRC-32 of the payload; of entries, of the table only (each body has its own).
+    /// CRC-32 of the payload. In an Entries frame it covers only the table, because each body has its own CRC.
     pub payload_crc: u32,
     pub count: u32,
-    /// Truncations (and drops) in this segment before this frame, and the lowest position removed.
+    /// Number of truncations (and drops of all entries) in this segment before this frame, and the lowest position that
+    /// they removed.
     pub truncations: u32,
     pub truncated_low: u64,
     /// Version and Snapshot frames in this segment before this frame.
@@ -152,7 +154,7 @@ pub(crate) struct Hints {
     pub applied: Option<LogId>,
 }
 
-/// The state in a header, without the entries: the counters of its segment, the vote, the purge mark and the hints.
+/// The log state that a frame header records: the counters of its segment, the vote, the purge mark and the hints.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeaderState {
     pub incarnation: u32,
@@ -204,7 +206,7 @@ const PRESENT_ALL: u16 = 255;
 const FLAG_COPY: u8 = 1;
 const FLAG_DOUBLED: u8 = 2;
 
-/// A hash that tells the frames of one segment, journal and incarnation from all others.
+/// A hash that distinguishes the frames of one segment, journal and incarnation from all other frames.
 fn salt(ids: &Ids, segment: u64, incarnation: u32) -> u64 {
     let mut bytes = [0u8; 44];
     bytes[0..16].copy_from_slice(&ids.cluster.to_le_bytes());
@@ -524,7 +526,7 @@ pub(crate) struct Place {
 /// The payload of a Seal frame.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SealIndex {
-    /// The current places of this segment, by position.
+    /// The places of this segment that were not truncated, sorted by position.
     pub places: Vec<Place>,
     /// The first id of each term among this segment's current entries.
     pub term_starts: Vec<LogId>,
@@ -565,8 +567,8 @@ impl SealIndex {
     }
 }
 
-/// Recomputes checksums after a fuzzer changed the bytes, because the decoders would otherwise refuse them before they
-/// look at anything else.
+/// Recomputes checksums after a fuzzer changed the bytes, because the decoders would otherwise reject the input before
+/// they parse anything else.
 pub(crate) mod reseal {
     use super::segment::SEGMENT_HEADER_BYTES;
     use super::*;

@@ -1,7 +1,7 @@
-//! Tracks which ids a log holds, without the entries: the purge mark, the first id of each term, the last id. Pure and
-//! small, so that the question "is exactly this id in the log" needs no disk.
+//! Tracks which ids a log holds, without the entries: the purge mark, the first id of each term, the last id. It is
+//! small and does no I/O, so checking whether an id is in the log needs no disk access.
 //!
-//! Invariants: `term_starts` rise in position and term; `term_starts` is empty iff no entry is present, and then
+//! Invariants: `term_starts` increases in position and term; `term_starts` is empty iff no entry is present, and then
 //! `last == purged`; present positions are `[term_starts[0].position, last.position]`.
 
 use crate::types::{LogId, Version, next_position};
@@ -108,8 +108,8 @@ impl Outline {
         !self.term_starts.is_empty() && self.last.is_some_and(|last| last.position >= position)
     }
 
-    /// During recovery: the log below the oldest segment, of which only the last id and the purge mark are known. Until
-    /// [`Outline::is_complete`] returns true, `last` may lie above `purged` without a known id between them.
+    /// During recovery: the outline of the log below the oldest segment, where only the last id and the purge mark are
+    /// known. Until [`Outline::is_complete`] returns true, the ids between `purged` and `last` may be unknown.
     pub(crate) fn unknown_upto(last: Option<LogId>, purged: Option<LogId>) -> Self {
         Outline { purged, term_starts: Vec::new(), last }
     }
@@ -122,8 +122,8 @@ impl Outline {
         }
         let keep = self.term_starts.partition_point(|start| start.position < first_removed);
         self.term_starts.truncate(keep);
-        // The terms in a hole are guessed from the id at its end, and may be too high. The frame that cuts the hole
-        // states the id at which the log now ends, so take the term from there.
+        // The terms in a hole are guessed from the id at its end, and may be too high. The frame that truncates the
+        // hole records the id at which the log now ends, so use the term of that id.
         let stated = before.filter(|before| before.position + 1 == first_removed);
         if let (Some(stated), Some(start)) = (stated, self.term_starts.last_mut())
             && stated.term < start.term
@@ -139,13 +139,13 @@ impl Outline {
         };
     }
 
-    /// During recovery: sets the purge mark, wherever it lies.
+    /// During recovery: sets the purge mark, even if the outline does not contain that id.
     pub(crate) fn mark_purged(&mut self, mark: LogId) {
         let last = self.last.filter(|last| last.position > mark.position);
         if !self.term_starts.is_empty() && self.contains(mark) {
             self.purge(mark);
         }
-        // Above the mark, the last id may be all that is known.
+        // Keep a last id above the mark, because it may be the only id known there.
         self.purged = Some(mark);
         self.last = last.or(Some(mark));
         if last.is_none() {
@@ -153,7 +153,7 @@ impl Outline {
         }
     }
 
-    /// During recovery: applies what a footer states about the end of its segment.
+    /// During recovery: applies the last id and the purge mark from a segment's footer.
     pub(crate) fn settle(&mut self, last: Option<LogId>, purged: Option<LogId>) {
         if self.term_starts.is_empty() {
             self.last = last;
@@ -177,8 +177,8 @@ impl Outline {
     }
 }
 
-/// The versions of the state from the purge mark on, oldest first. The first one at or below the
-/// purge mark is the snapshot.
+/// The versions of the state from the purge mark on, oldest first. The first version is the snapshot, if it is at or
+/// below the purge mark.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Versions(Vec<Version>);
 

@@ -1,5 +1,5 @@
-//! Reads one segment file frame by frame and reports what stands at each offset: a good frame, or a bad one and what
-//! its header still tells. Does not interpret the frames, and changes nothing.
+//! Reads one segment file frame by frame and reports what it finds at each offset: a good frame, or a bad frame with
+//! its header if that is readable. Does not interpret the frames, and changes nothing.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,7 +20,7 @@ use crate::types::{Ids, LogEntry, LogId};
 /// checksums, so bad blocks are handled like any other damage.
 pub(crate) struct Window {
     file: Arc<dyn File>,
-    /// Read no bytes from this offset on.
+    /// The offset at which reading stops (exclusive).
     end: u64,
     piece_bytes: u64,
     at: u64,
@@ -60,8 +60,8 @@ impl Window {
         self.unreadable.range(offset / BLOCK * BLOCK..).copied()
     }
 
-    /// Reads a piece block by block, and skips the bad blocks. Returns the error if no block of the piece can be read,
-    /// and not even the first block of the file: then the whole device is gone, perhaps only for a moment.
+    /// Reads a piece block by block, and skips the bad blocks. Returns the error if neither a block of the piece nor
+    /// the first block of the file can be read, because then the whole device is unavailable, perhaps only briefly.
     fn read_around(&mut self, piece: &mut [u8], offset: u64, error: io::Error) -> io::Result<()> {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return Err(error);
@@ -72,7 +72,7 @@ impl Window {
             if !self.is_beginning_readable() {
                 return Err(error);
             }
-            // The unreadable part of the file is larger than a piece, or the device has just come back: read again.
+            // Read again, because either the unreadable range is larger than a piece or the device has just recovered.
             unreadable = self.read_blocks(piece, offset);
         }
         self.unreadable.extend(unreadable);
@@ -111,7 +111,7 @@ pub(crate) struct EntriesFrame {
 }
 
 impl EntriesFrame {
-    /// The entries at `[from, to)`, each with a verified body. `Err` holds the position of a damaged one.
+    /// The entries at `[from, to)`, each with a verified body. `Err` holds the position of a damaged entry.
     pub(crate) fn entries(&self, from: u64, to: u64) -> impl Iterator<Item = Result<LogEntry, u64>> + '_ {
         let first = self.header.first();
         let mut at = self.header.table_bytes();
@@ -135,7 +135,7 @@ impl EntriesFrame {
     }
 }
 
-/// What stands at an offset where a frame should begin.
+/// The result of reading at an offset where a frame should begin.
 pub(crate) enum Look {
     /// Header and table are good. The caller verifies the bodies.
     Entries(EntriesFrame),
@@ -146,8 +146,7 @@ pub(crate) enum Look {
     Nothing,
 }
 
-/// The frame header at `offset`, if there is one. A header of an earlier incarnation than `incarnation` is a leftover,
-/// and is ignored.
+/// The frame header at `offset`, if there is one. Ignores a header older than `incarnation`, because it is a leftover.
 pub(crate) fn header_at(
     window: &mut Window,
     ids: &Ids,
@@ -238,7 +237,7 @@ pub(crate) fn next_header(
     Ok(None)
 }
 
-/// The end of the last byte at or after `from` that is not zero, or `from`.
+/// The offset after the last non-zero byte at or after `from`, or `from` if there is no such byte.
 pub(crate) fn dirty_end(window: &mut Window, from: u64) -> io::Result<u64> {
     const STEP: u64 = 64 << 10;
     let (mut at, mut end) = (from, from);

@@ -46,7 +46,8 @@ pub struct EntryLine {
     pub whole: bool,
 }
 
-/// Reads the segment at `path` and reports all its frames in order. Returns `None` if the segment was never begun.
+/// Reads the segment at `path` and reports all its frames in order. Returns `None` if the file has no readable segment
+/// header.
 pub fn dump(
     fs: &dyn Fs,
     path: &Path,

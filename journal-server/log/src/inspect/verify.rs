@@ -1,5 +1,5 @@
-//! Verifies a log offline, byte by byte, while no node uses it. Changes nothing: neither damage nor what the next start
-//! would clean up.
+//! Verifies a log offline, byte by byte, while no node uses it. It changes nothing: it neither repairs damage nor does
+//! the cleanup that the next start would do.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -43,7 +43,7 @@ impl Verification {
     }
 }
 
-/// The bytes that [`verify`] will read of a log.
+/// The number of bytes that [`verify`] will read from a log.
 pub fn size(fs: &dyn Fs, dir: &Path) -> io::Result<u64> {
     segments(fs, dir)?.into_iter().map(|(_, path)| fs.open(&path)?.len()).sum()
 }

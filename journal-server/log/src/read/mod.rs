@@ -71,8 +71,8 @@ impl<'a> SegmentScan<'a> {
     }
 }
 
-/// Reads at `position`. If the read meets damage, the segment is inspected once. Then either the position is in a hole,
-/// or a second read succeeds, because the index now leads past the damage or to the repaired file.
+/// Runs `read` for `position`. If the read hits damage, the segment is inspected once. Afterwards either the position
+/// is in a hole, or a second read succeeds, because the index now points past the damage or to the repaired file.
 fn read_at<T>(shared: &Shared, position: u64, mut read: impl FnMut() -> Result<T, Stop>) -> Result<T, Error> {
     let segment = match read() {
         Ok(value) => return Ok(value),
@@ -152,7 +152,8 @@ fn purged_meanwhile(shared: &Shared, position: u64) -> Option<u64> {
     (position < first).then_some(first)
 }
 
-/// Reads one stretch, and ends before damage that lies after its first entry. Returns true if `max_bytes` is used up.
+/// Reads one `Stretch` of a segment. If there is damage after the first entry, stops before the damage. Returns true if
+/// `max_bytes` is reached.
 fn read_disk(
     shared: &Shared,
     from: u64,

@@ -23,7 +23,7 @@ pub enum Scrubbed {
 /// from peers then closes.
 pub struct Scrubber {
     shared: Arc<Shared>,
-    /// The next segment to read is the first sealed one from this number on.
+    /// The scrubber continues with the first sealed segment whose number is at least this.
     number: u64,
     /// The segment being read, and the offset in it.
     reading: Option<(Segment, Window, u64)>,
@@ -86,7 +86,8 @@ impl Scrubber {
         Some((segment, window, DATA_START))
     }
 
-    /// Returns the end of this frame if it is good, or if its content can be read elsewhere. `None` means damage.
+    /// Returns the end offset of the frame at `offset` if it is good, or if its content can be read elsewhere. `None`
+    /// means damage.
     fn whole(&self, segment: &Segment, window: &mut Window, offset: u64) -> Result<Option<u64>, Error> {
         let shared = &self.shared;
         let (ids, number) = (&shared.ids, segment.number);
@@ -95,7 +96,7 @@ impl Scrubber {
             Look::Entries(frame) => frame.bad_bodies().is_empty().then_some(frame.header.end()),
             Look::Other(header, _) => Some(header.end()),
             Look::Headed(header) if header.kind == FrameKind::Entries => None,
-            // Its content can be read elsewhere: in its second copy, or in later headers and State frames.
+            // The frame's content can be read elsewhere: in its second copy, or in later headers and State frames.
             Look::Headed(header) => Some(header.end()),
             Look::Nothing => {
                 let copy = second_copy(window, ids, number, offset, 0).map_err(reading)?;

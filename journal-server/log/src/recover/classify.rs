@@ -1,5 +1,5 @@
-//! Crash recovery's one decision: is an unreadable frame a torn write, or data corruption? A pure function of what was
-//! found.
+//! The central decision of crash recovery: is an unreadable frame a torn write, or data corruption? A pure function of
+//! what the scan found.
 
 /// The cause of an unreadable frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,16 +12,16 @@ pub(crate) enum BadFrame {
 }
 
 /// Classifies the unreadable frame at `at`. `promises` are the `synced_upto` values of all readable frames after it;
-/// `followed` says that another segment was begun after this one.
+/// `followed` is true if another segment was begun after this one.
 ///
-/// Why this is enough: the writer syncs one write batch before it lays out the next, and every header states up to
-/// where earlier batches are synced. So every later batch proves that the frames of all batches before it were synced.
-/// Only the last batch has no such proof: either it was never acknowledged, or it was synced and nothing records that.
-/// The idle mark closes this window ten milliseconds after the last write. That mark may be lost together with the
-/// batch, because they may share a block; so after two seconds, and at a clean stop, another mark follows that has a
-/// copy in the next block. A following segment is a proof too, because a segment is sealed and synced before the next
-/// one gets its first byte. (The caller checks one more proof: a segment is deleted only after the purge mark that
-/// allows it is synced.)
+/// These inputs suffice, because the writer syncs one write batch before it lays out the next, and every header records
+/// the offset up to which earlier batches are synced. So every batch proves that all earlier batches were synced. Only
+/// the last batch has no such proof: either it was never acknowledged, or it was synced and nothing records that. The
+/// idle mark supplies the proof ten milliseconds after the last write. That mark may be lost together with the batch,
+/// because they may share a block. So after two seconds, and at a clean stop, the writer adds another mark, which has a
+/// copy in the next block. A following segment is a proof too, because a segment is sealed and synced before the first
+/// write to the next segment. (The caller checks one more proof: a segment is deleted only after the purge mark that
+/// allows the deletion is synced.)
 pub(crate) fn classify(at: u64, promises: impl IntoIterator<Item = u64>, followed: bool) -> BadFrame {
     let promised = promises.into_iter().any(|synced_upto| synced_upto > at);
     if promised || followed { BadFrame::Damaged } else { BadFrame::Torn }

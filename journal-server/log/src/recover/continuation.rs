@@ -28,18 +28,18 @@ impl Place {
     }
 }
 
-/// Everything that is needed to write on after recovery.
+/// The state needed to continue writing after recovery.
 pub(crate) struct Continuation {
     pub layout: FrameLayout,
     pub spares: Arc<SpareSegments>,
     pub index: Index,
-    /// Set if a new segment must be begun, after this one.
+    /// If a new segment must be begun first: its number, and the end of the previous segment.
     begins: Option<(u64, PreviousSegment)>,
 }
 
 impl Continuation {
-    /// Moves the registers, index and tail out of `replay`. Unless `seals` is true, no segment is sealed, because the
-    /// next start would trust the footer of a segment with a hole and not read its frames.
+    /// Moves the registers, index and tail out of `replay`. Pass `seals = false` for a log with holes: then no segment
+    /// is sealed, because the next start would trust the footer, skip the frames and miss the hole.
     pub(crate) fn on(
         place: &Place,
         replay: &mut Replay,

@@ -1,14 +1,14 @@
 //! Crash recovery: opens a journal's files and rebuilds the log from them, or reports what is missing.
 //!
 //! **Torn or damaged.** See `classify.rs`. A torn end is cut, zeroed and synced, without asking other nodes. Damage is
-//! never cut: the log does not run before its peers have repaired it, or have said that they never had those entries
-//! ([`crate::Damaged`]).
+//! never cut: the log does not run until its peers have repaired the damage, or have confirmed that they never had
+//! those entries ([`crate::Damaged`]).
 //!
 //! **Order.** Recovery first syncs unsealed segments and the directory, because a killed process may have written bytes
-//! that it never synced, and those must not be acknowledged from the page cache. Then it drops their cached pages, and
-//! only then reads anything.
+//! that it never synced, and bytes that are only in the page cache must not be acknowledged. Then recovery drops the
+//! cached pages of those segments, and only then reads them.
 //!
-//! **Stale frames.** Each opening of a journal is an incarnation with a number of its own, which never falls within a
+//! **Stale frames.** Each opening of a journal is an incarnation with its own number, which never decreases within a
 //! segment. A frame of an older incarnation after a frame of a newer one is a leftover and is never accepted.
 
 pub(crate) mod classify;
@@ -149,8 +149,8 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
     Ok(Files { begun, unused })
 }
 
-/// Replaces a file by an empty one. The name exists at every moment, because a sealed segment without a next one proves
-/// that the newest part of the log is lost.
+/// Atomically replaces a file with an empty one. The name must exist at every moment, because recovery takes a sealed
+/// segment without a next segment as proof that the newest part of the log is lost.
 fn replace(fs: &dyn Fs, dir: &Path, path: &Path) -> std::io::Result<Arc<dyn File>> {
     let empty = path.with_extension("tmp");
     let file = fs.create(&empty)?;

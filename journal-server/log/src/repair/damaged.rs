@@ -2,9 +2,9 @@
 //! by its peers, and refuses everything else.
 //!
 //! **Nothing is guessed.** A hole is filled only with entries that are proven to be the lost ones
-//! (`shared/open_hole.rs`), or it is cut after other nodes have confirmed that it cannot have been committed; the
-//! caller decides that. Before a cut the node stores a vote ([`Damaged::store_vote`]), so that it cannot help an older
-//! leader afterwards to commit the entries that it has just dropped.
+//! (`shared/open_hole.rs`). Alternatively, the caller may cut the log at the hole, after other nodes have confirmed
+//! that its entries cannot have been committed. Before a cut the node stores a vote ([`Damaged::store_vote`]), so that
+//! it cannot later help an older leader commit the dropped entries.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +24,7 @@ use crate::types::{Error, Hole, LogEntry, LogId, Version, Vote, next_position};
 pub struct Damaged {
     pub(crate) place: Place,
     open_holes: Vec<OpenHole>,
-    /// Holes that are not complete yet.
+    /// Holes for which peers have not supplied all entries yet.
     holes: Vec<Hole>,
     vote: Option<Vote>,
     purged: Option<LogId>,
@@ -95,7 +95,7 @@ impl Damaged {
         damaged
     }
 
-    /// What log lines call the journal.
+    /// The journal's name in log lines.
     pub fn name(&self) -> &str {
         &self.place.options.name
     }
@@ -159,7 +159,7 @@ impl Damaged {
     }
 
     /// Returns the readable entries of `[from, to)`, at least one and up to `max_bytes`, and the unreadable positions
-    /// among them. Entries with which peers have completed a hole are readable.
+    /// among them. A hole counts as readable once peers have supplied all its entries.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> (Vec<LogEntry>, Vec<u64>) {
         let (mut entries, mut bad) = (Vec::new(), Vec::new());
         let mut at = from.max(next_position(self.purged));
@@ -186,7 +186,8 @@ impl Damaged {
         out: &mut Vec<LogEntry>,
     ) -> io::Result<()> {
         if let Some(open_hole) = self.open_holes.iter().find(|open_hole| open_hole.lacks(*at)) {
-            // Entries from peers are in the file only once all holes of its segment are complete.
+            // Serve the peers' entries from memory, because they reach the file only once all holes of the segment are
+            // complete.
             if open_hole.is_complete() {
                 for (_, entry) in open_hole.offered.range(*at..end) {
                     if !out.is_empty() && *bytes + entry.weight() > max_bytes {
@@ -270,8 +271,8 @@ impl Damaged {
         }
     }
 
-    /// A segment that can be rewritten. The last segment waits for all others, because votes and cuts are written to it
-    /// in the meantime.
+    /// Returns a segment that can be rewritten. The last segment is rewritten only when the holes of all segments are
+    /// complete, because votes and cuts are written to it until then.
     fn complete_segment(&self) -> Option<u64> {
         let last = self.continuation.index.segments().next_back()?.number;
         let is_complete = |number: u64| {
@@ -318,9 +319,9 @@ impl Damaged {
         Ok(())
     }
 
-    /// Drops everything from `from` on, which must be the first position of the lowest hole. Call it after other nodes
-    /// have confirmed that none of it can have been committed. Refused if this node knows that some of it was
-    /// committed.
+    /// Drops all entries from `from` on, which must be the first position of the lowest hole. Call it after other nodes
+    /// have confirmed that none of these entries can have been committed. Refused if this node knows that one of them
+    /// was committed.
     pub fn cut(&mut self, from: u64) -> Result<(), Error> {
         if let Some(committed) = self.committed.filter(|id| id.position >= from) {
             return Err(Error::Refused { why: format!("{committed} was committed, as this node knows") });
@@ -383,7 +384,7 @@ impl Damaged {
             let file = &segment.file;
             let Some(at) = segment.file_bytes.checked_sub(TRAILER_BYTES) else { continue };
             let mut trailer = [0; TRAILER_BYTES as usize];
-            // A trailer that cannot be read leads to no footer.
+            // An unreadable trailer need not be erased, because recovery cannot find the footer through it.
             if file.read_exact_at(&mut trailer, at).is_ok()
                 && decode_trailer(&trailer, &self.place.ids, segment.number).is_some()
             {

@@ -1,9 +1,9 @@
 //! Repair of holes that are found while the log is in use, by readers or by the scrubber. When a peer has the same
 //! entries, the whole segment is rewritten (`rewrite.rs`).
 //!
-//! To find all damage, the segment is read once more (`replay`) and compared with the current log: entries that were
-//! truncated or purged since are no hole. Damage that took no entries is no hole either; the index then leads readers
-//! past it.
+//! To find all damage, the segment is read once more (`replay`) and compared with the current log. Damage is not a hole
+//! if it destroyed no entries, or only entries that have since been truncated or purged. The index then directs readers
+//! past the damage.
 
 pub(crate) mod damaged;
 pub(crate) mod rewrite;
@@ -32,8 +32,8 @@ impl Shared {
         }
     }
 
-    /// Adds holes of a segment. If the writer still appends to it, it must move on to another segment, because only a
-    /// sealed segment can be repaired.
+    /// Records holes of a segment. If the writer still appends to the segment, makes the writer move on to a new one,
+    /// because only a sealed segment can be repaired.
     fn remember(&self, segment: &Segment, open_holes: Vec<OpenHole>) {
         if open_holes.is_empty() {
             return;
@@ -74,8 +74,8 @@ impl Shared {
     }
 }
 
-/// Finds all damage in a segment, and returns the hole that contains `position`. If there is none, the index leads
-/// readers past the damage from now on.
+/// Finds all damage in a segment, and returns the hole that contains `position`. If no hole contains it, the index
+/// directs readers past the damage from now on.
 pub(crate) fn inspect(shared: &Shared, segment: u64, position: u64) -> Result<Option<Hole>, Error> {
     if let Some(hole) = shared.known_hole(position) {
         return Ok(Some(hole));
@@ -91,8 +91,8 @@ pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
     let Some(segment) = shared.index.read().segment(segment).cloned() else { return Ok(()) };
     let replay = examine(shared, &segment)?;
     if replay.ends_unread {
-        // The header of the next segment tells what was here, and proves to later starts that it was synced. So the next
-        // inspection finds the hole.
+        // End the segment, because the next segment's header will show what the unreadable frames held, and prove to
+        // later starts that they were synced. The next inspection then finds the hole.
         shared.end_segment(segment.number);
     }
     shared.index.write().add_places(segment.number, replay.index.places());
@@ -100,8 +100,8 @@ pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Reads the segments of all open holes again. Closes holes that can be read now, because some disk errors are
-/// temporary, and holes that were purged since, because the peers may have purged those entries as well.
+/// Rereads the segments of all open holes. Closes holes that can be read now, because some disk errors are temporary.
+/// Also closes holes that have been purged since, because the peers may have purged those entries as well.
 pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
     let _alone = shared.patching.lock();
     let hurt: BTreeSet<u64> = shared.holes.lock().iter().map(|open_hole| open_hole.hole.segment).collect();
@@ -123,8 +123,8 @@ pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
 
 /// Reads a whole segment.
 fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
-    // The index led here, so the segment is known to belong to this log. Without its header only the state before it is
-    // unknown.
+    // An unreadable header is tolerable, because the segment is in the index and so belongs to this log. Only the state
+    // before the segment is then unknown.
     let header = read_header(&segment.file, segment.file_bytes);
     let begun = BegunSegment {
         number: segment.number,
@@ -134,7 +134,8 @@ fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
         header: header.unwrap_or_else(|_| SegmentHeader::unknown(&shared.ids, segment.number)),
     };
     let mut replay = Replay::for_inspection(shared.ids, shared.options.index_step_bytes);
-    // If the writer has ended the segment since `segment` was copied, the next header states a later end than that.
+    // Use the next header only if our copy of `segment` is sealed. If the writer has sealed the segment since the copy
+    // was made, that header records an end beyond `segment.end`.
     let next = if segment.sealed { next_header(shared, segment) } else { None };
     replay.inspect(&begun, next.as_ref())?;
     Ok(replay)
@@ -162,7 +163,7 @@ fn as_needed(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> Opt
     if open_hole.is_void() {
         return None;
     }
-    // If the index finds a position elsewhere, the copy here was truncated.
+    // If the index maps a position to another location, the entry in this hole was truncated.
     let index = shared.index.read();
     let (first, offset, end) = (open_hole.hole.first, open_hole.hole.offset, open_hole.hole.end);
     let here =
@@ -212,7 +213,7 @@ pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<()
         }
         match repair(shared, number, &of_segment) {
             Err(Error::Refused { why }) => refused = Some(why),
-            // Disk full is not fatal, because the log is unchanged and a later attempt may find room.
+            // A full disk is not fatal, because the log is unchanged and a later attempt may find space.
             Err(Error::Io { what, source }) if !is_full(&source) => {
                 let why = format!("{what}: {source}");
                 shared.fail(&why);

@@ -2,8 +2,8 @@
 //! peers.
 //!
 //! The new file replaces the old one by a rename, so a crash leaves one or the other, and readers keep the old handle.
-//! Before the rename, the code that reads segments at startup reads the new file back, and compares its chain with the
-//! header of the next segment.
+//! Before the rename, the recovery code reads the new file back, and compares its chain checksum with the header of the
+//! next segment.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,13 +28,13 @@ use crate::write::ops::DiskOps;
 /// writer's own syncs wait for it.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// Least limit in bytes for one frame of repaired entries: several times what the writer puts into one. Each frame
-/// repeats the names of its writers, so more frames than before could make the segment longer than it was, which is not
-/// allowed.
+/// Lower bound in bytes for the frame size limit during a repair: several times the writer's limit. Each frame repeats
+/// the names of its writers, so more frames than before could make the repaired segment longer than the original, which
+/// is not allowed.
 const FRAME_BYTES_MIN: usize = 4 << 20;
 
-/// Disk space that stays free beside the new file, as a part of the segment size: with the default size it is 8 MiB,
-/// enough for a thousand votes.
+/// A repair leaves the segment size divided by this number free on the disk, besides the new file. With the default
+/// segment size that is 8 MiB, enough for a thousand votes.
 const KEPT_FREE_PART: u64 = 8;
 
 /// The log that the segment belongs to.
@@ -48,8 +48,8 @@ pub(crate) struct Site<'a> {
 pub(crate) enum End {
     /// The header of the next segment states it.
     Followed(SegmentHeader),
-    /// The log ends here. `last` is the last id and its chain, or `None` if the newest entries were lost: then the last
-    /// entry from the peers ends the log.
+    /// The log ends in this segment. `last` is the last id and its chain, or `None` if the newest entries were lost;
+    /// then the last entry from the peers ends the log.
     Last { last: Option<(Option<LogId>, u64)>, stamp: HeaderState },
 }
 
@@ -91,7 +91,7 @@ fn write(
     if let (Some(seal), End::Followed(next)) = (copy.seal, end)
         && seal > next.previous_end
     {
-        // Recovery treats everything after that offset as a leftover.
+        // Recovery would treat everything after `previous_end` as a leftover.
         return Err(Error::Refused {
             why: "the segment would be longer than it was: this node must be replaced".into(),
         });
@@ -113,8 +113,8 @@ fn write(
     if let Some(open_hole) = open_holes.iter().find(|open_hole| is_left(open_hole)) {
         return Err(Error::Refused { why: format!("what was offered does not read back ({})", open_hole.hole) });
     }
-    // A footer does not show holes. So a segment that lacks trimmed or truncated entries gets none, and is read frame
-    // by frame.
+    // A footer does not record holes. So a segment that lacks trimmed or truncated entries gets no footer, and recovery
+    // reads it frame by frame.
     if let Some(seal) = copy.seal.filter(|_| replay.open_holes.is_empty()) {
         let trailer = encode_trailer(site.ids, number, seal);
         file.write_all_at(&[std::io::IoSlice::new(&trailer)], offset).and_then(|()| file.sync()).map_err(writing())?;
@@ -140,7 +140,7 @@ impl<'a> Copy<'a> {
     fn new(site: &'a Site<'a>, number: u64, file: Arc<dyn File>) -> Self {
         // A repair looks up no chain checksums, and begins no other segment.
         let lookup = Box::new(|position| Err(Error::Refused { why: format!("{position} is being repaired") }));
-        // Few large frames, so that the repaired entries take no more bytes than the lost ones.
+        // Use few, large frames, so that the repaired entries need no more bytes than the lost ones.
         let frame_bytes = site.options.frame_bytes.max(FRAME_BYTES_MIN);
         let options = Options { segment_bytes: u64::MAX, frame_bytes, ..site.options.clone() };
         let (active, registers) = (Active::new(number, file, 0), Registers::default());
@@ -171,7 +171,8 @@ impl<'a> Copy<'a> {
                 .iter()
                 .filter(|open_hole| open_hole.hole.offset == at)
                 .partition(|open_hole| open_hole.lost.is_some());
-            // A hole of zero bytes lies directly before a good frame.
+            // Fill each offset only once, because a hole that spans no bytes has the same offset as the next good
+            // frame.
             if let Some(open_hole) = lost.first().filter(|_| filled_at != Some(at)) {
                 self.fill(open_hole).map_err(writing())?;
                 filled_at = Some(at);
@@ -212,7 +213,7 @@ impl<'a> Copy<'a> {
             self.take(&header, &payload).map_err(writing())?;
             (at, incarnation) = (header.end(), header.incarnation);
         }
-        // A Seal after the end states the newest vote.
+        // If a Seal follows the last frame, it holds the newest vote.
         let mut window = Window::new(old.file.clone(), old.file_bytes, 4096);
         if let Some(header) = header_at(&mut window, ids, number, at, incarnation).map_err(reading())? {
             self.stamp = Some(HeaderState::of(&header));
@@ -226,7 +227,7 @@ impl<'a> Copy<'a> {
         self.perform(STEP_BYTES)
     }
 
-    /// Writes the entries offered for a hole, after the truncation that was lost with them, if there was one.
+    /// Writes the entries offered for a hole. If a truncation was lost with them, writes that truncation first.
     fn fill(&mut self, open_hole: &OpenHole) -> std::io::Result<()> {
         let Some((start, stamp)) = &open_hole.lost else { return Ok(()) };
         let (layout, ops, hole) = (&mut self.layout, &mut self.ops, &open_hole.hole);
@@ -246,7 +247,8 @@ impl<'a> Copy<'a> {
         self.perform(STEP_BYTES)
     }
 
-    /// Writes the last frame: a Seal, or else the vote, because no later frame repeats it.
+    /// Writes the last frame: a Seal if the segment is sealed. Otherwise writes the vote, because no later frame
+    /// repeats it.
     fn end(&mut self, end: &End, is_sealed: bool) -> std::io::Result<()> {
         let (layout, ops) = (&mut self.layout, &mut self.ops);
         let (last, chain, stamp) = match end {

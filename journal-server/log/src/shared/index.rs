@@ -1,5 +1,5 @@
-//! The index: finds the synced part of the log on disk. It lists places in position order, and the segments. It holds
-//! only synced entries; readers use it for every position that the ring does not hold.
+//! The sparse index that locates the synced part of the log on disk. It lists the segments, and places (a position and
+//! the offset of its frame) in position order. Readers use it for every position that the ring does not hold.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ pub(crate) struct Spot {
 
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    /// Sorted by position; the segment numbers rise along with it.
+    /// Sorted by position, and therefore also by segment number.
     spots: VecDeque<Spot>,
     segments: BTreeMap<u64, Segment>,
     /// Purge mark and last position of the log *as written*. Requests that are not synced yet do not count, because a
@@ -44,7 +44,7 @@ pub(crate) struct Index {
 pub(crate) struct Stretch {
     pub segment: Segment,
     pub offset: u64,
-    /// First position of the next place: frames in this part at or beyond it are stale.
+    /// The position of the next place. Entries in this stretch at or beyond that position are stale.
     pub limit: u64,
 }
 
@@ -75,8 +75,8 @@ impl Index {
         self.spots.iter().map(|spot| spot.place)
     }
 
-    /// Adds places that a full read of a segment found, as far as the log still uses that part of it. Entries that were
-    /// truncated during that read lie at lower offsets than those that replaced them.
+    /// Adds the places that a full read of a segment found, if the log still uses them. Entries that were truncated
+    /// during that read are recognized by their offsets, which are lower than the offsets of their replacements.
     pub(crate) fn add_places(&mut self, segment: u64, places: impl Iterator<Item = Place>) {
         for place in places.filter(|place| Some(place.position) <= self.last) {
             let after = self.spots.partition_point(|spot| spot.place.position <= place.position);
@@ -179,7 +179,8 @@ mod tests {
     use super::*;
     use crate::disk::fault::FaultDisk;
 
-    /// A reader that meets damage reads the whole segment. Meanwhile a new leader may replace the newest entries in it.
+    /// A reader that hits damage reads the whole segment. Meanwhile a new leader may replace the segment's newest
+    /// entries.
     #[test]
     fn no_place_leads_to_an_entry_that_was_truncated() {
         let path = Path::new("/1.seg");

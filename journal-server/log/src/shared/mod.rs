@@ -1,5 +1,5 @@
-//! State shared by the log, its writer, its keeper and its repair: the log as requested, the writer's queue, and the
-//! index.
+//! State shared by the log, its writer, its keeper and its repair: the state of the log including all queued requests,
+//! the writer's queue, and the index.
 
 pub(crate) mod index;
 pub(crate) mod open_hole;
@@ -44,9 +44,9 @@ pub(crate) enum Item {
         kept: bool,
         done: Done,
     },
-    /// Hints that hold for the requests before them in the queue.
+    /// Hints that take effect after the requests before them in the queue.
     Hints(Hints),
-    /// Moves on to another segment, if this one is still being written.
+    /// Moves on to a new segment, if the segment with this number is still being written.
     EndSegment(u64),
     /// Writes nothing. Answered when everything before it is durable.
     Barrier(Done),
@@ -59,7 +59,7 @@ pub(crate) struct State {
     /// Hints that arrived while the queue was empty.
     pub hints: Hints,
     pub queue: VecDeque<Item>,
-    /// Truncations, purges and snapshots in the queue.
+    /// Number of truncations, purges and snapshots in the queue.
     pub rewinds_queued: usize,
     pub ring: Ring,
     pub durable: Option<LogId>,
@@ -136,7 +136,7 @@ impl Shared {
         }
     }
 
-    /// Makes the writer move on to another segment if it still writes to this one.
+    /// Makes the writer move on to a new segment if it still writes to segment `number`.
     pub(crate) fn end_segment(&self, number: u64) {
         let mut state = self.state.lock();
         if state.failed.is_none() && !state.closing {
@@ -185,8 +185,8 @@ pub(crate) struct KeeperWakeup {
     pub state: Mutex<Wakeup>,
     pub wake: Condvar,
     pub notify: Notify,
-    /// The last step failed, and the keeper pauses before it retries. The writer must not shorten this pause with every
-    /// batch, because each attempt creates a file and logs a line.
+    /// True if the last step failed and the keeper pauses before it retries. The writer must then not wake the keeper
+    /// after every batch, because each attempt creates a file and logs a line.
     pub retries: AtomicBool,
 }
 

@@ -1,8 +1,8 @@
 //! A hole in the log, and the proof that entries offered by peers are the ones that were lost.
 //!
 //! An id and a body checksum identify an entry; the chain checksum identifies a whole log up to an id. So offered
-//! entries are right if their ids are those known to have been there, or if the chain over them ends at the value that
-//! the next readable frame states. Where both are known, both must agree.
+//! entries are correct if their ids match the known ids of the lost entries, or if the chain checksum over them equals
+//! the value in the next readable frame. If both the ids and that value are known, both must match.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ impl OpenHole {
         OpenHole { hole, lost: Some((start, stamp)), offered: BTreeMap::new() }
     }
 
-    /// A frame in which only some bodies are damaged. The hole also covers the good entries between them.
+    /// A hole in a frame in which only some bodies are damaged. It also covers the good entries between those bodies.
     pub(crate) fn bodies(frame: &EntriesFrame, bad: &[u64]) -> Self {
         let header = &frame.header;
         let (term, begin) = (header.first().term, header.first().position);
@@ -96,8 +96,8 @@ impl OpenHole {
         self.hole.first > self.hole.last
     }
 
-    /// Accepts entries that may belong here. Once the hole is complete, all entries are verified together. If they are
-    /// wrong, all are dropped, so that another peer can offer its own.
+    /// Accepts entries that may belong in this hole. Once the hole is complete, all entries are verified together. If
+    /// the verification fails, all are dropped, so that another peer can offer its entries.
     pub(crate) fn offer(&mut self, entries: &[LogEntry]) -> Result<(), Refusal> {
         for entry in entries {
             let position = entry.id.position;

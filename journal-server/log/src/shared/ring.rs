@@ -52,7 +52,7 @@ impl Ring {
         self.budget.give_back(bytes);
     }
 
-    /// Evicts the oldest entries until the rest fits. Entries above `durable` always stay.
+    /// Evicts the oldest entries until the ring is within its limits. Entries above `durable` always stay.
     pub(crate) fn evict(&mut self, durable: Option<u64>) {
         self.evict_to(durable, self.bytes_max);
     }
@@ -73,8 +73,8 @@ impl Ring {
         }
     }
 
-    /// Appends entries of `[from, to)` to `out` until they reach `max_bytes`; the first entry of `out` has no limit.
-    /// Returns false if `from` is not in the ring.
+    /// Appends entries of `[from, to)` to `out` until they reach `max_bytes`. If `out` is empty, the first entry is
+    /// appended whatever its size. Returns false if `from` is not in the ring.
     pub(crate) fn read(
         &self,
         from: u64,
@@ -135,11 +135,11 @@ mod tests {
         for ring in &rings {
             assert!(ring.bytes.abs_diff(BUDGET / (RINGS + 1)) < slack, "{}", ring.bytes);
         }
-        // A ring whose neighbours are idle has its own limit only.
+        // While the other rings are idle, only a ring's own limit applies.
         rings[1..].iter_mut().for_each(|ring| ring.shrink(Some(999)));
         write(&mut rings[0], 1000..2000);
         assert!(rings[0].bytes.abs_diff(OWN_MAX) < slack, "{}", rings[0].bytes);
-        // Entries that are not synced stay, whatever they take.
+        // Unsynced entries stay, even if they exceed the budget.
         (2000..20_000).for_each(|position| rings[0].push(entry(position)));
         rings[0].evict(Some(1999));
         assert_eq!(budget.excess(), rings[0].bytes - BUDGET);

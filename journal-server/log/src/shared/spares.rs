@@ -15,7 +15,7 @@ const SPARE_TMP: &str = "spare.tmp";
 /// Number of pieces in which a spare segment is zeroed and synced. Small pieces keep each sync short, because the
 /// writer's own syncs wait for it.
 const PIECES: u64 = 64;
-/// Least bytes of one piece: one block, because a sync writes no less.
+/// Minimum size of a piece in bytes: one block, because a sync writes at least a block.
 const PIECE_BYTES_MIN: u64 = 4096;
 
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl SpareSegments {
         {
             return Ok(spare);
         }
-        // An existing file is a spare whose name could not be synced.
+        // If the file exists, it is a spare whose name could not be synced.
         let path = self.dir.join(file_name(number));
         let file = self.create_or_open(&path)?;
         let file_bytes = file.len()?;
@@ -85,9 +85,9 @@ impl SpareSegments {
         }
     }
 
-    /// Syncs the directory. A failed sync is final, because a later one does not make up for it. The exception is a
-    /// sync that could not start, because the process has no file descriptor left: `Fs` reports that without an OS
-    /// error number.
+    /// Syncs the directory. A failed sync is fatal, because a later sync does not make the lost changes durable. The
+    /// exception is a sync that could not start because the process ran out of file descriptors; `Fs` reports that as
+    /// `QuotaExceeded` without an OS error number.
     pub(crate) fn sync_names(&self) -> io::Result<()> {
         self.fs.sync_dir(&self.dir).map_err(|error| match (error.kind(), error.raw_os_error()) {
             (ErrorKind::QuotaExceeded, None) => error,
@@ -116,15 +116,15 @@ impl SpareSegments {
         Ok(Unready { file: self.create_or_open(&path)?, path, zeroed: 0 })
     }
 
-    /// Zeroes and syncs one more piece. One sync for the whole file would delay the writer's syncs for as long as the
-    /// disk takes for a segment. Returns true if the spare is complete and now has the next segment's name. After an
+    /// Zeroes and syncs one more piece. One sync for the whole file would delay the writer's syncs until the disk has
+    /// written a whole segment. Returns true if the spare is complete and now has the next segment's name. After an
     /// error (a full disk, for example) the file is deleted, and the writer works without a spare.
     pub(crate) fn go_on(&self, spare: &mut Unready) -> io::Result<bool> {
         match self.zero_piece(spare) {
             Ok(()) if spare.zeroed < self.segment_bytes => Ok(false),
             Ok(()) => self.put_up(spare).map(|()| true),
             Err(error) => {
-                // Best effort: the next start removes what is left.
+                // Best effort, because the next start removes a leftover file.
                 let _ = self.fs.unlink(&spare.path);
                 Err(error)
             }

@@ -1,7 +1,7 @@
 //! Runs the writer: on a thread of its own in production, and as a task on simulated time in the simulator.
 //!
-//! All writes and syncs happen there, never on the thread of the caller. That thread belongs to the async runtime,
-//! which also sends heartbeats and serves all other journals, so a stalled disk may delay its own log and nothing else.
+//! All writes and syncs happen on the writer's thread, never on the caller's. The caller's thread belongs to the async
+//! runtime, which also sends heartbeats and serves all other journals, and a stalled disk must delay only its own log.
 
 use std::future::Future;
 use std::io;
@@ -89,7 +89,7 @@ where
     }
 }
 
-/// Notes that the writer is about to wait for `notify`. Returns false if there is work, and it must not wait.
+/// Records that the writer is about to wait for `notify`. Returns false if there is work, so the writer must not wait.
 fn park(shared: &Shared) -> bool {
     let mut state = shared.state.lock();
     state.parked = !state.has_work();
@@ -176,7 +176,7 @@ mod tests {
         assert!(matches!(writes.as_slice(), [before, after] if before < after), "{writes:?}");
     }
 
-    /// The thread of the callers also sends the heartbeats of all journals.
+    /// Callers must not block, because their thread also sends the heartbeats of all journals.
     #[test]
     fn a_stalled_sync_delays_no_caller() {
         let disk = Arc::new(Stall::default());
@@ -192,7 +192,7 @@ mod tests {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, "entry");
             appender.append(vec![entry], Box::new(move |result| done.send(result.is_ok()).unwrap()));
         };
-        // All syncs of a quiet log were quick so far.
+        // Begin with a lightly loaded log whose syncs are all fast.
         for position in 0..20 {
             append(position);
             assert!(synced.recv().unwrap());

@@ -37,8 +37,8 @@ impl Keeper {
         Keeper { shared, unready: None }
     }
 
-    /// Does a part of the pending work. After a full disk everything is as usable as before, so the step can be
-    /// retried. Any other error is fatal for the log, as it is for the writer.
+    /// Does a part of the pending work. If the disk is full, the log stays usable, and the step can be retried. Any
+    /// other error is fatal for the log, as it is in the writer.
     pub fn step(&mut self) -> io::Result<Rest> {
         if self.shared.state.lock().failed.is_some() {
             return Ok(Rest::Nothing);
@@ -53,7 +53,7 @@ impl Keeper {
         done
     }
 
-    /// Deletes, oldest first, the segments that nothing needs below the *durable* purge mark. Each deletion must be
+    /// Deletes, oldest first, the segments that the *durable* purge mark has made obsolete. Each deletion must be
     /// durable before the next one, because a log with a gap between its segments does not open.
     fn remove_purged(&mut self) -> io::Result<()> {
         loop {
@@ -186,7 +186,7 @@ mod tests {
         };
         disk.set_capacity(disk.used_bytes() + SEGMENT_BYTES);
         assert!(keeper.step().is_err_and(|error| is_full(&error)), "there is room for a spare segment");
-        // Half of the segment.
+        // Fill half of the segment.
         for position in 1..=5 {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; ENTRY_BYTES]);
             log.append(vec![entry], Box::new(|_| ()));

@@ -1,9 +1,10 @@
-//! Lays out the next frames of the log, and keeps the state at its end. Performs no writes.
+//! Lays out the next frames of the log, and tracks the state at the end of the log. Performs no writes.
 //!
-//! **The order of writes makes this crash-safe.** Frames are laid out in the order of the requests, at rising offsets,
-//! and one write batch is performed and synced before the next one is laid out. So a crash can only lose a part of the
-//! last batch, and `synced_upto` in a header states what earlier batches have made durable. A segment is sealed and
-//! synced before the next one gets its first byte, so an existing next segment proves that all of this one was durable.
+//! **The order of writes makes this crash-safe.** Frames are laid out in the order of the requests, at increasing
+//! offsets, and one write batch is performed and synced before the next one is laid out. So a crash can only lose a
+//! part of the last batch, and `synced_upto` in a header records what earlier batches have made durable. A segment is
+//! sealed and synced before the first write to the next segment, so a begun segment proves that the whole previous
+//! segment was durable.
 
 use std::collections::VecDeque;
 use std::io;
@@ -59,7 +60,7 @@ pub(crate) struct Active {
     pub file_bytes: u64,
     /// Offset of the next frame.
     pub offset: u64,
-    /// Everything below is synced.
+    /// All bytes below this offset are synced.
     pub synced: u64,
     pub truncations: u32,
     pub truncated_low: u64,
@@ -67,7 +68,8 @@ pub(crate) struct Active {
     pub index: SealIndex,
     /// The next Entries frame must be in the index, however close the last place is.
     pub place_due: bool,
-    /// End of the State frame that opened the segment. A segment without a later frame is never sealed.
+    /// End offset of the State frame that opened the segment. A segment is not rotated for size until it has a later
+    /// frame.
     pub opened_upto: u64,
 }
 
@@ -445,8 +447,8 @@ impl FrameLayout {
         Ok(())
     }
 
-    /// Fills the last block with zeros, which follow the last frame anyway. Otherwise the kernel would have to read the
-    /// rest of the block from disk first, if it is not in the page cache.
+    /// Pads the write with zeros to the end of its block; the file holds zeros there anyway. Otherwise the kernel would
+    /// first have to read the rest of the block from disk, if the block is not in the page cache.
     fn fill_block(&self, ops: &mut DiskOps) {
         let end = align_up(self.active.offset, BLOCK);
         if ops.open.is_some() && end <= self.active.file_bytes {
@@ -464,7 +466,7 @@ impl FrameLayout {
         Before { last: self.registers.outline.last(), chain: self.registers.chain }
     }
 
-    /// The chain checksum at a position of the log, with everything laid out so far.
+    /// The chain checksum at a position of the log, including frames that are laid out but not written yet.
     fn chain_at(&self, position: u64) -> Result<u64, Error> {
         let outline = &self.registers.outline;
         let last = next_position(outline.last());
@@ -542,7 +544,7 @@ impl FrameLayout {
     /// Makes sure that a frame of `len` bytes fits, and moves on to the next segment if it does not.
     fn make_room(&mut self, ops: &mut DiskOps, len: u64) -> io::Result<()> {
         let active = &self.active;
-        // Room for one more place and one more term, which this frame may add to the index.
+        // Reserve space for one more place and one more term, which this frame may add to the index.
         let seal = (FRAME_HEADER_BYTES + active.index.encoded_len() + 32) as u64;
         let needed = active.offset + len + align8(seal) + TRAILER_BYTES;
         if needed <= self.segment_bytes || active.offset <= active.opened_upto {
@@ -616,8 +618,8 @@ impl FrameLayout {
         HeaderState::of(&self.header(FrameKind::Mark, self.before()))
     }
 
-    /// Sets the state for the next frame: it follows `last`, whose chain checksum is `chain`, whatever was written
-    /// before.
+    /// Sets the state for the next frame, regardless of the frames written before: the next frame follows `last`, whose
+    /// chain checksum is `chain`.
     pub(crate) fn go_on_from(
         &mut self,
         ops: &mut DiskOps,

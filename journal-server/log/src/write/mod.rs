@@ -1,8 +1,8 @@
 //! The writer: takes queued requests, lays them out as a write batch, performs it, and reports the outcome. A plain
 //! state machine; `drive.rs` drives it.
 //!
-//! Group commit: while one batch is being synced, the next one gathers. At most one batch is being written at any time,
-//! so a crash loses at most a part of one batch.
+//! Group commit: while one batch is being synced, requests for the next batch accumulate. At most one batch is being
+//! written at any time, so a crash loses at most a part of one batch.
 //!
 //! A failed write or sync is fatal: the writer reports it to all callers and never retries, because after a failed sync
 //! it is unknown which bytes are on disk.
@@ -25,11 +25,11 @@ use crate::shared::{Item, Shared, failed_error};
 use crate::write::layout::{FrameLayout, SyncProof};
 use crate::write::ops::{DiskOps, apply_effect};
 
-/// Bytes of staging memory that are kept from one batch to the next; more than that is freed.
+/// Most bytes of staging memory that are kept from one batch to the next. A larger buffer is freed.
 const KEEP_STAGED_BYTES: usize = 1 << 20;
 
-/// Time without requests after which a journal frees its memory, so that many idle journals take little of it, and
-/// writes a mark with two copies. A shorter time would waste disk space, because such a mark takes up to a block.
+/// Time without requests after which a journal writes a mark with two copies, and frees its memory so that idle
+/// journals use little. A shorter time would waste disk space, because such a mark uses up to a block.
 const LONG_IDLE: Duration = Duration::from_secs(2);
 
 /// The writer's next step.
@@ -44,7 +44,7 @@ pub enum Step {
     Closed,
 }
 
-/// One write batch: writes and one sync (two where a segment ends).
+/// One write batch: its writes and one sync (two syncs if a segment ends in the batch).
 pub struct WriteBatch {
     ops: DiskOps,
     /// Why the layout failed.
@@ -57,7 +57,7 @@ pub struct WriteBatch {
     closes: bool,
     /// When the oldest entry of this batch was requested.
     oldest: Option<Instant>,
-    /// Ends the watch over the batch when it is dropped.
+    /// The guard from `SyncWatch::batch_begins`. Dropping it ends the measurement of this batch.
     _watched: Option<Box<dyn Send + Sync>>,
 }
 
@@ -130,8 +130,8 @@ impl Writer {
         Step::Write(batch)
     }
 
-    /// Lays out the idle mark or, if the log ends with one, the mark that has two copies. Returns `None` if the log ends
-    /// with that, or if something has been queued in the meantime.
+    /// Lays out the idle mark or, if the log already ends with an idle mark, the mark that has two copies. Returns
+    /// `None` if the log already ends with a two-copy mark, or if a request has been queued in the meantime.
     pub fn mark(&mut self) -> Option<WriteBatch> {
         let sub = match self.layout.proof {
             SyncProof::Missing => SUB_IDLE,
@@ -176,9 +176,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Reports the outcome of a batch: its entries are durable, or the log has failed for good.
+    /// Reports the outcome of a batch: either its entries are durable, or the log has failed permanently.
     pub fn done(&mut self, batch: WriteBatch, result: io::Result<()>) {
-        // After any failure, also one outside this batch, nothing may be reported as durable.
+        // After any failure, even one outside this batch, nothing may be reported as durable.
         let failed_before = self.shared.state.lock().failed.clone();
         let result = match failed_before {
             Some(why) => Err(io::Error::other(why.to_string())),
@@ -320,8 +320,9 @@ impl Writer {
         metrics.rotations.increment(u64::from(ops.rotations));
     }
 
-    /// True if a quarter of the segment is written and there is no spare segment: the keeper then prepares one without
-    /// pauses. After a failed attempt it retries by itself.
+    /// True if a quarter of the segment is written and there is no spare segment. The writer then wakes the keeper
+    /// after every batch, which cuts the keeper's pauses short. False after a failed attempt, which the keeper retries
+    /// by itself.
     fn spare_is_due(&self) -> bool {
         let Shared { options, spares, keeper, .. } = &*self.shared;
         options.preallocate

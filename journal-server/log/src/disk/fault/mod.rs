@@ -7,9 +7,9 @@
 //! data is kept, lost or torn). Every later call on a mount or file of an ended process returns an error and changes
 //! nothing.
 //!
-//! It guarantees what a journaled file system on an honest device does: synced data stays, bytes beside a torn write
-//! keep their value, and a rename is atomic. It guarantees nothing more: unsynced sectors reach the device in any
-//! order, and so do changes of names before their directory is synced, as far as they do not depend on each other.
+//! The disk gives the guarantees of a journaled file system on a device that honours syncs: synced data survives, bytes
+//! next to a torn write keep their value, and a rename is atomic. It guarantees nothing more: unsynced sectors reach
+//! the device in any order, and so do unsynced directory changes that do not depend on each other.
 
 mod names;
 mod pages;
@@ -64,8 +64,8 @@ impl Op {
 
 /// A fault: after `skip` more calls of one kind, the next `times` calls fail.
 ///
-/// A failing write has written any part of its data. A failing sync behaves as on ext4: a part of the data is on the
-/// device, the rest never will be, and the next sync succeeds.
+/// A failing write may have written any prefix of its data. A failing sync behaves as on ext4: a part of the data is on
+/// the device, the rest never will be, and the next sync succeeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
     pub op: Op,
@@ -80,7 +80,7 @@ impl Fault {
     }
 }
 
-/// How much of the unsynced data a power cut takes.
+/// How much of the unsynced data a power cut loses.
 #[derive(Debug, Clone, Copy)]
 pub struct Loss {
     /// Probability that a sector, a file length or a change of a name is kept.
@@ -98,7 +98,8 @@ impl Loss {
     /// Everything unsynced was written just in time.
     pub const NONE: Loss = Loss { kept: 1.0, torn: 0.0, ordered: false, ended: false };
 
-    /// A random kind of crash: all, nearly all or nearly nothing is lost, or a suffix, torn or clean.
+    /// Draws a random kind of crash: how much is lost (from nothing to everything), whether only a suffix is lost, and
+    /// how often lost sectors are torn.
     pub fn draw(rng: &mut dyn RngCore) -> Loss {
         let kept = [0.0, 0.1, 0.5, 0.5, 0.9, 0.97, 1.0][rng.random_range(0..7)];
         let torn = [0.0, 0.1, 0.5, 1.0][rng.random_range(0..4)];
@@ -147,7 +148,7 @@ struct Dir {
 #[derive(Debug, Clone, Default)]
 struct Inode {
     pages: Pages,
-    /// Open files of the living process.
+    /// Number of handles that the current process has open.
     handles: u32,
 }
 
@@ -213,7 +214,7 @@ impl FaultDisk {
     /// Cuts the power, with a given loss.
     pub fn crash_with(&self, mut loss: Loss, rng: &mut dyn RngCore) {
         let mut state = self.state.lock();
-        // In the order in which the files were created, so that `ordered` has a meaning.
+        // Iterate in the order in which the files were created, so that `ordered` is meaningful.
         for inode in state.files.values_mut() {
             inode.pages.crash(&mut loss, rng);
         }
@@ -240,8 +241,8 @@ impl FaultDisk {
         state.end_life();
     }
 
-    /// Stops the machine during the step after the next `steps`. That step happens in part or not at all, and every
-    /// later call returns an error, until `kill` or `crash` ends the process.
+    /// Lets `steps` more steps complete, and stops the machine during the next one. That step happens in part or not at
+    /// all, and every later call returns an error, until `kill` or `crash` ends the process.
     pub fn stop_after(&self, steps: u64) {
         let mut state = self.state.lock();
         state.stop_at = Some(state.steps + steps + 1);
@@ -661,7 +662,7 @@ impl State {
         self.files.values().map(|inode| Pages::allocated(inode.pages.len())).sum()
     }
 
-    /// Frees files that no name, no crash and no open handle can reach.
+    /// Frees files that have no open handle and no name, and whose name no crash can bring back.
     fn forget_files(&mut self) {
         let named: BTreeSet<FileNumber> = self.dirs.values().flat_map(|dir| dir.names.files()).collect();
         self.files.retain(|file, inode| inode.handles > 0 || named.contains(file));

@@ -1,5 +1,5 @@
-//! The names in one directory of the simulated disk: as processes see them, as a power cut leaves them, and the changes
-//! that are not synced yet.
+//! The names in one directory of the simulated disk: the names that processes see, the durable names that survive a
+//! power cut, and the changes that are not synced yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -85,7 +85,7 @@ impl Names {
         self.failed = false;
     }
 
-    /// Every file that a name may still lead to.
+    /// Every file that has a name, or may have one after a crash.
     pub(super) fn files(&self) -> impl Iterator<Item = FileNumber> {
         let linked = self.pending.iter().filter_map(|change| match change {
             Change::Link(_, file) => Some(*file),

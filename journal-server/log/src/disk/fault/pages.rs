@@ -41,7 +41,7 @@ struct Cached {
     stale: u8,
     /// The bytes of each sector that unsynced writes touched.
     touched: [(u16, u16); SECTORS],
-    /// Earlier content of sectors that were dirty when they were overwritten. The kernel may have written that.
+    /// Earlier contents of sectors that were overwritten while dirty. The kernel may already have written them back.
     older: Vec<(usize, [u8; SECTOR])>,
 }
 
@@ -196,7 +196,7 @@ impl Pages {
         self.device.get(page).unwrap_or(&None)
     }
 
-    /// Clears the bytes beyond the end of a file, because they are zeros when it grows again.
+    /// Clears the bytes beyond the end of a file, because they must read as zeros when the file grows again.
     fn forget_beyond(&mut self, len: u64) {
         self.device.truncate(len.div_ceil(PAGE) as usize);
         let within = (len % PAGE) as usize;

@@ -97,7 +97,7 @@ impl Replay {
         let header = &entries.header;
         let first = header.first();
         if !self.registers.outline.accepts(first) {
-            // The position was compared with `last` before. A falling term is a bug of the writer.
+            // The caller has already checked the position, so the term has decreased, which is a bug in the writer.
             tracing::error!(journal = self.ids.group, at = %first, "an entry's term is below its predecessor's");
         }
         let last = tail.places.places.last();
@@ -135,7 +135,7 @@ impl Replay {
         self.registers.chain_at_purge = chain;
     }
 
-    /// Applies a truncation that a frame states.
+    /// Applies the truncation that a frame records.
     fn note_cut(&mut self, tail: &mut Tail, first_removed: u64, before: Option<LogId>) {
         tail.truncations += 1;
         tail.truncated_low = tail.truncated_low.min(first_removed);

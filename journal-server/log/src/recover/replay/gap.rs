@@ -1,4 +1,4 @@
-//! Gaps: synced frames that cannot be read. The first readable header after a gap tells what was in it.
+//! Gaps: synced frames that cannot be read. The first readable header after a gap shows what the gap changed.
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ pub(super) struct Gap {
     pub header: Option<FrameHeader>,
 }
 
-/// The state after a gap, as the next readable header states it.
+/// The state after a gap, according to the next readable header.
 pub(super) struct After {
     pub last: Option<LogId>,
     pub chain: u64,
@@ -85,7 +85,8 @@ impl Replay {
         }
     }
 
-    /// If `opens`, the State frame that opens the oldest segment is lost, and with it the versions up to here.
+    /// If `opens` is true, records that the first State frame of the oldest segment is lost, together with the versions
+    /// in it.
     pub(super) fn forget_opening(&mut self, opens: bool) {
         if opens {
             self.sound_versions = Some(0);
@@ -103,7 +104,7 @@ impl Replay {
         self.findings.push(Finding::Versions { segment, offset });
     }
 
-    /// Compares the state that a readable header states with the state from the frames before it.
+    /// Compares the state in a readable header with the state replayed from the earlier frames.
     pub(super) fn meet(&mut self, tail: &mut Tail, header: &FrameHeader) -> Result<(), Error> {
         if header.versions != tail.versions {
             self.lose_versions(tail.number, header.offset);
@@ -122,8 +123,8 @@ impl Replay {
         self.pass(tail, After { last: header.last, chain: header.chain, stamp })
     }
 
-    /// Applies a purge mark that no earlier frame states. Either it concerns the log below the oldest segment, or the
-    /// frame that moved it is lost.
+    /// Applies a purge mark that no earlier frame records. Either the purge happened before the oldest segment was
+    /// begun, or the frame that moved the mark is lost.
     fn learn_purge(&mut self, tail: &Tail, mark: LogId, header: &FrameHeader) {
         let outline = &mut self.registers.outline;
         if next_position(outline.last()) <= mark.position {
@@ -210,7 +211,7 @@ impl Replay {
                     end: tail.offset,
                 };
                 self.cut(tail, first, before);
-                // The terms of these positions are a guess. That is safe, because the log does not run before the hole
+                // The terms of these positions are a guess. That is safe, because the log does not run until the hole
                 // is repaired.
                 self.registers.outline.push(LogId::new(upto.term, first), upto.position - first + 1);
                 self.open_holes.push(OpenHole::frames(hole, gap.start, after.stamp));
@@ -224,7 +225,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Closes a gap at the very end of the synced frames, where only its own header tells what was in it.
+    /// Closes a gap at the very end of the synced frames. No header follows it, so only the damaged frame's own header
+    /// shows what the gap held.
     pub(super) fn close_unended(&mut self, tail: &mut Tail, gap: Gap) {
         let Some(header) = gap.header else {
             self.ends_unread = true;

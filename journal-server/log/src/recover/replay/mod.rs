@@ -1,13 +1,13 @@
 //! Crash recovery: replays the frames of all segments into the registers and the index, and finds the holes, where
 //! frames that were synced cannot be read any more.
 //!
-//! The frames around a hole describe it. Every frame header states the state before its frame: the last id, the chain,
+//! The frames around a hole describe it. Every frame header records the state before its frame: the last id, the chain,
 //! the vote, the purge mark, and how many truncations and versions its segment had. So the first readable header after
-//! a gap tells everything that the gap changed, except the entries and the versions in it. A gap without entries and
-//! versions is no hole: replay skips it, because the log is the same without it.
+//! a gap (a run of unreadable frames) shows everything that the gap changed, except the entries and the versions in it.
+//! A gap without entries and versions is not a hole: replay skips it, because the log is the same without it.
 //!
-//! Lost versions can be computed again by applying entries, as long as the version at the purge mark is there. Replay
-//! cuts the list of versions before the lost one, and drops the applied hint with it.
+//! Lost versions can be computed again by applying entries, as long as the version at the purge mark survives. Replay
+//! drops the first lost version, all later versions, and the applied hint.
 
 mod apply;
 mod gap;
@@ -44,7 +44,7 @@ pub(crate) struct BegunSegment {
 /// What replay reports about a segment, besides holes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
-    /// A bad end of the log that nothing proves to have been synced.
+    /// A torn write: an unreadable end of the log, with no proof that it was ever synced.
     Torn { segment: u64, offset: u64, bytes: u64 },
     /// An unreadable range: synced bytes that cannot be read, and hold nothing that the log needs.
     UnreadableRange { segment: u64, offset: u64, end: u64 },
@@ -80,7 +80,7 @@ pub(crate) struct Tail {
 pub(crate) struct Replay {
     ids: Ids,
     index_step_bytes: u64,
-    /// Clear torn bytes on disk; otherwise change nothing.
+    /// If true, replay zeroes torn bytes on disk. If false, it changes nothing.
     mends: bool,
     /// Read every frame, even where the footer is enough.
     pub reads_all: bool,
@@ -96,13 +96,13 @@ pub(crate) struct Replay {
     gap: Option<Gap>,
     /// Number of versions before the first lost one.
     sound_versions: Option<usize>,
-    /// A frame states which version is in force at the purge mark.
+    /// True if a readable frame records which version is in force at the purge mark.
     base_known: bool,
     /// The version at the purge mark is lost: applying entries cannot compute it again.
     pub state_lost: bool,
     /// The chain checksum at the end of the log is not known.
     pub chain_lost: bool,
-    /// The last frames cannot be read, and no later header tells what they held.
+    /// The last frames cannot be read, and no later header shows what they held.
     pub ends_unread: bool,
 }
 
@@ -149,8 +149,8 @@ impl Replay {
         self.by_frames(begun, end)
     }
 
-    /// Reads one segment. The footer is enough if the next segment opens with a State frame, because that holds what a
-    /// footer does not (versions, the chain at the purge mark). Otherwise reads frame by frame.
+    /// Reads one segment. The footer suffices if the next segment opens with a State frame, because that frame holds
+    /// the state that a footer lacks (versions, the chain at the purge mark). Otherwise reads frame by frame.
     pub(crate) fn segment(&mut self, begun: &BegunSegment, next: Option<&BegunSegment>) -> Result<(), Error> {
         self.open_oldest(begun);
         if let Some(next) = next
@@ -166,7 +166,7 @@ impl Replay {
     fn open_oldest(&mut self, begun: &BegunSegment) {
         self.report.segments += 1;
         if self.report.segments == 1 {
-            // The entries below the oldest segment are purged, though perhaps only a later frame says so.
+            // The entries below the oldest segment are purged, but the purge mark may appear only in a later frame.
             self.registers.outline = Outline::unknown_upto(begun.header.previous_last, None);
             self.registers.chain = begun.header.previous_chain;
         }
@@ -181,14 +181,14 @@ impl Replay {
         });
     }
 
-    /// The number of a segment that must exist, because the last readable segment ends with its Seal: the name of the
-    /// next segment is durable before a Seal is written.
+    /// If the last readable segment ends with its Seal, returns the number of the next segment. That segment must
+    /// exist, because its name is made durable before the Seal is written.
     pub(crate) fn proven_next(&self) -> Option<u64> {
         self.tail.as_ref().filter(|tail| tail.has_seal).map(|tail| tail.number + 1)
     }
 
-    /// Drops (never clamps) hints and versions whose id is not exactly in the log, and holes below the purge mark. Call
-    /// it once, after the last segment.
+    /// Drops holes below the purge mark, and hints and versions whose exact id is not in the log (they are never
+    /// clamped to the last id). Call it once, after the last segment.
     pub(crate) fn settle(&mut self, dir: &std::path::Path) -> Result<(), Error> {
         let outline = &self.registers.outline;
         if !outline.is_complete() {
@@ -238,7 +238,7 @@ impl Replay {
         self.registers.applied = None;
     }
 
-    /// Replays a segment from its footer. False if the footer is not enough, and the frames must be read.
+    /// Replays a segment from its footer. Returns false if the footer does not suffice, and the frames must be read.
     fn by_footer(&mut self, begun: &BegunSegment, next: &SegmentHeader) -> Result<bool, Error> {
         let reading = |error| Error::Io { what: format!("reading {}", begun.path.display()), source: error };
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 64 << 10);
@@ -246,8 +246,8 @@ impl Replay {
             self.findings.push(Finding::Footer { segment: begun.number });
             return Ok(false);
         };
-        // A torn write batch may have left this footer after the end of the log, which then went on in the next
-        // segment.
+        // This footer may be a leftover of a torn write batch: it lies after the offset from which the log continued in
+        // the next segment.
         if seal.offset > next.previous_end {
             return Ok(false);
         }
@@ -322,7 +322,8 @@ impl Replay {
             FramesEnd::Open => None,
         };
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 1 << 20);
-        // The incarnation never falls within a segment, but a segment may continue the incarnation of the one before.
+        // The incarnation never decreases within a segment, but a segment may continue the previous segment's
+        // incarnation.
         let mut incarnation = 0;
         while tail.offset < known_end.unwrap_or(begun.file_bytes) && !tail.sealed {
             let at = tail.offset;
@@ -346,7 +347,7 @@ impl Replay {
                 }
                 unread => unread,
             };
-            // State that is written twice is good as long as one copy is.
+            // A frame that is written twice is good if either copy is good.
             if let Some((copy, payload)) =
                 second_copy(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
             {
@@ -357,15 +358,15 @@ impl Replay {
             let (mut verdict, next) =
                 self.classify_at(&mut window, begun, at, incarnation, known_end).map_err(reading)?;
             // Entries between the purge mark and the oldest segment are missing. Segments are deleted only after the
-            // purge mark is synced, so the frame with that mark lies after this one, and proves that this one was
-            // synced.
+            // purge mark is synced, so a synced frame with a newer mark must lie after this frame. That proves that
+            // this frame was synced.
             if !self.registers.outline.is_complete() {
                 verdict = BadFrame::Damaged;
             }
             if verdict == BadFrame::Torn {
-                // A torn frame with a readable header still tells the vote and what a gap before it changed. Until both
-                // are written again no other copy exists, so it must not be overwritten: the log goes on in another
-                // segment.
+                // The readable header of a torn frame still holds the vote, and shows what the gap before it changed.
+                // That header is the only copy of both until they are written again, so it must not be overwritten. The
+                // log therefore continues in a new segment.
                 if self.gap.is_some()
                     && let Some(header) =
                         header_at(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
@@ -398,8 +399,8 @@ impl Replay {
                 }
             }
         }
-        // The last frame before the end may have been a vote. The header at the end (a Seal, or a leftover of a torn
-        // write batch) tells the vote too, in case the next segment has nothing but its header.
+        // The unreadable last frame may have been a vote. The header after it (a Seal, or a leftover of a torn write
+        // batch) repeats the vote. Read it from there, in case the next segment has nothing but its header.
         if self.gap.is_some()
             && known_end == Some(tail.offset)
             && let Some(header) =
@@ -417,7 +418,7 @@ impl Replay {
             self.go_on_with(tail, entries.header.first())?;
         }
         if frame.header().kind != FrameKind::State {
-            // A repaired segment lacks the State frame that was lost.
+            // A repaired segment may begin without a State frame, because repair does not restore a lost one.
             self.forget_opening(self.report.segments == 1 && tail.offset == DATA_START);
         }
         let incarnation = frame.header().incarnation;
@@ -449,7 +450,7 @@ impl Replay {
                     },
                 };
                 self.pass(&mut tail, after)?;
-                // Never append here, whatever its end looks like, because another segment follows.
+                // Never append to this segment, even if it has no Seal, because another segment follows.
                 tail.sealed = true;
             }
             FramesEnd::Synced(_) | FramesEnd::Open => {
@@ -463,8 +464,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Refuses entries that begin at or below the last position, because only a Truncate frame may remove entries. The
-    /// checksums of such a frame are right, so the program that wrote it was wrong, and the log cannot be trusted.
+    /// Refuses entries that begin at or below the last position, because only a Truncate frame may remove entries. Such
+    /// a frame has valid checksums, so the program that wrote it had a bug, and the log cannot be trusted.
     fn go_on_with(&self, tail: &Tail, first: LogId) -> Result<(), Error> {
         let last = self.registers.outline.last();
         if first.position >= next_position(last) {
@@ -510,8 +511,8 @@ impl Replay {
         Ok((classify(at, promises, known_end.is_some()), next))
     }
 
-    /// Cuts a torn end, which was never acknowledged. Clears it on disk if the writer continues in this segment
-    /// (`is_room`), because the writer must not meet unreadable bytes after its own frames.
+    /// Cuts a torn end, which was never acknowledged. Zeroes it on disk if the writer continues in this segment
+    /// (`is_room`), because no unreadable bytes may follow the writer's new frames.
     fn cut_torn(&mut self, window: &mut Window, begun: &BegunSegment, at: u64, is_room: bool) -> Result<(), Error> {
         let reading = |error| Error::Io { what: format!("reading {}", begun.path.display()), source: error };
         let upto = dirty_end(window, at).map_err(reading)?;
@@ -557,9 +558,9 @@ impl Replay {
     }
 }
 
-/// Returns the unreadable blocks after the end of the log. Frames are written in order, so if zeros stand where the
-/// next header would be, nothing after them was ever acknowledged, and the blocks may be cleared. Anything else is a
-/// failing device and not a torn write: returns an error, because those bytes may have been synced.
+/// Returns the unreadable blocks after the end of the log. Frames are written in order, so if the bytes of the next
+/// header are all zero, nothing after them was ever acknowledged, and the blocks may be cleared. Otherwise returns an
+/// error, because the blocks may have been synced: the cause is a failing device and not a torn write.
 fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> {
     let unreadable: Vec<u64> = window.unreadable_from(end).collect();
     let header = window.get(end, FRAME_HEADER_BYTES as u64)?;
