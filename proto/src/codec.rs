@@ -1,9 +1,9 @@
-//! The codecs of the services: protobuf, with a bound on what a message makes its receiver hold.
+//! The codecs of the services: protobuf, with a limit on the memory that a message can cost its receiver.
 //!
-//! Payloads are slices of the buffer in which their message arrived, so a message of one byte of payload and 4 MiB of
-//! unknown fields would keep 4 MiB for as long as the payload is kept. And an empty entry takes two bytes on the wire and
-//! some seventy once it is decoded. Both are refused here, before anything else looks at the message. So is a Txn of
-//! etcd with very many operations.
+//! Payloads are slices of the buffer in which their message arrived, so a message with one byte of payload and 4 MiB of
+//! unknown fields would pin 4 MiB for as long as the payload is kept. Also, an empty entry takes two bytes on the wire
+//! but about seventy once it is decoded. The codecs refuse both kinds of message before any handler sees them. They
+//! also refuse an etcd Txn with too many operations.
 
 use std::any::TypeId;
 use std::marker::PhantomData;
@@ -17,22 +17,22 @@ use tonic_prost::ProstEncoder;
 
 use crate::etcd::TxnRequest;
 
-/// Most fields that a message may have at its outermost level. An official client sends at most as many entries, because
-/// each counts for [`crate::ENTRY_OVERHEAD_BYTES`] at least.
+/// Most fields that a message may have at its outermost level. An official client never sends more entries than this in
+/// one message, because each entry counts for at least [`crate::ENTRY_OVERHEAD_BYTES`].
 pub const FIELDS_MAX: usize = 1 << 16;
 
-/// Bytes of unknown fields that any message may have, although it has fewer known ones: room for what later releases say,
-/// because a refused message ends the stream that it came on. A journal-server keeps no buffer of so short a message: it
-/// copies the payloads of those that have less of them.
+/// Bytes of unknown fields that are always allowed, even in a message with fewer bytes of known fields. This leaves
+/// space for fields of later releases, because a refused message ends its stream. Such a short message pins no buffer
+/// in journal-server, which copies the payloads out of messages with few payload bytes.
 const UNKNOWN_BYTES_MIN: usize = 8 << 10;
 
-/// Most comparisons and operations of a Txn, with those of nested Txns, whatever `--max-txn-ops` permits. An empty one
-/// takes two bytes on the wire and about 150 once it is decoded, so this limits a request to about 15 MB.
+/// Most comparisons and operations in a Txn, including nested Txns, regardless of `--max-txn-ops`. An empty operation
+/// takes two bytes on the wire and about 150 once it is decoded, so this limits a decoded request to about 15 MB.
 pub const TXN_OPERATIONS_MAX: usize = 100_000;
 /// Levels of nested Txns that are counted. prost refuses messages that are nested deeper.
 const TXN_DEPTH_MAX: usize = 100;
 
-/// Named by the generated services of the journal.
+/// The codec that the generated journal services use.
 pub struct BoundedCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for BoundedCodec<T, U> {
@@ -81,7 +81,7 @@ fn decode<U: Message + Default>(mut buffer: impl Buf) -> Result<U, Status> {
     Ok(message)
 }
 
-/// Named by the generated services of etcd.
+/// The codec that the generated etcd services use.
 pub struct EtcdCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for EtcdCodec<T, U> {
@@ -116,7 +116,7 @@ impl<T, U: Message + Default + 'static> Decoder for EtcdCodec<T, U> {
 
 /// Decodes a message of etcd's protocol, which must lie in one chunk of the buffer.
 pub fn decode_etcd<U: Message + Default + 'static>(buffer: impl Buf) -> Result<U, Status> {
-    // An operation takes at least two bytes, so short requests need no count.
+    // An operation takes at least two bytes, so a short request cannot exceed the limit and is not counted.
     if TypeId::of::<U>() == TypeId::of::<TxnRequest>()
         && buffer.remaining() > 2 * TXN_OPERATIONS_MAX
         && operations(buffer.chunk(), TXN_DEPTH_MAX) > TXN_OPERATIONS_MAX
@@ -126,7 +126,7 @@ pub fn decode_etcd<U: Message + Default + 'static>(buffer: impl Buf) -> Result<U
     U::decode(buffer).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Counts the comparisons and operations of an encoded `TxnRequest`, with those of `depth` levels of nested ones.
+/// Counts the comparisons and operations of an encoded `TxnRequest`, including nested Txns up to `depth` levels.
 fn operations(txn: &[u8], depth: usize) -> usize {
     const COMPARE: u32 = 1;
     const SUCCESS: u32 = 2;
@@ -142,8 +142,8 @@ fn operations(txn: &[u8], depth: usize) -> usize {
     fields(txn).map(count).sum()
 }
 
-/// The fields at the outermost level of a message: their numbers and, unless they are varints, their bytes. Ends where
-/// the message is malformed, because the decoder reports that.
+/// The fields at the outermost level of a message: their numbers and, unless they are varints, their bytes. Stops
+/// silently at malformed input, because the decoder reports that error.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         let (number, wire_type) = decode_key(&mut message).ok()?;

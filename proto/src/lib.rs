@@ -12,8 +12,8 @@ mod types;
 pub use trouble::Trouble;
 pub use types::{InvalidName, JournalId, JournalName, Lineage, NodeId, Position};
 
-/// The cost of an entry in addition to its payload, in bytes: its fields on the wire and its place in queues.
-/// Every limit on bytes of entries includes it, because many entries may have no payload at all.
+/// The cost of an entry in addition to its payload, in bytes: its fields on the wire and its slots in queues. Every
+/// byte limit on entries includes it, because a flood of empty entries would otherwise count as nothing.
 pub const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The metadata key for the id of the cluster that a call is meant for.

@@ -1,7 +1,7 @@
-//! What the messages and methods of etcd's protocol consist of, as tables.
+//! Tables that describe the messages and methods of etcd's protocol.
 //!
-//! Code that handles every message alike, such as the JSON gateway, reads them instead of being generated for each
-//! message. `build.rs` writes the tables from the protocol files from which the messages are generated, too.
+//! Code that handles all messages alike, such as the JSON gateway, reads these tables, so no code has to be generated
+//! for each message. `build.rs` generates the tables and the message types from the same protocol files.
 
 /// A message type.
 #[derive(Debug)]
@@ -18,11 +18,11 @@ pub struct Field {
     pub json_name: &'static str,
     pub kind: Kind,
     pub repeated: bool,
-    /// Of the fields with the same `oneof`, a message has at most one.
+    /// A message sets at most one of the fields that have the same `oneof`.
     pub oneof: Option<&'static str>,
 }
 
-/// The type of a field's value. Only those that etcd uses.
+/// The type of a field's value. Lists only the types that etcd uses.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
     Bool,

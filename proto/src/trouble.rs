@@ -1,5 +1,5 @@
 //! The short names of troubles. Logs, health pages, `journal status`, metrics and alerts use them, and
-//! `docs/operations/troubles.md` says of each what it means and what to do.
+//! `docs/operations/troubles.md` explains what each one means and what to do.
 
 use std::fmt;
 
@@ -75,7 +75,7 @@ mod tests {
         std::fs::read_to_string(format!("{}/../docs/operations/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
     }
 
-    /// `JournalDiskLow` as `journal-disk-low`.
+    /// Converts `JournalDiskLow` to `journal-disk-low`.
     fn in_kebab_case(name: &str) -> String {
         let word =
             |letter: char| if letter.is_uppercase() { format!("-{}", letter.to_lowercase()) } else { letter.into() };

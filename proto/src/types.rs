@@ -24,8 +24,8 @@ impl fmt::Display for Position {
     }
 }
 
-/// Identifies a journal for ever: the position of its creation in the catalogue. A name may be used again, an
-/// id never.
+/// Identifies a journal permanently: the position of its creation in the catalogue. A name may be reused, but an id is
+/// never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JournalId(pub u64);
 
@@ -40,8 +40,8 @@ impl fmt::Display for JournalId {
     }
 }
 
-/// What a journal has in common with the one that it was restored from, and with no other: a random number drawn when
-/// the first of them was created.
+/// A random number that is drawn when a journal is created. Journals restored from that journal keep the number; no
+/// other journal has it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lineage(pub u64);
 

@@ -1,4 +1,4 @@
-//! The wire format against arbitrary input: no bytes make a decoder panic, and what decodes survives another
+//! Tests the wire format with arbitrary input: no input makes a decoder panic, and every decoded message survives a
 //! round trip.
 
 use proptest::prelude::*;
