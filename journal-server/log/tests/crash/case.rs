@@ -44,8 +44,8 @@ pub fn run(seed: u64, view: View) -> Result<Counts, String> {
     Ok(counts)
 }
 
-/// Stops a process of this seed at every single step, ends it in several ways each, and checks the log. Returns the
-/// number of endings.
+/// Stops the process for this seed at each disk step in turn, ends it in several ways at each step, and checks the log.
+/// Returns the number of endings.
 pub fn end_at_every_step(seed: u64, view: View) -> Result<u64, String> {
     let steps = a_life(seed, view, |_| {})?.disk.steps();
     let mut endings = 0;
@@ -68,7 +68,7 @@ pub fn end_at_every_step(seed: u64, view: View) -> Result<u64, String> {
     Ok(endings)
 }
 
-/// Runs a process of this seed, including its first opening, after `arm` has armed the disk's faults.
+/// Runs the process for this seed, including its first opening, after `arm` has armed the disk's faults.
 fn a_life(seed: u64, view: View, arm: impl Fn(&FaultDisk)) -> Result<Machine, String> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut machine = Machine::new(&mut rng, view);
@@ -88,7 +88,7 @@ fn a_life(seed: u64, view: View, arm: impl Fn(&FaultDisk)) -> Result<Machine, St
     Ok(machine)
 }
 
-/// Fails every single call of one kind, each in a run of its own, and checks the log. Returns the number of failures.
+/// Fails each call of one kind in turn, in a separate run, and checks the log. Returns the number of failures.
 pub fn fail_at_every(op: Op, errno: i32, seed: u64, view: View) -> Result<u64, String> {
     let calls = a_life(seed, view, |_| {})?.disk.count(op);
     let mut failures = 0;
@@ -155,7 +155,8 @@ fn shows_what_it_keeps(machine: &mut Machine, rng: &mut SmallRng, counts: &mut C
     machine.read_all()
 }
 
-/// Opens the log. With `chance_to_fail`, earlier attempts may stop or be refused.
+/// Opens the log. Each attempt may be stopped or fail, with a probability that starts at `chance_to_fail`, and is then
+/// retried.
 fn open(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts, chance_to_fail: f64) -> Result<(), String> {
     let mut chance = chance_to_fail;
     loop {

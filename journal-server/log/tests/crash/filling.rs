@@ -1,5 +1,5 @@
-//! Interrupted repairs: a crash at any step of a repair, a cut or an accepted loss must leave the log as before or as
-//! after, and never shorter than both.
+//! Interrupted repairs: a crash at any step of a repair, a cut or an accepted loss must leave the log in either its old
+//! or its new state, and never shorter than both.
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
@@ -104,7 +104,7 @@ fn a_filling_that_is_cut_off_leaves_a_hole_or_none() {
     assert!(waited >= 40 && whole_again > 40);
 }
 
-/// Opens a log in which a reader finds a hole, and makes it ready for repair.
+/// Opens a log in which a reader finds a hole, and prepares it for repair.
 fn open_hurt(machine: &Machine) -> Option<(Log, Writer)> {
     let Opened::Ready { log, mut writer, .. } = open(machine) else { return None };
     read_picture(&log).err()?;
@@ -134,7 +134,7 @@ fn a_full_disk_delays_the_repair_of_a_running_log() {
     assert!(repaired > 3);
 }
 
-/// The same for a log in use: wherever the repair is interrupted, the log is complete, or has the same holes as before.
+/// Wherever the repair of a log in use is interrupted, the log is either complete or has the same holes as before.
 #[test]
 fn an_interrupted_repair_is_atomic() {
     let (mut lives, mut before, mut after) = (0, 0, 0);
@@ -176,8 +176,8 @@ fn an_interrupted_repair_is_atomic() {
     assert!(before > 40 && after >= 20);
 }
 
-/// The error must tell a full disk from a failing one, because the caller waits for free space, but stops the node if
-/// its disk fails.
+/// The error must distinguish a full disk from a failing one, because the caller waits for free space if the disk is
+/// full, but stops the node if the disk fails.
 #[test]
 fn a_repair_on_a_full_disk_differs_from_one_on_a_bad_disk() {
     let (machine, _) = damaged_lives(1).next().unwrap();

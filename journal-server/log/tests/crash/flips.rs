@@ -21,7 +21,7 @@ const FIRST_FRAME: usize = 8192;
 struct Seen {
     /// Nothing that matters changed: padding, removed entries, or one of two copies.
     harmless: u64,
-    /// Nothing proved that it was synced, so it was cut and counted.
+    /// Nothing proved that the flipped frame was synced, so it was cut and counted.
     cut: u64,
     /// The log waited for its peers, and was repaired with the original entries.
     repaired_at_start: u64,
@@ -72,8 +72,8 @@ fn an_unreadable_sector_loses_no_synced_entry_silently() {
     assert!(seen.repaired_at_start > 20 && seen.repaired > 20, "{seen:?}");
 }
 
-/// Opens, reads and repairs a log on a disk with unreadable sectors. Returns false if the log does not open, because
-/// nothing readable tells whether those sectors were synced.
+/// Opens, reads and repairs a log on a disk with unreadable sectors. Returns false if the log does not open, because no
+/// readable frame shows whether those sectors were synced.
 fn reported_or_whole(machine: &Machine, seen: &mut Seen) -> Result<bool, String> {
     let whole = &machine.oracle.asked;
     let (log, mut writer) = match journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone())
@@ -166,7 +166,8 @@ fn classify(machine: &Machine, proven: usize, unproven: bool, seen: &mut Seen) -
             check(!unproven, || format!("called damaged, not torn: {:?}", damaged.holes()))?;
             return heal_at_start(damaged, whole, seen);
         }
-        // One flipped bit must never stop the log from opening, because its neighbours tell what was there.
+        // One flipped bit must never stop the log from opening, because the neighbouring frames describe the damaged
+        // one.
         Err(error) => return Err(format!("refused: {error}")),
     };
     match read_picture(&log) {

@@ -1,6 +1,6 @@
-//! Compatibility of the on-disk format: two segments of its first version are kept as files, and must stay readable for
-//! ever. All other tests read what the same code has written, and would pass if a field moved in both the writer and
-//! the reader.
+//! Compatibility of the on-disk format: two segments in the first format version are checked in, and must stay readable
+//! for ever. All other tests read what the same code has written, and would pass if a field moved in both the writer
+//! and the reader.
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
@@ -38,8 +38,8 @@ fn version(at: LogId) -> Version {
     Version { at, bytes: body(100, at.position) }
 }
 
-/// The log in the kept files, written by the current code. One segment is sealed and one is open. Together they have
-/// every kind of frame except the one that only a repair writes.
+/// Writes the log of the checked-in files with the current code. One segment is sealed and one is open. Together they
+/// have every kind of frame except the kind that only a repair writes.
 fn written() -> Machine {
     let mut machine = Machine::new(&mut SmallRng::seed_from_u64(1), honest);
     let (segment_bytes, frame_bytes, index_step_bytes) = (32 << 10, 4096, 1024);
@@ -92,8 +92,8 @@ fn segments_of_the_first_version_are_read_for_ever() {
     assert!(log.recovered_commit().is_some() && log.recovered_applied().is_some(), "the hints are gone");
 }
 
-/// A difference means that the format or the layout has changed. If that is intended, and the kept files belong to a
-/// release, keep them, and store the new ones beside them. `KEPT_WRITE=1` writes the files.
+/// A difference means that the format or the layout has changed. If that is intended, and the checked-in files belong
+/// to a release, keep them, and add the new files beside them. `KEPT_WRITE=1` writes the files.
 #[test]
 fn what_is_written_is_the_first_version_to_the_byte() {
     for (path, bytes) in segments(&written()) {

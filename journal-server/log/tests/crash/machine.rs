@@ -33,8 +33,8 @@ pub struct Machine {
     /// Makes the entries of this machine differ from those of others.
     pub salt: u64,
     running: Option<Running>,
-    /// Number of acts that were answered before the last write. If any single frame is damaged, another one proves that
-    /// these acts were synced.
+    /// Number of acts that were answered before the last write. If any single frame is damaged, another frame proves
+    /// that these acts were synced.
     pub proven: usize,
     /// The disk before that write, if `keep_before` is set.
     pub before_last: Option<FaultDisk>,
@@ -43,7 +43,7 @@ pub struct Machine {
 
 pub struct Running {
     pub log: Log,
-    /// `None` once they run on threads.
+    /// `None` once the writer and the keeper run on threads.
     engine: Option<(Writer, Keeper)>,
     answers: Arc<Mutex<Answers>>,
     term: u64,
@@ -58,8 +58,8 @@ struct Answers {
     unanswered: BTreeSet<usize>,
     /// An act was answered with an error.
     failed: bool,
-    /// An act that was reported as durable after that. Not noted while the log runs on threads, where the answer may
-    /// have been on its way when another thread failed.
+    /// An act that was reported as durable after such an error. Not recorded while the log runs on threads, because the
+    /// answer may already have been in flight when another thread failed.
     late: Option<usize>,
     on_threads: bool,
 }
@@ -75,8 +75,8 @@ pub enum Shut {
     Wrong(String),
 }
 
-/// Repairs a log in use with entries of its peers. First lets the writer work, because a new hole may lie in the
-/// current segment, which must be sealed before its repair.
+/// Repairs a log in use with entries from its peers. Runs the writer first, because a new hole may lie in the current
+/// segment, which must be sealed before its repair.
 pub fn patch(log: &Log, writer: &mut Writer, entries: &[LogEntry]) -> Result<(), Error> {
     while let Step::Write(batch) = writer.take() {
         let result = writer.perform(&batch);
@@ -85,7 +85,8 @@ pub fn patch(log: &Log, writer: &mut Writer, entries: &[LogEntry]) -> Result<(),
     log.patch_blocking(entries)
 }
 
-/// The entry with an id on the machine with this salt. It is always the same, also after a truncation.
+/// The entry with this id on the machine with this salt. The result is deterministic, so it is the same after a
+/// truncation.
 pub fn entry(salt: u64, id: LogId) -> LogEntry {
     let mut rng = SmallRng::seed_from_u64(salt ^ id.term << 32 ^ id.position);
     let kinds = [Kind::Blank, Kind::Entry, Kind::Urgent, Kind::Control, Kind::Membership];
@@ -333,7 +334,7 @@ impl Machine {
         if self.is_failed() { self.check_all_answered() } else { Ok(()) }
     }
 
-    /// Writes the idle mark, which proves that everything before it is synced, if it is due.
+    /// Writes the idle mark if it is due. The mark proves that all earlier frames are synced.
     pub fn mark(&mut self) -> Result<(), String> {
         self.settle()?;
         let writer = self.running().writer();
@@ -345,7 +346,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Writes the marks of a log that stays idle for long.
+    /// Writes both marks that a log gets during a long idle time.
     pub fn mark_twice(&mut self) -> Result<(), String> {
         self.mark()?;
         self.running().writer().mark().map_or(Ok(()), |batch| self.perform(batch))
@@ -482,7 +483,7 @@ impl Running {
         writer
     }
 
-    /// Runs the writer and the keeper on threads of their own, as a node does. They end once the log is closed.
+    /// Runs the writer and the keeper on their own threads, as a node does. The threads exit once the log is closed.
     pub fn spawn(&mut self) -> [JoinHandle<()>; 2] {
         self.answers.lock().on_threads = true;
         let (writer, keeper) = self.engine.take().expect("it runs on no thread");

@@ -1,9 +1,9 @@
 //! The oracle of the crash tests: a second, much simpler implementation of what a log must hold. It computes the state
-//! after a list of acts, and checks what is found after a crash.
+//! after a list of acts (requests to the log), and checks the state found after a crash.
 //!
-//! All requests to a log have one order. So the state after a crash must be the state after some prefix of the acts,
-//! perhaps with only a part of its last append. The prefix must include the newest act that was answered. Any other
-//! state is wrong, whether it holds less, more, or a mixture.
+//! The requests to a log are totally ordered. So the state after a crash must be the state after some prefix of the
+//! acts, perhaps with only a part of its last append. The prefix must include the newest act that was answered. Any
+//! other state is wrong, whether it holds less, more, or a mixture.
 
 use std::fmt;
 
@@ -209,11 +209,11 @@ impl Oracle {
     /// The number of acts that lead to this state, if it is at least `floor`.
     pub fn explain(&self, found: &Picture, floor: usize) -> Result<usize, String> {
         let mut picture = self.base.clone();
-        // Take the longest prefix that fits, because some acts change nothing.
+        // Use the longest prefix that matches, because some acts change nothing.
         let mut reached = (picture == *found).then_some(0);
         for (number, act) in (1..).zip(&self.acts) {
             match act {
-                // Only a part of an unanswered append may be left.
+                // An unanswered append may survive in part.
                 Act::Append(entries) if number > floor => {
                     for entry in entries {
                         if same(&picture, found) {
@@ -316,7 +316,7 @@ pub fn read_picture(log: &Log) -> Result<Picture, String> {
     Ok(picture)
 }
 
-/// A stamp with one of a few writers: one with a long name, some with short ones, or none.
+/// A stamp with one of a few writers: a very long name, several short names, or no writer.
 pub fn stamp(number: u64) -> Stamp {
     let writer = match number % 5 {
         0 => String::new(),

@@ -9,7 +9,7 @@ use journal_log::disk::{File, Fs, Space};
 
 use super::case;
 
-/// The calls that do not do what they promise.
+/// The planted bugs: calls that break their contract.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
     NeverSync,

@@ -18,7 +18,7 @@ use super::model::{Act, body};
 /// Offset of the first frame of a segment.
 const FIRST_FRAME: usize = 8192;
 
-/// A log with small segments, each with room for few frames.
+/// A log with small segments that hold only a few frames each.
 fn machine() -> (Machine, SmallRng) {
     machine_of(16 << 10)
 }
@@ -61,8 +61,8 @@ fn frame_of(machine: &Machine, bytes: &[u8], position: u64) -> u64 {
     (0..body).rev().find(|at| bytes[*at..].starts_with(b"JfRm")).expect("every entry is in a frame") as u64
 }
 
-/// One write batch may fill several segments. A crash in the middle leaves several empty files, which are no damage.
-/// They do not prove either that the segment before them was synced, because a killed process may never have synced it.
+/// One write batch may fill several segments. A crash in the middle leaves several empty files, which are not damage.
+/// Nor do they prove that the segment before them was synced, because a killed process may never have synced it.
 #[test]
 fn one_batch_begins_several_segments_and_is_lost() {
     let mut several_unbegun = 0;
@@ -118,8 +118,8 @@ fn the_state_that_opens_the_last_segment_is_torn_off() {
     assert!(torn_off > 3, "the story was told {torn_off} times");
 }
 
-/// Truncated entries stay in the segment, before those that replaced them. After a restart a reader must find the new
-/// ones.
+/// Truncated entries stay in the segment, before their replacements. After a restart a reader must find the
+/// replacements.
 #[test]
 fn a_replaced_entry_reads_as_its_replacement() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -170,7 +170,7 @@ fn readers_skip_a_doubled_frame_without_its_first_copy() {
     assert_eq!(machine.oracle.asked.versions.len(), 1);
 }
 
-/// An idle mark carries no data, so a damaged one must stop neither the start nor a reader.
+/// An idle mark carries no data, so a damaged idle mark must block neither startup nor a reader.
 #[test]
 fn a_damaged_mark_is_passed() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -186,7 +186,7 @@ fn a_damaged_mark_is_passed() {
     assert_eq!(machine.oracle.asked.entries.len(), 4);
 }
 
-/// Truncations and purges in the oldest segment may refer to positions in deleted segments. That is no contradiction.
+/// Truncations and purges in the oldest segment may refer to positions in deleted segments. Recovery must accept that.
 #[test]
 fn the_oldest_segment_speaks_of_what_went_with_older_ones() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -290,7 +290,7 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     must_hold(&mut machine, &mut rng);
 }
 
-/// After the purge, the index must still lead readers to the rest of the second frame.
+/// After the purge, the index must still direct readers to the rest of the second frame.
 #[test]
 fn a_cut_through_two_lost_frames_stays_repairable() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -355,7 +355,7 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
         };
         assert_eq!((log.vote(), log.last()), (Some(vote), Some(LogId::new(1, 1))));
     };
-    // It must hold at whatever step the node dies before it has written the vote again.
+    // The vote must survive a crash at any step before the node has written it again.
     for stop in 0.. {
         for _ in 0..20 {
             let dying = machine.fork();
@@ -371,8 +371,9 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     }
 }
 
-/// A crash in the write batch that ends a segment may tear a frame but leave the Seal after it good. If that frame
-/// tells what a damaged one before it held, the log must go on in the next segment, and nothing may be cleared.
+/// A crash in the write batch that ends a segment may tear a frame but leave the Seal after it intact. If the torn
+/// frame's header describes an earlier damaged frame, the log must continue in the next segment, and nothing may be
+/// cleared.
 #[test]
 fn a_seal_after_a_torn_frame_is_believed_at_no_start() {
     let (mut machine, mut rng) = machine();
@@ -382,7 +383,7 @@ fn a_seal_after_a_torn_frame_is_believed_at_no_start() {
     machine.mark().unwrap();
     append(&mut machine, 1, 1, 300);
     append(&mut machine, 1, 1, 6000);
-    // The next segment has a file and a name, and the frames and the trailer are written, but their sync never ends.
+    // The next segment's file exists, and the frames and the trailer are written, but their sync never completes.
     machine.disk.stop_after(4);
     machine.settle().unwrap();
     machine = machine.fork();
@@ -399,8 +400,8 @@ fn a_seal_after_a_torn_frame_is_believed_at_no_start() {
     assert_eq!(machine.oracle.asked.entries.len(), 1);
 }
 
-/// Raft applies entries that are not durable yet. If their hint were written before them, a crash would take both, and
-/// the earlier hints as well. openraft would then have to read the whole log again.
+/// Raft applies entries that are not durable yet. If their hint were written before them, a crash would lose the
+/// entries, their hint, and the earlier hints as well. openraft would then have to read the whole log again.
 #[test]
 fn a_crash_takes_no_hint_but_those_of_what_it_takes() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -432,7 +433,7 @@ fn a_crash_takes_no_hint_but_those_of_what_it_takes() {
     assert_eq!((log.recovered_commit(), log.recovered_applied()), (first, first));
 }
 
-/// The last free space is for votes, so the keeper must not use it for a spare segment that does not fit.
+/// The last free space is reserved for votes, so the keeper must not use it for a spare segment that does not fit.
 #[test]
 fn a_vote_is_written_on_a_nearly_full_disk() {
     for tries in 0..12 {
@@ -449,8 +450,8 @@ fn a_vote_is_written_on_a_nearly_full_disk() {
     }
 }
 
-/// A repair writes the whole segment anew. On a nearly full disk it would take the space that votes need, and try again
-/// every second.
+/// A repair rewrites the whole segment. Without a space check, on a nearly full disk it would use up the space that
+/// votes need, and do so again every second.
 #[test]
 fn a_repair_leaves_the_last_free_space_to_votes() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -492,7 +493,7 @@ fn an_unfinished_spare_is_reused() {
     assert!(segments(&machine).iter().any(|(path, _)| path.ends_with("0000000000000002.seg")));
 }
 
-/// A failed sync of the directory is fatal, because a later successful one does not make up for it.
+/// A failed sync of the directory is fatal, because a later successful sync does not make the lost changes durable.
 #[test]
 fn a_keeper_that_cannot_sync_the_directory_ends_the_log() {
     let (mut machine, _) = machine();
@@ -504,8 +505,8 @@ fn a_keeper_that_cannot_sync_the_directory_ends_the_log() {
     assert!(machine.is_failed());
 }
 
-/// To sync a directory takes a file descriptor. If none is left, a trim must still get through later, because it frees
-/// some.
+/// Syncing a directory needs a file descriptor. If none is left, the trim must still complete later, because deleting
+/// segments frees descriptors.
 #[test]
 fn a_keeper_that_may_open_no_more_files_removes_segments_later() {
     let (mut machine, _) = machine();
@@ -538,7 +539,7 @@ fn a_spare_with_an_unsynced_name_is_used() {
     assert_eq!(machine.oracle.asked.entries.len(), 4);
 }
 
-/// If a write batch fails in planning, planning stops, and all its requests are answered with the error.
+/// If the layout of a write batch fails, the layout stops, and all requests of the batch are answered with the error.
 #[test]
 fn a_batch_without_space_for_a_segment_fails_whole() {
     let (mut machine, mut rng) = machine();
@@ -555,7 +556,7 @@ fn a_batch_without_space_for_a_segment_fails_whole() {
     must_hold(&mut machine, &mut rng);
 }
 
-/// openraft takes the answer to an append as an answer to all before it, so more answers would only cost time.
+/// openraft treats the callback of an append as covering all earlier appends, so more callbacks would only cost time.
 #[test]
 fn one_sync_answers_its_newest_append() {
     let mut rng = SmallRng::seed_from_u64(1);
@@ -576,7 +577,7 @@ fn one_sync_answers_its_newest_append() {
     assert_eq!(*answered.lock(), [(5, true), (10, true), (15, true)]);
 }
 
-/// A row of a frame's table has only one byte for its writer, so the frame must end before a writer without a number.
+/// A row of a frame's table has only one byte for its writer, so the frame must end when those numbers run out.
 #[test]
 fn a_frame_ends_where_it_has_no_number_for_a_writer() {
     let (mut machine, mut rng) = machine_of(256 << 10);
@@ -628,8 +629,8 @@ fn long_frames_are_repaired_within_their_space() {
     must_hold(&mut machine, &mut rng);
 }
 
-/// A lost block may hold the last entries and the idle mark that proves them. Only the running log still knows that they
-/// were synced: the next start would cut them as torn.
+/// A lost block may hold the last entries and the idle mark that proves their sync. Only the running log still knows
+/// that they were synced; the next start would cut them as torn.
 #[test]
 fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -646,7 +647,7 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     }
     let log = machine.running().log.clone();
     assert!(log.read_blocking(2, 3, 1 << 20).is_err());
-    // A reader retries, and meanwhile the writer goes on in another segment.
+    // A reader retries, and meanwhile the writer moves on to a new segment.
     machine.settle().unwrap();
     let read = log.read_blocking(2, 3, 1 << 20);
     assert!(matches!(read, Err(Error::Damaged { .. })), "{read:?}");
@@ -659,8 +660,8 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     assert_eq!(machine.oracle.asked.entries.len(), 3);
 }
 
-/// The rest of the file is readable, so this is damage that peers can repair, and not a device that is gone for a
-/// moment. Retrying the read would instead fail the replica, again at every start.
+/// The rest of the file is readable, so this is damage that peers can repair, and not a temporarily unavailable device.
+/// Treating it as a read error to retry would fail the replica, and again at every start.
 #[test]
 fn a_region_that_is_larger_than_what_is_read_at_once_is_a_hole() {
     let (mut machine, mut rng) = machine_of(4 << 20);

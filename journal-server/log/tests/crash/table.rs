@@ -71,7 +71,7 @@ impl Case {
         }
     }
 
-    /// Appends and syncs entries, each in a write batch of its own. Returns the place of the last one's frame.
+    /// Appends and syncs entries, each in its own write batch. Returns the file and offset of the last entry's frame.
     fn append(&mut self, count: u64) -> (PathBuf, u64) {
         let mut place = self.end();
         for _ in 0..count {
@@ -180,7 +180,8 @@ fn must_count(recorder: &PrometheusRecorder, metric: &str) {
 
 #[test]
 fn a_bad_frame_in_a_segment_that_another_follows_is_a_hole() {
-    // No frame of this segment proves the others, because one write batch filled it and went on in the next segment.
+    // No frame of this segment proves that the others were synced, because one write batch filled the segment and
+    // continued in the next one.
     let mut case = case(16 << 10);
     let place = case.end();
     case.ask(40);
@@ -205,8 +206,9 @@ fn a_bad_frame_that_a_later_one_proves_is_a_hole() {
     case.must_wait_for(2, 2);
 }
 
-/// The last segment is rewritten only once all of its holes are complete. Until then, the entries from peers must be
-/// readable, because the voters below a hole that no peer can fill are looked up in them before the log is cut there.
+/// The last segment is rewritten only once all of its holes are complete. The entries from peers must be readable
+/// before that: if no peer can fill a later hole, the node looks up the voters in the entries below that hole before it
+/// cuts the log there.
 #[test]
 fn entries_from_peers_are_readable_before_the_rewrite() {
     let mut case = one();
@@ -231,7 +233,7 @@ fn damage_proven_by_a_torn_batch_stays_damage() {
     case.ask(2);
     case.machine.settle().unwrap();
     case.power_cut();
-    // Damage only the body, so that the header still tells where the frame ends.
+    // Damage only the body, so that the header still shows where the frame ends.
     assert!(case.machine.disk.flip(&path, damaged + 300, 1));
     case.flip(&torn);
     for _ in 0..3 {
@@ -324,7 +326,7 @@ fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
 #[test]
 fn a_bad_frame_before_an_executed_purge_is_damaged() {
     let mut case = case(32 << 10);
-    // Until a segment other than the first has just begun.
+    // Append until a segment other than the first has just begun.
     while case.machine.oracle.asked.next() < 30 || case.end().1 > 14_000 {
         case.append(1);
     }
@@ -452,7 +454,8 @@ fn cut_frames_never_reappear() {
 #[test]
 fn an_unreadable_unused_block_is_harmless() {
     const SEGMENT: u64 = 32 << 10;
-    // First in the spare segment, then in the last block of the same file as the last segment.
+    // The unreadable block is the last one of a file: first while the file is the spare, then once it is the last
+    // segment.
     for begun in [false, true] {
         let mut case = case(SEGMENT);
         let spare = Path::new(DIR).join("0000000000000002.seg");

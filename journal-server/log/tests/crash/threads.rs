@@ -1,6 +1,6 @@
-//! One log under real threads: requests, the writer, the keeper, readers, the scrubber and repair at the same time, and
-//! random pauses. The other tests drive a log step by step, so they meet no race. A seed decides what the threads do,
-//! and the scheduler when.
+//! One log under real threads: requests, the writer, the keeper, readers, the scrubber and repair run concurrently,
+//! with random pauses. The other tests drive a log step by step, so they cannot hit races. A seed decides what the
+//! threads do, and the scheduler decides when.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,11 +19,11 @@ use super::model::check;
 use super::{honest, number, tell};
 
 const READERS: usize = 3;
-/// Lives of one log. A power cut ends each.
+/// Number of lives of one log. A life lasts from an opening to a power cut.
 const LIVES: usize = 4;
-/// Time within which damage is repaired, and a reader gets its entries.
+/// Time limit for the repair of damage, and for a reader to get its entries.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after which the threads of a log wait for each other. All its lives together take about a second.
+/// Time after which the threads of a log count as deadlocked. All lives of a log together take about a second.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 #[test]
@@ -54,7 +54,7 @@ struct Counts {
     repaired: AtomicU64,
 }
 
-/// Lets other threads go on, sometimes.
+/// Sometimes yields or sleeps, so that other threads can run.
 fn pause(rng: &mut SmallRng) {
     match rng.random_range(0..10) {
         0..6 => {}
@@ -63,7 +63,7 @@ fn pause(rng: &mut SmallRng) {
     }
 }
 
-/// Makes the syncs of the writer take some time, so that other threads meet a log in the middle of one.
+/// Slows down the writer's syncs, so that other threads access the log during a sync.
 #[derive(Debug)]
 struct SlowSyncs(Mutex<SmallRng>);
 
@@ -86,12 +86,12 @@ fn run(seed: u64, counts: &Counts) -> Result<(), String> {
     machine.options.sync_watch = Some(Arc::new(SlowSyncs(Mutex::new(SmallRng::seed_from_u64(seed)))));
     let ring_bytes = machine.options.ring_bytes;
     for _ in 0..LIVES {
-        // Bits rot in some lives, and the power fails under load in the others. Not in the same life, because a bit may
+        // Some lives have bit rot, and the others have a power failure under load. No life has both, because a bit may
         // rot in an entry that nothing proves to be synced yet.
         let rots = rng.random_bool(0.5);
-        // Synced entries are then read from the disk, where the bits rot.
+        // Without a ring, synced entries are read from the disk, where the bits rot.
         machine.options.ring_bytes = if rots { 0 } else { ring_bytes };
-        // This also checks that the log holds what was answered in the life before.
+        // This also checks that the log holds every request that was answered in the previous life.
         machine.open().map_err(|why| format!("{why:?}"))?;
         live(&mut machine, rots, &mut rng, counts).map_err(|why| format!("{why}; bits rot: {rots}"))?;
         machine.crash(&mut rng);
@@ -121,7 +121,7 @@ fn live(machine: &mut Machine, rots: bool, rng: &mut SmallRng, counts: &Counts) 
         }
         let (repairs, scrubs, mut scrubber) = (rng.next_u64(), rng.next_u64(), life.log.scrubber());
         scope.spawn(move || life.repeat(repairs, |rng| life.rot_and_repair(rng)));
-        // A node logs an error of the scrubber, and goes on.
+        // Ignore scrubber errors, because a node only logs them and continues.
         scope.spawn(move || life.repeat(scrubs, |_| scrubber.step_blocking().map(drop).or(Ok(()))));
         life.ask(machine, rng, rots)
     });
@@ -145,7 +145,7 @@ fn live(machine: &mut Machine, rots: bool, rng: &mut SmallRng, counts: &Counts) 
     Ok(())
 }
 
-/// Ends the threads of a life, also if the one that makes the requests panics.
+/// Stops the threads of a life when it is dropped, even if the requesting thread panics.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -164,7 +164,7 @@ struct Life<'a> {
     /// Locked while a bit rots.
     rots: Mutex<bool>,
     ended: AtomicBool,
-    /// The first thing that a thread found to be wrong.
+    /// The first error that a thread found.
     wrong: Mutex<Option<String>>,
     counts: &'a Counts,
 }
@@ -195,7 +195,7 @@ impl Life<'_> {
         pause(rng);
     }
 
-    /// Does `step` again and again until the life ends, or something is wrong.
+    /// Repeats `step` until the life ends or `step` fails.
     fn repeat(&self, seed: u64, mut step: impl FnMut(&mut SmallRng) -> Result<(), String>) {
         let mut rng = SmallRng::seed_from_u64(seed);
         while !self.ended.load(Ordering::Acquire) {
@@ -207,8 +207,8 @@ impl Life<'_> {
         }
     }
 
-    /// Tries until it works. Errors pass, as on a node: damage is repaired, and a truncation or a repair may have
-    /// changed what was being read.
+    /// Retries `attempt` until it succeeds or `TIMEOUT` passes. Errors are transient, as on a node: damage gets
+    /// repaired, and a truncation or a repair may have changed the entries during the read.
     fn in_time(&self, mut attempt: impl FnMut() -> Result<(), String>) -> Result<(), String> {
         let until = Instant::now() + TIMEOUT;
         loop {
@@ -220,7 +220,7 @@ impl Life<'_> {
         }
     }
 
-    /// Nothing can be read any more.
+    /// True once the disk has stopped or the life has ended, so nothing can be read any more.
     fn is_over(&self) -> bool {
         self.disk.is_stopped() || self.ended.load(Ordering::Acquire)
     }
@@ -268,7 +268,7 @@ impl Life<'_> {
         let entries: Vec<LogEntry> = ids.map(|id| entry(self.salt, *id)).collect();
         for repaired in [self.log.patch_blocking(&entries), self.log.recheck_blocking()] {
             match repaired {
-                // What is damaged may have been truncated meanwhile.
+                // A refusal is allowed, because the damaged entries may have been truncated meanwhile.
                 Ok(()) | Err(Error::Refused { .. }) => {}
                 Err(_) if self.is_over() => {}
                 Err(error) => return Err(format!("repairing {holes:?}: {error}")),
@@ -282,7 +282,7 @@ impl Life<'_> {
         let (first, durable) = (self.log.first_position(), self.log.durable().map_or(0, |id| id.position));
         let Some(id) = self.log.log_id_at(rng.random_range(first..=durable.max(first))) else { return };
         let body = entry(self.salt, id).body;
-        // A shorter one may also be found elsewhere.
+        // Skip short bodies, because their bytes may also occur elsewhere in the file.
         if id.position > durable || body.len() < 16 {
             return;
         }

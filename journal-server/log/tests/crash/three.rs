@@ -1,6 +1,6 @@
 //! Three nodes with the same log, one a little shorter and one a little longer, and a flipped bit on each. They repair
-//! each other as they do over the network. In the end each node holds its original log, or reports what it lacks. It
-//! returns no other data, and cuts nothing that was proven to be synced.
+//! each other as they would over the network. In the end each node must hold its original log, or report what it lacks.
+//! No node may return other data, or cut anything that was proven to be synced.
 
 use std::path::Path;
 
