@@ -16,8 +16,8 @@ use crate::journal::{AppendStream, Group, OfferedEntry};
 use crate::raft::outcomes::Outcomes;
 use crate::refusal::Refusal;
 
-/// Payloads of messages below this size, in bytes, are copied. It is the size of the buffers in which tonic collects
-/// messages: shorter messages share one.
+/// Payloads are copied if their message is shorter than this, in bytes. This is the size of tonic's receive buffers, so
+/// shorter messages share a buffer.
 const COPIED_BYTES_MAX: usize = 8 << 10;
 
 struct Session {
@@ -79,7 +79,7 @@ fn reply(term: u64, outcome: append_reply::Outcome) -> wire::AppendReply {
 }
 
 impl Session {
-    /// The next reply, or the end.
+    /// The next reply, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Result<wire::AppendReply, Status>> {
         loop {
             self.stream.go_on().await;
@@ -108,10 +108,11 @@ impl Session {
                 return None;
             }
             if std::mem::take(&mut self.unsent) {
-                // Yield before waiting: the transport asks for the next reply before it sends this one, and then not
-                // until the client has room for it. A stream that is not polled must not stand in the queue for budget,
-                // because it would hold what it is granted there. Nor may it stop while it gives a message to Raft,
-                // because the message holds its budget, and the leadership, until all its entries are decided.
+                // Yield before waiting, because the transport polls for the next reply before it sends the previous
+                // one, and then stops polling until flow control lets it send. A stream that is not polled must not be
+                // queued for budget, because it would hold the budget that it is granted. It must not be halfway
+                // through proposing a message to Raft either, because the message holds its budget, and the leadership,
+                // until all its entries are decided.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -122,7 +123,7 @@ impl Session {
                 request = self.requests.message(), if reading => match request {
                     Ok(Some(request)) => self.offer(request).await,
                     Ok(None) => self.half_closed = true,
-                    // A message that cannot be decoded, or is too large. If the connection is gone, the status is lost
+                    // The message cannot be decoded, or is too large. If the connection is gone, the status is lost
                     // with it.
                     Err(status) => return Some(Err(status)),
                 },
@@ -145,8 +146,8 @@ impl Session {
 }
 
 /// Copies the payloads of a short message into a buffer of their own. Payloads are slices of the buffer in which their
-/// message arrived, and keep all of it in memory. Short messages share such a buffer, so each payload would keep much
-/// more than its own bytes.
+/// message arrived, and keep all of it in memory. Short messages share such a buffer, so each payload would retain much
+/// more memory than its own size.
 fn own_small_payloads(entries: &mut [wire::Entry]) {
     let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
     if bytes >= COPIED_BYTES_MAX {

@@ -1,7 +1,7 @@
 //! Authentication: a caller's identity is the names in the client certificate of its connection.
 //!
-//! A [`Caller`] is put into the extensions of every request, and the rules decide by it. Nothing in a request itself
-//! can change it.
+//! A [`Caller`] is put into the extensions of every request, and the access rules are applied to it. The content of a
+//! request cannot change the caller.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,7 +14,8 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 pub enum Caller {
     /// No TLS. Rules call it `anonymous`.
     Anonymous,
-    /// The common name first, then the alternative names, of a certificate that the configured authority signed.
+    /// The names in a certificate that the configured authority signed: first the common name, then the alternative
+    /// names.
     Certified { names: Vec<String> },
 }
 

@@ -23,7 +23,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         let policy = match wire::TrimPolicy::try_from(request.policy) {
             Ok(wire::TrimPolicy::Checkpointed) => TrimPolicy::Checkpointed,
             Ok(wire::TrimPolicy::Free | wire::TrimPolicy::Unspecified) => TrimPolicy::Free,
-            // Refused, because a newer client may mean a policy that protects more than `free` does.
+            // Refuse an unknown policy instead of using `free`, because a newer client may mean a stricter one.
             Err(_) => {
                 let message = format!("this node does not know the trim policy {}", request.policy);
                 return Err(Refusal::new(Reason::Invalid, message).into());
@@ -63,7 +63,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         let context = self.0.open()?;
         context.groups.caught_up().await?;
         let journals = context.groups.with_catalogue(|catalogue| catalogue.journals.clone());
-        // `Describe` shows a journal's checkpoints.
+        // Checkpoints are not listed, because `Describe` shows them with their journal.
         let journals = journals.iter().filter(|(_, record)| record.checkpoint.is_none());
         let visible = journals.filter(|(id, _)| context.shows(caller(&extensions), **id));
         let journals = visible.map(|(id, record)| journal_info(*id, Some(record))).collect();
@@ -113,7 +113,8 @@ impl catalogue_server::Catalogue for CatalogueService {
 }
 
 impl CatalogueService {
-    /// The groups, if the caller may trim the journal, because a journal is trimmed up to its checkpoints.
+    /// The groups, if the caller may trim the journal. Checkpoint calls need that permission, because a journal is
+    /// trimmed up to its checkpoints.
     fn groups_to_trim(&self, extensions: &Extensions, journal: u64) -> Result<Arc<Groups>, Refusal> {
         let context = self.0.open()?;
         context.allow(extensions, Action::Trim, &context.name_for_rules(journal)?)?;
@@ -124,18 +125,18 @@ impl CatalogueService {
     async fn administered(&self, extensions: &Extensions, name: &str) -> Result<u64, Refusal> {
         let context = self.0.open()?;
         let id_of = |name: &str| context.groups.with_catalogue(|catalogue| catalogue.by_name(name).map(|(id, _)| id));
-        // The rules decide first, because a caller without permission must not learn whether the journal exists.
+        // Check the access rules first, because a caller without permission must not learn whether the journal exists.
         let name_for_rules = id_of(name).and_then(|id| context.groups.name_for_rules(id));
         context.allow(extensions, Action::Administer, name_for_rules.as_deref().unwrap_or(name))?;
         context.groups.caught_up().await?;
         let id = id_of(name).ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?;
-        // Decide again, because this node may only now have learned which parent the journal has.
+        // Check the rules again, because this node may only now have learned which parent the journal has.
         context.allow(extensions, Action::Administer, &context.name_for_rules(id)?)?;
         Ok(id)
     }
 
     /// The smallest quota is two segments, because a trim removes whole segments and never the one that is being
-    /// written. A journal with a smaller quota could fill up for good.
+    /// written. A journal with a smaller quota could fill up permanently.
     fn check_quota(&self, bytes: u64) -> Result<(), Refusal> {
         let least = 2 * self.0.open()?.groups.shared().options.segment_bytes;
         if bytes == 0 || bytes >= least {

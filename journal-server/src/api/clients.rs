@@ -1,9 +1,9 @@
 //! Limits for clients (admission control): their connections, the memory of requests and answers that are under way,
 //! and their turns on the runtime's thread (fair scheduling).
 //!
-//! A client is the first name of its certificate or, without TLS, its address. Each has a share of the node's budget,
-//! so that one client's load is felt by that client alone (backpressure), and the node's memory has a bound. Other
-//! nodes of the cluster are not counted, because replication must not wait for clients.
+//! A client is identified by the first name of its certificate or, without TLS, its address. Each has a share of the
+//! node's budget, so that a client's load slows down only that client (backpressure), and the node's memory has a
+//! bound. Other nodes of the cluster are not counted, because replication must not wait for clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -22,11 +22,12 @@ use crate::api::caller::Caller;
 const NODE_BYTES: usize = 1 << 30;
 /// Largest share of one client, in bytes.
 const CLIENT_BYTES: usize = NODE_BYTES / 4;
-/// Connections of all clients, and of one. Each takes a file descriptor, which the segments need, too.
+/// Connection limits for all clients together, and for one client. Each connection uses a file descriptor, and segments
+/// need file descriptors, too.
 const NODE_CONNECTIONS: usize = 4096;
 pub(super) const CLIENT_CONNECTIONS: usize = 1024;
-/// Connections above [`NODE_CONNECTIONS`] that only other nodes may open, because clients must not keep their
-/// heartbeats out.
+/// Connections above [`NODE_CONNECTIONS`] that only other nodes may open, because clients must not be able to block the
+/// heartbeats of those nodes.
 const PEER_CONNECTIONS: usize = 256;
 /// Bytes that all connections of one client together may send before they are read, approximately. HTTP/2's flow
 /// control enforces it.
@@ -37,11 +38,12 @@ const WINDOW_BYTES_MAX: u32 = 16 << 20;
 /// How long a request may wait for its client's budget. Without a limit, requests of one client that each hold a part
 /// of the budget and wait for the rest would wait for each other for ever (a deadlock).
 pub const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which the tasks of all clients together may run before they yield to Raft and the sockets. Far below the
-/// interval of heartbeats, and long enough for the yield to cost nothing measurable.
+/// Time for which the tasks of all clients together may run before they yield to Raft and the sockets. It is far below
+/// the heartbeat interval, and long enough that yielding has no measurable cost.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// The right of a client's task to run, with the time that such tasks have run since the last yield.
+/// The lock that a client's task must acquire to run. It holds the time that client tasks have run since the last
+/// yield.
 type NodeTurn = Arc<tokio::sync::Mutex<Duration>>;
 
 /// All clients of a node.
@@ -60,7 +62,7 @@ pub struct Client {
     bytes: Arc<Semaphore>,
     node_bytes: Arc<Semaphore>,
     connections: AtomicUsize,
-    /// The right to wait for `node_turn`.
+    /// A task must hold this lock to wait for `node_turn`.
     turn: tokio::sync::Mutex<()>,
     node_turn: NodeTurn,
 }
@@ -72,7 +74,7 @@ pub struct Charge {
     node: OwnedSemaphorePermit,
 }
 
-/// A connection that counts, until this is dropped.
+/// Counts a connection against the limits until this is dropped.
 #[derive(Debug)]
 pub struct ConnectionSlot {
     pub client: Arc<Client>,
@@ -89,7 +91,7 @@ impl Default for Clients {
 }
 
 impl Clients {
-    /// Counts one more connection of this client, or says why it is refused. Connections of other nodes are counted
+    /// Counts one more connection of this client, or returns why it is refused. Connections of other nodes are counted
     /// here, too.
     pub fn admit(&self, caller: &Caller, address: IpAddr, is_peer: bool) -> Result<ConnectionSlot, String> {
         let name = match caller {
@@ -114,10 +116,10 @@ impl Clients {
         };
         let connections = client.connections.fetch_add(1, Ordering::AcqRel) + 1;
         let all = self.connections.fetch_add(1, Ordering::AcqRel) + 1;
-        // The more connections a client has, the less each may send ahead.
+        // The more connections a client has, the smaller is the flow control window of each.
         let window_bytes = CLIENT_WINDOW_BYTES / connections as u32;
         let window_bytes = window_bytes.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
-        // From here on a refusal drops `admitted`, which gives the places back.
+        // From here on a refusal drops `admitted`, which decrements the connection counts again.
         let admitted = ConnectionSlot { client, window_bytes, all: self.connections.clone() };
         if connections > CLIENT_CONNECTIONS {
             return Err(format!("`{}` has {CLIENT_CONNECTIONS} connections already", admitted.client.name));
@@ -130,7 +132,7 @@ impl Clients {
 }
 
 impl Client {
-    /// From its certificate, or its IP address.
+    /// The name in the client's certificate, or its IP address.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -143,8 +145,8 @@ impl Client {
         Some(Charge { client, node })
     }
 
-    /// Takes this many bytes as soon as they are free. The client's own share comes first, so that a client which used
-    /// up its share takes nothing from the others while it waits.
+    /// Takes this many bytes as soon as they are free. The client's own share is acquired before the node's budget, so
+    /// that a client which used up its share takes nothing from the others while it waits.
     pub async fn charge(self: Arc<Self>, bytes: usize) -> Charge {
         let permits = permits(bytes);
         let open = "the budget is never closed";
@@ -156,10 +158,10 @@ impl Client {
     /// Runs a task of this client, so that it delays neither Raft nor other clients, however many tasks the client has.
     /// Once `is_exempt` returns true, the task runs like any other.
     ///
-    /// The runtime has one queue of tasks, so a heartbeat would wait for thousands of calls that became ready before it.
-    /// Here each poll needs two locks. They are free, except while a task holds them to yield at the end of a time slice.
-    /// All tasks that are ready then move from the runtime's queue to those of the locks, and return one at a time. The
-    /// node's lock has at most one waiter of each client, so clients take turns (round robin).
+    /// The runtime has one queue of tasks, so a heartbeat would wait for thousands of calls that became ready before
+    /// it. Here each poll needs two locks. They are free, except while a task holds them to yield at the end of a time
+    /// slice. All tasks that are ready then move from the runtime's queue to the wait queues of the locks, and return
+    /// one at a time. The node's lock has at most one waiter of each client, so clients take turns (round robin).
     pub async fn run<T>(self: Arc<Self>, task: impl Future<Output = T>, is_exempt: impl Fn() -> bool) -> T {
         let mut task = std::pin::pin!(task);
         while !is_exempt() {
@@ -183,7 +185,7 @@ impl Client {
     }
 }
 
-/// A request larger than a client's whole share takes all of it.
+/// A request larger than a client's whole share is charged exactly that share.
 fn permits(bytes: usize) -> u32 {
     bytes.min(CLIENT_BYTES) as u32
 }

@@ -32,7 +32,7 @@ impl cluster_server::Cluster for ClusterService {
         // A node that waits for its cluster answers too.
         let Ok(context) = self.context.open_to_nodes() else { return Ok(Response::new(status)) };
         let groups = &context.groups;
-        // Read the positions before the catalogue, so that the catalogue contains everything that its position says.
+        // Read the positions before the catalogue, so that the catalogue is at least as new as its reported position.
         status.groups = groups.all().iter().map(|group| self.group_status(groups, group)).collect();
         let catalogue = groups.with_catalogue(Catalogue::clone);
         status.level = catalogue.level;
@@ -131,8 +131,8 @@ fn node_name(group: &Arc<Group>, node: u64) -> String {
     name.unwrap_or_else(|| NodeId(node).to_string())
 }
 
-/// The journal with this id. Only the catalogue's leader can say that there is none, because other nodes may lag
-/// behind.
+/// The journal with this id. Only the catalogue's leader can confirm that it does not exist, because other nodes may
+/// lag behind.
 async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<Group>, Refusal> {
     match context.groups.get(id) {
         Err(refusal) if matches!(refusal.reason, Reason::NoSuchJournal | Reason::NotReady) => {
@@ -164,8 +164,8 @@ impl ClusterService {
         node == context.groups.shared().node() || self.node.reachable(NodeId(node))
     }
 
-    /// Refuses to remove a replacement while the node that it replaces could stay. The removal would remove that node,
-    /// too, but an operator who gives up a replacement means only the new node.
+    /// Refuses to remove a replacement node while the old node that it replaces could stay. The removal would remove
+    /// both nodes, but an operator who cancels a replacement means to remove only the new one.
     fn removes_no_other_node(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let old = context
             .groups
@@ -241,7 +241,7 @@ impl ClusterService {
     }
 }
 
-/// The node that is leaving for a replacement by `node`, although it answers and is not fenced.
+/// The node that is leaving because `node` replaces it, if the leaving node still answers and is not fenced.
 fn leaving_without_need(catalogue: &Catalogue, node: u64, answers: impl Fn(u64) -> bool) -> Option<u64> {
     let change = catalogue.change.as_ref()?;
     match change.what {

@@ -1,8 +1,8 @@
 //! The node's sockets: accepts connections, authenticates callers, and hands requests to the services and pages.
 //!
 //! A panic in here, or in the handling of a client's call, ends that connection or call and not the node
-//! ([`fatal::contained`]), because they own nothing that others need. Calls of other nodes are not contained, because a
-//! part of Raft that is gone must take the process with it.
+//! ([`fatal::contained`]), because a connection or call owns no state that other tasks need. Calls of other nodes are
+//! not contained, because the process must exit if a part of Raft has panicked.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -38,7 +38,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// A connection that sends nothing for this long after it was opened is closed, because segments need its file
 /// descriptor.
 const FIRST_BYTES: Duration = Duration::from_secs(10);
-/// The buffer in which the first bytes are awaited. Larger reads bypass it.
+/// Size in bytes of the buffer that receives the first bytes of a connection. Larger reads bypass it.
 const FIRST_BYTES_BUFFER: usize = 24;
 /// Longest time for the TLS handshake of a connection.
 const HANDSHAKE: Duration = Duration::from_secs(5);
@@ -54,13 +54,13 @@ const PEER_PATH: &str = "/journal.peer.v1.Peer/";
 /// Serves the connections of a listening socket.
 #[derive(Clone)]
 pub struct Front {
-    /// `None`: pages only.
+    /// `None` if this socket serves only the HTTP pages.
     pub routes: Option<Routes>,
     pub pages: Pages,
     pub tls: Option<Arc<Reloading<rustls::ServerConfig>>>,
     pub clients: Arc<Clients>,
-    /// Counts the connections whose TLS handshake is under way. A client has no name before its certificate is verified,
-    /// so these count for their address.
+    /// Counts the connections whose TLS handshake is under way. A client has no name before its certificate is
+    /// verified, so these connections are counted by address.
     pub handshakes: Arc<Clients>,
     pub rules: Rules,
 }
@@ -96,7 +96,7 @@ impl Front {
                 }
             }
         }
-        // Send GOAWAY on every connection, and cut long streams after a second.
+        // Send GOAWAY on every connection, and close long-lived streams after a second.
         let _ = tokio::time::timeout(Duration::from_secs(1), graceful.shutdown()).await;
         cut.cancel();
     }
@@ -121,8 +121,8 @@ impl Front {
         let is_peer = self.rules.decide_node(&caller).is_ok();
         let admitted = match self.clients.admit(&caller, address, is_peer) {
             Ok(admitted) => admitted,
-            // An error, because the heartbeats of a refused node do not arrive. Without TLS, nodes cannot be told from
-            // clients.
+            // Logged as an error, because the heartbeats of a refused node do not arrive. Without TLS, nodes cannot be
+            // distinguished from clients.
             Err(why) if is_peer && self.tls.is_some() => return tracing::error!("refused a node's connection: {why}"),
             Err(why) => return refuse(&why),
         };
@@ -147,7 +147,7 @@ impl Front {
             .max_concurrent_streams(if is_peer { PEER_STREAMS } else { CLIENT_STREAMS })
             .initial_stream_window_size(window_bytes.min(STREAM_WINDOW_BYTES))
             .initial_connection_window_size(window_bytes)
-            // The connecting end sends keep-alives more often, because it has calls to lose.
+            // The connecting end sends keep-alives more often, because its calls would hang on a dead connection.
             .keep_alive_interval(Some(Duration::from_secs(5)))
             .keep_alive_timeout(Duration::from_secs(2));
         builder.http1().timer(TokioTimer::new());
@@ -228,7 +228,8 @@ where
     }
 }
 
-/// The body of an answer to another node. It is produced while it is sent, so it has to be essential, too.
+/// Wraps the body of an answer to another node so that a panic in it is fatal, as it is in the handler. This is needed
+/// because the body is produced while it is sent.
 fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
     struct Essential(tonic::body::Body);
     impl hyper::body::Body for Essential {
@@ -253,11 +254,11 @@ fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
     tonic::body::Body::new(Essential(body))
 }
 
-/// The part of a client's budget that the messages of one call hold. Those of the request hold it from the first byte
-/// that arrives until the handler takes the message, or the call ends.
+/// The part of a client's budget that the messages of one call hold. A request message holds its charge from the
+/// arrival of its first byte until the handler takes the message, or the call ends.
 ///
-/// A handler that charges its answers puts a second one into the extensions of its response. It holds the charge of an
-/// answer until that is encoded. From then on the encoded bytes hold it.
+/// A handler that charges its answers puts a second `Charges` into the extensions of its response. That one holds the
+/// charge of an answer until the answer is encoded. From then on the encoded bytes hold the charge.
 #[derive(Debug, Clone, Default)]
 pub struct Charges(Arc<Mutex<Option<Charge>>>);
 
@@ -275,12 +276,12 @@ impl Charges {
     }
 }
 
-/// A request's body with backpressure: no more of it is read than its client's budget has room for.
+/// A request's body with backpressure: it is read only as far as its client's budget allows.
 struct BudgetedBody<B> {
     body: B,
     client: Arc<Client>,
     charges: Charges,
-    /// Read, and not charged yet.
+    /// A frame that was read, but is not charged yet.
     held: Option<Frame<Bytes>>,
     waits: Option<BoxFuture<'static, Option<Charge>>>,
 }
@@ -343,7 +344,7 @@ struct ChargedAnswer<B> {
     charges: Charges,
 }
 
-/// Bytes of an answer, and what they take from the client's budget.
+/// Bytes of an answer, with their charge on the client's budget.
 struct ChargedBytes {
     bytes: Bytes,
     _charge: Charge,
@@ -392,7 +393,7 @@ mod tests {
     use crate::api::live_view::LiveView;
     use crate::process::health::Health;
 
-    /// Each takes a file descriptor, and its client has shown no certificate.
+    /// Each handshake uses a file descriptor before its client has presented a certificate.
     #[tokio::test]
     async fn handshakes_under_way_are_bounded_by_address() {
         let dir = tempfile::tempdir().unwrap();

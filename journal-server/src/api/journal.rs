@@ -105,8 +105,8 @@ impl journal_server::Journal for JournalService {
                 .ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?,
             None => return Err(Refusal::new(Reason::Invalid, "name a journal, or give its id").into()),
         };
-        // Any permission is enough, because clients open journals by this call, also those that only append or only
-        // trim.
+        // Any permission is enough, because clients open journals with this call, including clients that may only
+        // append or only trim.
         let group = self.0.open()?.any_group(&extensions, id)?;
         Ok(Response::new(describe(&self.0.open()?, &group)))
     }
@@ -150,11 +150,12 @@ struct Reading {
     permission: Permission,
     context: ServiceGate,
     client: Option<Arc<Client>>,
-    /// The part of the client's budget that each run takes, until its bytes hold it.
+    /// The charge of each run on the client's budget, until the run's encoded bytes take it over.
     charges: Charges,
 }
 
-/// Sends runs until the end, which is a message of the stream. A failure of this node ends the stream with a status.
+/// Sends runs, and finally a message that says why the stream ends. A failure of this node ends the stream with a gRPC
+/// status instead.
 fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>> + Send {
     stream::unfold(Some(reading), |reading| async {
         let mut reading = reading?;
@@ -184,8 +185,8 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
     })
 }
 
-/// Reads the next run, once the client's budget has room for it. A run that has to wait is dropped and read again,
-/// because many streams could wait at once.
+/// Reads the next run, once the client's budget allows it. A run that has to wait for budget is dropped and read again
+/// later, because many waiting streams would otherwise hold uncharged memory.
 async fn charged(cursor: &mut TailCursor, client: Option<&Arc<Client>>) -> Result<(Run, Option<Charge>), TailEnd> {
     let run = cursor.next().await?;
     let Some(client) = client else { return Ok((run, None)) };
@@ -197,7 +198,7 @@ async fn charged(cursor: &mut TailCursor, client: Option<&Arc<Client>>) -> Resul
     drop(run);
     let charge = client.clone().charge(bytes).await;
     let mut run = cursor.next().await?;
-    // Leave entries that came meanwhile to the next run, because they are not charged.
+    // Leave entries that arrived meanwhile to the next run, because they are not charged.
     let mut weight = 0;
     let surplus = run.entries.iter().position(|entry| {
         weight += entry.weight();

@@ -1,5 +1,5 @@
-//! The page that shows the cluster live, and its data: what `journal status` shows to the same caller, as JSON, and the
-//! latencies of each node in the last minutes.
+//! The live view of the cluster: an HTML page and its JSON data. The data is what `journal status` shows to the same
+//! caller, plus each node's latencies of the last minutes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use crate::view::{Answers, View};
 /// The page. It loads nothing but `status.json`, from the node that it came from.
 pub const PAGE: &str = include_str!("live_view.html");
 
-/// How long an answer is used. All nodes are asked for each new one, so that must not depend on how many pages are open.
+/// How long the answers of the nodes are cached. Each refresh queries all nodes, so the refresh rate must not depend on
+/// how many pages are open.
 const FRESH: Duration = Duration::from_secs(1);
 
 /// The answers of the nodes, or why there are none.

@@ -46,7 +46,7 @@ pub struct ServiceGate {
 
 impl ServiceGate {
     /// `removed` says whether the node was removed from its cluster. Clients are refused from then on. Other nodes are
-    /// not, because they may add this node again.
+    /// still served, because they may add this node again.
     pub fn new(context: watch::Receiver<Option<ServiceContext>>, removed: watch::Receiver<bool>) -> Self {
         ServiceGate { context, removed }
     }
@@ -61,7 +61,7 @@ impl ServiceGate {
         self.context.borrow().clone().ok_or_else(not_yet)
     }
 
-    /// Leaves in a node's status only what the caller may know of.
+    /// Removes from a node's status everything that the caller may not see.
     pub fn limit(&self, status: &mut NodeStatus, caller: &Caller) {
         let context = self.context.borrow().clone();
         show_only(status, |id| context.as_ref().is_some_and(|context| context.shows(caller, id)));
@@ -70,14 +70,14 @@ impl ServiceGate {
     /// Waits until the node is removed from its cluster.
     async fn closed(&mut self) {
         if self.removed.wait_for(|removed| *removed).await.is_err() {
-            // The node that would report it is gone.
+            // The sender is dropped, so no removal will be reported.
             std::future::pending().await
         }
     }
 }
 
-/// Refuses clients that mean another cluster, before a service handles the request, because an address may come to
-/// belong to another cluster, and the journals of two clusters have the same ids.
+/// Refuses requests that are meant for another cluster, before a service handles them. An address may be reused by
+/// another cluster, and two clusters use the same journal ids.
 impl Interceptor for ServiceGate {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(context) = &*self.context.borrow() {
@@ -87,7 +87,7 @@ impl Interceptor for ServiceGate {
     }
 }
 
-/// What every service needs: the groups, the rules for access to them, and who reads them.
+/// What every service needs: the groups, their access rules, and their readers.
 #[derive(Clone)]
 pub struct ServiceContext {
     pub groups: Arc<Groups>,
@@ -106,14 +106,14 @@ fn denied(denied: crate::api::rules::AccessDenied) -> Refusal {
     Refusal::new(Reason::Forbidden, denied.to_string())
 }
 
-/// Removes other journals from a status. Every caller may see who leads the catalogue.
+/// Removes the journals that `shows` rejects from a status. Every caller may see who leads the catalogue.
 fn show_only(status: &mut NodeStatus, shows: impl Fn(u64) -> bool) {
     status.readers.retain(|reader| shows(reader.journal_id));
     status.groups.retain(|group| group.id() == JournalId::SYSTEM || shows(group.id().0));
 }
 
 impl ServiceContext {
-    /// Refuses what the rules do not permit to the caller.
+    /// Refuses the action unless the rules permit it to the caller.
     fn allow(&self, extensions: &Extensions, action: Action, journal: &str) -> Result<(), Refusal> {
         self.rules.decide(caller(extensions), action, journal).map_err(denied)
     }
@@ -123,8 +123,8 @@ impl ServiceContext {
         self.rules.decide_any(caller(extensions), journal).map_err(denied)
     }
 
-    /// Whether the caller may learn that the journal exists. A journal that is left out of a list was not refused, so
-    /// it is not counted among the denied. Other nodes may, because they show the cluster to operators.
+    /// Whether the caller may learn that the journal exists. Other nodes always may, because they show the cluster to
+    /// operators. Leaving a journal out of a list is not a refusal, so it is not counted as a denial.
     fn shows(&self, caller: &Caller, id: u64) -> bool {
         let caller_is_node = *caller != Caller::Anonymous && self.rules.decide_node(caller).is_ok();
         caller_is_node || {
@@ -139,7 +139,7 @@ impl ServiceContext {
         self.groups.get(id)
     }
 
-    /// The same for a stream, which checks its permission again while it lives.
+    /// Like `group`, for a stream, which rechecks its permission while it is open.
     fn group_for_stream(
         &self,
         extensions: &Extensions,
@@ -150,7 +150,7 @@ impl ServiceContext {
         Ok((self.groups.get(id)?, permission))
     }
 
-    /// The group with this id, if the caller may do anything with it.
+    /// The group with this id, if the caller has at least one permission for it.
     fn any_group(&self, extensions: &Extensions, id: u64) -> Result<Arc<Group>, Refusal> {
         self.allow_any(extensions, &self.name_for_rules(id)?)?;
         self.groups.get(id)

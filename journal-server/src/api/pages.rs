@@ -15,7 +15,7 @@ use crate::api::caller::Caller;
 use crate::api::live_view::{LiveView, PAGE};
 use crate::process::health::{Health, Line};
 
-/// The page runs its own script, and loads nothing but data from this node.
+/// The Content Security Policy: the page may run its own script, and loads nothing but data from this node.
 const PAGE_POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'";
 
@@ -25,7 +25,7 @@ pub struct Pages {
     pub health: Health,
     pub metrics: PrometheusHandle,
     pub live_view: LiveView,
-    /// Limits `/status.json` to what the caller may know of. None: it shows everything.
+    /// Limits `/status.json` to what the caller may see. With `None`, the page shows everything.
     pub gate: Option<ServiceGate>,
 }
 

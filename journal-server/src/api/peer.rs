@@ -25,9 +25,9 @@ use crate::refusal::{Reason, Refusal};
 use crate::state;
 use journal_log::WriterTable;
 
-/// Bytes of entries in one answer for a repair, each with its overhead. The value keeps the message below the number of
-/// fields that its receiver accepts, because every entry is a field, and so is its writer unless another entry has the
-/// same one.
+/// Limits the bytes of entries in one answer to a repair request, including the overhead of each entry. The value keeps
+/// the message below the number of protobuf fields that its receiver accepts: every entry is a field, and so is every
+/// distinct writer name.
 const FETCH_BYTES_MAX: usize = (FIELDS_MAX / 2 - 16) * ENTRY_OVERHEAD_BYTES;
 
 /// Requests of one control stream that are handled at the same time. Enough for several heartbeats of each group. Votes
@@ -104,7 +104,7 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn fetch(&self, request: Request<wire::FetchRequest>) -> Result<Response<wire::FetchReply>, Status> {
-        // Answered whether the groups run or not, because a damaged node asks peers that may be damaged, too.
+        // Answer even if no group runs here, because a damaged node asks peers that may be damaged, too.
         self.admit_node(request.extensions())?;
         Handshake::check(request.metadata(), &self.identity)?;
         let wire::FetchRequest { group_id, from, to } = request.into_inner();
@@ -158,7 +158,7 @@ impl PeerService {
                 control_reply::Kind::PreVote(replica(request.group_id)?.pre_vote(request).await?)
             }
             control_request::Kind::Transfer(_) if self.node.disk.health() >= DiskHealth::Slow => {
-                // The leader has not received this node's disk health yet.
+                // The leader chose this node because it has not received this node's disk health yet.
                 let why = format!("the disk here is {}", self.node.disk.health());
                 control_reply::Kind::Transfer(wire::TransferReply { accepted: false, why })
             }

@@ -1,8 +1,8 @@
 //! Authorization: which caller may do what to which journal.
 //!
-//! A rule file is a list of permissions; what no rule permits is refused. Without a rule file, every caller that gets a
-//! connection may do everything. A decision is a pure function of the file's text and the caller. The file is read
-//! again when it changes (hot reload), and an invalid new file leaves the old rules in force.
+//! A rule file is a list of permissions; an action that no rule permits is refused. Without a rule file, every caller
+//! that can connect may do everything. A decision is a pure function of the file's text and the caller. The file is
+//! read again when it changes (hot reload), and an invalid new file leaves the old rules in force.
 //!
 //! ```toml
 //! [[rule]]
@@ -11,8 +11,8 @@
 //! journals = ["kubernetes"]            # `*` is every journal, but not `system`
 //! ```
 //!
-//! `system` stands for the cluster itself: its members, and which journals exist. No pattern reaches
-//! it; it must be named.
+//! `system` stands for the cluster itself: its members, and which journals exist. No wildcard matches it; a rule must
+//! name it explicitly.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,7 @@ impl Action {
 #[error("{0}")]
 pub struct AccessDenied(String);
 
-/// The rules in force, for many readers.
+/// The rules in force, shared by all requests.
 #[derive(Debug, Clone)]
 pub struct Rules {
     source: Option<Arc<PathBuf>>,
@@ -98,15 +98,15 @@ impl Rules {
         }
     }
 
-    /// Like [`Rules::decide`], for a stream: the permission can be checked again while the stream lives.
+    /// Like [`Rules::decide`], for a stream: the permission can be checked again while the stream is open.
     pub fn permit(&self, caller: &Caller, action: Action, journal: &str) -> Result<Permission, AccessDenied> {
         let by = self.table.load_full();
         self.decide(caller, action, journal)?;
         Ok(Permission { rules: self.clone(), by, caller: caller.clone(), action, journal: journal.to_owned() })
     }
 
-    /// Whether the caller may do anything at all with the journal of this name. Any permission is enough to look the
-    /// journal up, because every action needs its name, start, tail and leader.
+    /// Whether the caller has at least one permission for the journal of this name. Any permission is enough to look
+    /// the journal up, because every action needs its name, start, tail and leader.
     pub fn decide_any(&self, caller: &Caller, journal: &str) -> Result<(), AccessDenied> {
         let table = self.table.load();
         if Action::ALL.into_iter().any(|action| table.permits(caller, action, journal)) {
@@ -137,7 +137,7 @@ impl Rules {
     }
 }
 
-/// What to write into the rules, where a pattern does not do what one expects of it.
+/// A hint on what to write into the rules, for cases where a pattern does not match as an operator might expect.
 fn hint(journal: &str) -> &'static str {
     if journal == JournalName::SYSTEM {
         " (`*` does not include `system`, the cluster itself: write journals = [\"*\", \"system\"])"
@@ -146,7 +146,7 @@ fn hint(journal: &str) -> &'static str {
     }
 }
 
-/// The permission of a stream. It is checked again and again, because streams live for weeks and rules change.
+/// The permission of a stream. It is checked repeatedly, because streams stay open for weeks and rules change.
 #[derive(Debug)]
 pub struct Permission {
     rules: Rules,
@@ -290,7 +290,7 @@ mod tests {
             ("anybody", Append, "public", false),
             ("ops", Administer, "whatever", true),
             ("ops", Administer, "system", true),
-            // A pattern never reaches the cluster itself.
+            // A wildcard never matches `system`.
             ("auditor", Administer, "whatever", true),
             ("auditor", Administer, "system", false),
             ("auditor", Read, "system", false),
