@@ -1,8 +1,8 @@
 //! The node's configuration: read once, from flags, environment and a file, and checked as a whole.
 //!
 //! One table (`settings::SETTINGS`) defines the flags, the variables, the file's keys and the help text, and values
-//! from each of them pass the same parsers. Every problem is reported at once, with what to change. Nothing outside
-//! this module reads the environment.
+//! from all sources go through the same parsers. Every problem is reported at once, with what to change. Nothing
+//! outside this module reads the environment.
 
 mod settings;
 mod values;
@@ -24,18 +24,18 @@ pub const ENTRY_BYTES_CEILING: u64 = 16 << 20;
 pub const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// Timers of all Raft groups of this process fire at multiples of this, so that one wake-up serves them all. Heartbeats
-/// and election timeouts are that coarse.
+/// and election timeouts therefore have this resolution.
 pub const TICK: Duration = Duration::from_millis(200);
 
 /// All settings of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
-    /// The node's name, for people. It decides nothing but the node's place in `--initial-cluster`.
+    /// The node's name, for people. Its only function is to identify the node in `--initial-cluster`.
     pub name: String,
     pub data_dir: PathBuf,
     pub listen: Vec<SocketAddr>,
-    /// Where other nodes and clients reach this node: `host:port`. Port 0 stands for the port that
-    /// listening gave.
+    /// Where other nodes and clients reach this node: `host:port`. Port 0 stands for the port that the listener was
+    /// bound to.
     pub advertise: String,
     /// Address overrides: for some nodes' addresses, the address to connect to instead.
     pub dial: BTreeMap<String, String>,
@@ -47,7 +47,7 @@ pub struct Config {
     pub log: Log,
     pub limits: Limits,
     pub space: SpaceThresholds,
-    /// Bytes that the data directory may hold. `None` means all that the file system has.
+    /// Bytes that the data directory may hold. `None` means the whole file system.
     pub disk_quota: Option<u64>,
     pub slow_disk: SlowDisk,
     pub scrub: Scrub,
@@ -69,7 +69,7 @@ pub enum Start {
     Join,
 }
 
-/// The nodes that form a cluster together, by name, and the token that keeps two lists apart.
+/// The nodes that form a cluster together, by name, and a token that distinguishes clusters with the same list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialCluster {
     pub members: BTreeMap<String, String>,
@@ -99,7 +99,8 @@ pub struct Limits {
     /// Bytes of entries without an answer, for each append stream.
     pub inflight_bytes: u64,
     pub segment_bytes: u64,
-    /// Bytes of recent entries kept in memory, for each journal. All journals together have a multiple of it.
+    /// Bytes of recent entries kept in memory, for each journal. The limit for all journals together is a multiple of
+    /// this value.
     pub ring_bytes: u64,
 }
 
@@ -123,9 +124,9 @@ pub struct SpaceThresholds {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlowDisk {
     pub degraded: Duration,
-    /// From here on the node transfers its leaderships.
+    /// From this latency on, the node transfers its leaderships.
     pub slow: Duration,
-    /// From here on it exits, unless its peers are no better.
+    /// From this latency on, the node exits, unless the disks of its peers are no better.
     pub failed: Duration,
 }
 
@@ -169,15 +170,15 @@ impl fmt::Display for LoadError {
 impl std::error::Error for LoadError {}
 
 impl Config {
-    /// Loads it from this process's arguments and environment.
+    /// Loads the configuration from this process's arguments and environment.
     pub fn from_process() -> Result<Config, LoadError> {
         let environment = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())));
         Config::load(std::env::args_os(), environment.collect())
     }
 
-    /// Loads it from these arguments (the program's name first) and variables. A flag wins over a variable, a variable
-    /// over the file, the file over the default.
+    /// Loads the configuration from these arguments (the program's name first) and variables. A flag wins over a
+    /// variable, a variable over the file, the file over the default.
     pub fn load<A: Into<OsString> + Clone>(
         args: impl IntoIterator<Item = A>,
         environment: BTreeMap<String, String>,
@@ -217,7 +218,7 @@ fn build(given: &GivenValues) -> Result<Config, LoadError> {
         election_max: given.get(p, "election-max", values::duration).unwrap_or_default(),
     };
     let reload = given.get(p, "reload-interval", values::duration).unwrap_or_default();
-    // Values that cannot be parsed cannot be compared, either.
+    // Compare the values with each other only if all of them could be parsed.
     if p.is_empty() {
         check_limits(&limits, p);
         check_thresholds(&space, p);
@@ -391,7 +392,8 @@ fn check_limits(limits: &Limits, problems: &mut Vec<String>) {
     }
 }
 
-/// Percentages and bytes can only be compared once the disk is known: [`SpaceThreshold::bytes_of`] again then.
+/// Checks the order of the thresholds. A percentage cannot be compared with bytes until the disk size is known, so the
+/// order is checked again then, with [`SpaceThreshold::bytes_of`].
 fn check_thresholds(thresholds: &SpaceThresholds, problems: &mut Vec<String>) {
     let names = ["space-low", "space-urgent", "space-reserve", "space-floor"];
     let list = [thresholds.low, thresholds.urgent, thresholds.reserve, thresholds.floor];
@@ -619,7 +621,7 @@ mod tests {
         let text = std::fs::read_to_string(&path).unwrap();
         let mut uncommented = String::new();
         for line in text.lines() {
-            // `#key = value` is a setting that is off; `# words` is prose.
+            // `#key = value` is a setting that is commented out; `# words` is prose.
             let line = match line.strip_prefix('#') {
                 Some(rest) if !rest.starts_with(' ') => rest,
                 _ => line,

@@ -172,7 +172,7 @@ impl GivenValues {
         let mut given = GivenValues { values: BTreeMap::new(), problems: Vec::new() };
         for setting in SETTINGS {
             // Variables are looked up by name and never listed, because a Kubernetes service called `journal` puts
-            // JOURNAL_PORT and the like into every pod beside it.
+            // JOURNAL_PORT and the like into every pod of its namespace.
             let variable = environment.get(&setting.variable()).filter(|text| !text.is_empty());
             if let Some(text) = flags.get_one::<String>(setting.name) {
                 given.set(setting, text.clone(), format!("flag --{}", setting.name));
@@ -189,7 +189,7 @@ impl GivenValues {
         if given.problems.is_empty() { Ok(given) } else { Err(LoadError::Invalid(given.problems)) }
     }
 
-    /// The parsed value of one setting. `None` without a usable value; what is wrong is added to `problems`.
+    /// The parsed value of one setting. `None` without a usable value; the reason is added to `problems`.
     pub fn get<T>(
         &self,
         problems: &mut Vec<String>,

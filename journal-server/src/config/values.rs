@@ -56,7 +56,7 @@ const UNITS: [(&str, u64); 9] = [
     ("B", 1),
 ];
 
-/// Bytes in the largest binary unit that divides them.
+/// Formats a size in the largest binary unit that divides it evenly.
 pub fn size_text(bytes: u64) -> String {
     let unit = UNITS[..4].iter().rev().find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit));
     match unit {
@@ -145,8 +145,9 @@ pub fn pattern(text: &str) -> Result<String, String> {
     }
 }
 
-/// Directives for the log. A later one of the same kind wins, so `text` may replace the defaults that precede it.
-/// openraft is off by default, because while a node is down it logs dozens of warnings a second, which hide all else.
+/// Log filter directives. A later directive for the same target wins, so `text` may replace the defaults that precede
+/// it. openraft is off by default, because while a node is down it logs dozens of warnings a second, which hide all
+/// other lines.
 pub fn log_level(text: &str) -> Result<String, String> {
     match tracing_subscriber::EnvFilter::try_new(text) {
         Ok(_) => Ok(format!("info,openraft=off,{text}")),
