@@ -2,17 +2,17 @@
 //! messages.
 //!
 //! Every node of the list starts with an empty directory. The first node of the list (by name) asks all others for
-//! their identity. When all have answered, agree on the list and belong to no cluster, it draws a cluster id, syncs it
-//! with the members' node ids to its node file, and offers it to the others until each has taken it. Another node takes
-//! the first offer that it gets from the first node of its own list, syncs it before it answers, and belongs to a
-//! cluster from then on.
+//! their identity. When all have answered, agree on the list and belong to no cluster, it draws a cluster id, writes it
+//! durably to its node file with the members' node ids, and offers it to the others until each has accepted it. Another
+//! node accepts the first offer that it gets from the first node of its own list, syncs it before it answers, and
+//! belongs to a cluster from then on.
 //!
-//! A node that belongs to a cluster says so, and then no new cluster is formed with it. This is how a wiped node that
-//! comes back with its old flags finds out that it is no member any more. It waits to be added.
+//! A node that belongs to a cluster reports that when asked, and then no new cluster is formed with it. This is how a
+//! wiped node that comes back with its old flags finds out that it is no longer a member. It waits to be added.
 //!
 //! Every node initialises `system` with exactly the members of the offer. A majority of *those node ids* is needed for
-//! anything to happen, and a node id takes one offer only. So one list can never form two clusters, whichever nodes are
-//! wiped in between.
+//! anything to happen, and a node id accepts only one offer. So one list can never form two clusters, whichever nodes
+//! are wiped in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{Cluster, ClusterId, Member, NodeFile, Origin};
 use crate::config::InitialCluster;
 
-/// A hash of the list and its token: equal on all nodes that were given the same.
+/// A hash of the list and its token: equal on all nodes that were given the same list and token.
 pub fn list_hash(list: &InitialCluster) -> u64 {
     let mut hash = Xxh3::new();
     let mut add = |text: &str| {
@@ -71,11 +71,11 @@ pub enum Step {
     Record(Vec<Member>),
     /// Offer the recorded cluster to these members.
     Offer(Vec<Member>),
-    /// All other members took the offer: sync that, as [`Origin::Formed`].
+    /// All other members accepted the offer: record that durably, as [`Origin::Formed`].
     Settle,
 }
 
-/// One node's view of the forming. What must survive a crash is in the node file, not here.
+/// One node's view of the forming. State that must survive a crash is in the node file, not here.
 #[derive(Debug)]
 pub struct Forming {
     name: String,
@@ -106,7 +106,7 @@ impl Forming {
         self.answers.insert(name.to_owned(), answer);
     }
 
-    /// Records that the member took the offer, or never will.
+    /// Records that the member accepted the offer, or never will.
     pub fn settled(&mut self, node: NodeId) {
         self.settled.insert(node);
     }
@@ -170,7 +170,8 @@ impl Forming {
     }
 }
 
-/// Takes an offer into the node file, or says why not. Answer the offer only once the file is synced.
+/// Accepts an offer and records it in the node file, or returns why it is refused. Answer the offer only once the file
+/// is synced.
 pub fn take(file: &mut NodeFile, name: &str, list: Option<&InitialCluster>, offer: &Offer) -> Result<(), String> {
     if let Some(cluster) = &file.cluster {
         return if cluster.id == offer.cluster {
@@ -240,7 +241,8 @@ mod tests {
         assert_eq!(list_hash(&base), list_hash(&list(&["b", "a"])));
     }
 
-    /// A network of node files, where every durable step is one act and anything may happen between.
+    /// A model of several nodes and their node files. Each durable step is atomic, and any event may happen between two
+    /// steps.
     struct World {
         list: InitialCluster,
         nodes: BTreeMap<String, Node>,
@@ -389,7 +391,7 @@ mod tests {
             }
         }
 
-        /// Clusters of which a majority of the initial members exists and has taken it.
+        /// Clusters whose offer a majority of the initial members has accepted, counting only nodes that still exist.
         fn with_majority(&self) -> BTreeSet<u128> {
             let mut takers: BTreeMap<u128, (usize, usize)> = BTreeMap::new();
             for node in self.nodes.values() {

@@ -2,7 +2,7 @@
 //! level that the caller knows.
 //!
 //! It is checked before anything reaches Raft, because a vote or an entry of another cluster, or one meant for a node
-//! whose disk was wiped since, must not be looked at. It authenticates nothing; the certificate does that.
+//! whose disk has since been wiped, must not be processed. It authenticates nothing; the certificate does that.
 //!
 //! Clients send only the cluster, as soon as they know it.
 
@@ -18,7 +18,7 @@ const TO: &str = "journal-to";
 const LEVEL: &str = "journal-level";
 
 /// The lowest feature level that a calling node must know. It exists because messages between nodes may change their
-/// meaning from one release to the next. A newer node speaks to this one by the level in force.
+/// meaning from one release to the next. A newer node uses the level in force when it calls this node.
 const LEVEL_MIN: u32 = 1;
 
 /// The metadata of a call from one node to another.
@@ -78,7 +78,7 @@ pub fn check_client(metadata: &MetadataMap, identity: &Identity) -> Result<(), R
     }
 }
 
-/// Writes only the caller's node id, because that is all a node can say before it belongs to a cluster.
+/// Writes only the caller's node id, because a node that belongs to no cluster yet knows nothing else.
 pub fn write_from(from: NodeId, metadata: &mut MetadataMap) {
     metadata.insert(FROM, hex(from));
 }

@@ -74,7 +74,8 @@ pub struct DirLock {
 }
 
 impl DirLock {
-    /// Takes the lock, and creates the directory if needed. The lock ends with the process, however that ends.
+    /// Takes the lock, and creates the directory if needed. The lock is released when the process exits, even after a
+    /// crash.
     pub fn take(dir: &Path) -> Result<DirLock, IdentityError> {
         let unusable = |error| IdentityError::Unusable { dir: dir.to_owned(), error };
         std::fs::create_dir_all(dir).map_err(unusable)?;
@@ -154,7 +155,7 @@ impl Identity {
         self.0.file.borrow().cluster.as_ref().map(|cluster| cluster.id)
     }
 
-    /// Waits until the node belongs to a cluster: the moment to open `system`.
+    /// Waits until the node belongs to a cluster. Then `system` can be opened.
     pub async fn in_cluster(&self) -> Cluster {
         let mut changes = self.0.file.subscribe();
         let file = changes.wait_for(|file| file.cluster.is_some()).await.expect("self holds the sender");
@@ -240,7 +241,7 @@ fn holds(env: &Env, dir: &Path, is_kind: impl Fn(&Path) -> bool) -> io::Result<b
     }
 }
 
-/// Draws again after a zero, because zero means "no node" on the wire.
+/// Draws a random node id other than zero, because zero means "no node" on the wire.
 fn draw_node_id(env: &Env) -> NodeId {
     loop {
         match env.rng.next_u64() {

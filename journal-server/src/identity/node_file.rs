@@ -1,6 +1,7 @@
-//! The node file: the identity of this data directory, byte by byte.
+//! The node file, which stores the identity of this data directory, and its binary format.
 //!
-//! The file is two copies of the same, in blocks of their own: the second begins in the middle of the file. A copy is
+//! The file holds two identical copies in separate blocks. The second begins in the middle of the file. The layout of a
+//! copy:
 //!
 //! ```text
 //! offset  size  field
@@ -18,11 +19,13 @@
 //! text     length u16, UTF-8
 //! ```
 //!
-//! All numbers are little-endian. The file is small and is always written whole, under another name,
-//! synced, renamed over the old one, and the directory synced: a crash leaves one or the other.
+//! All numbers are little-endian. The file is small and is always replaced atomically: it is written under another
+//! name, synced, and renamed over the old file, and then the directory is synced. A crash leaves either the old or the
+//! new file.
 //!
-//! Both copies are always of the same moment, because an older one must never stand in for a newer one: it may lack a
-//! group, whose loss would then go unnoticed. So one whole copy is all that is needed, and a start restores the other.
+//! Both copies are always written together, because an older copy must never be used in place of a newer one: it may
+//! lack a group, whose loss would then go unnoticed. So one intact copy is enough, and the node restores the other at
+//! startup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -50,15 +53,15 @@ pub struct Cluster {
     pub origin: Origin,
     /// Hash of the list and token that formed the cluster; 0 for a node that joined.
     pub list_hash: u64,
-    /// The members that formed the cluster: exactly they initialise `system`, with exactly this set. For a node that
-    /// joined: the nodes to ask.
+    /// The members that formed the cluster: only these nodes initialise `system`, each with exactly this set. For a
+    /// node that joined: the nodes to ask.
     pub members: Vec<Member>,
 }
 
-/// How the node came to its cluster.
+/// How the node became a member of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// This node is the first of the list, and not all others have confirmed yet that they took its offer.
+    /// This node is the first of the list, and not all others have confirmed yet that they accepted its offer.
     Forming,
     Formed,
     Joined,
@@ -88,7 +91,7 @@ pub enum NodeFileError {
 const MAGIC: [u8; 8] = *b"JNLNODE\n";
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 20;
-/// Bytes that a disk loses together. The two copies have no block in common.
+/// The unit in which a disk loses data, in bytes. The two copies have no block in common.
 const BLOCK: usize = 4096;
 
 /// Largest length of a node file, in bytes. A member takes under 400 bytes, so a longer file is damaged.
@@ -136,7 +139,7 @@ impl NodeFile {
         NodeFile::seal(&body)
     }
 
-    /// Decodes the first whole copy.
+    /// Decodes the first intact copy.
     pub fn decode(bytes: &[u8]) -> Result<NodeFile, NodeFileError> {
         let (first, second) = bytes.split_at(bytes.len() / 2);
         NodeFile::decode_copy(first).or_else(|error| match NodeFile::decode_copy(second) {
@@ -168,8 +171,8 @@ impl NodeFile {
         NodeFile::decode_body(Reader(body))
     }
 
-    /// Encodes a file with this body. Fuzzers call it, too, because a changed body would be refused unread without its
-    /// checksum.
+    /// Encodes a file with this body. Fuzzers call it, too, because a mutated body without a valid checksum would never
+    /// reach the decoder.
     pub(crate) fn seal(body: &[u8]) -> Vec<u8> {
         let length = u32::try_from(body.len()).expect("a node file stays far below 4 GiB");
         let head = [&MAGIC[..], &VERSION.to_le_bytes(), &length.to_le_bytes()].concat();
@@ -272,8 +275,8 @@ fn encode_members(members: &[Member], out: &mut Vec<u8>) {
     }
 }
 
-/// Encodes a text, cut to 1024 bytes. Names and addresses are limited to far less where they enter. A longer text is
-/// cut and not refused, because only people read it.
+/// Encodes a text, cut to 1024 bytes. Names and addresses are validated against much lower limits on input. A longer
+/// text is cut and not refused, because only people read it.
 fn encode_text(text: &str, out: &mut Vec<u8>) {
     let mut end = text.len().min(1024);
     while !text.is_char_boundary(end) {
@@ -392,7 +395,7 @@ mod tests {
             prop_assert!(cut.is_err() || cut.unwrap() == file);
         }
 
-        /// Also with a valid checksum, because the program that wrote it may have been wrong.
+        /// The checksum is valid here, because a faulty program may have written the file.
         #[test]
         fn no_bytes_whatever_make_the_decoder_fail(body in any::<Vec<u8>>()) {
             let _ = NodeFile::decode(&NodeFile::seal(&body));
