@@ -1,5 +1,5 @@
-//! One group on this node: a journal, or the catalogue. Joins the group's log and its Raft replica, and offers what
-//! clients do with them: append, tail, check the tail, trim.
+//! One group on this node: a journal, or the catalogue. Joins the group's log and its Raft replica, and offers the
+//! client operations: append, tail, check the tail, trim.
 //!
 //! Owns the group's tasks; holds no state of its own beyond handles. Nothing here depends on the wire protocol.
 
@@ -75,14 +75,15 @@ struct Running {
 pub struct Opening<'a> {
     /// Cancels an opening that waits.
     pub give_up: &'a CancellationToken,
-    /// Called with what the opening waits for.
+    /// Called with the reason why the opening waits.
     pub on_wait: &'a repair::OnWait,
 }
 
 impl Group {
     /// Opens the group from its directory, which is created if it does not exist. If the group is new, `voters`
-    /// initialise it: each of them may do so, and members that join later never do. A damaged log is repaired first,
-    /// however long that takes. After an error nothing of the group runs. `options` are those of its log.
+    /// initialise it: each of these voters may initialise it, and members that join later never do. A damaged log is
+    /// repaired first, however long that takes. After an error no task of the group is left running. `options`
+    /// configures its log.
     pub async fn open(
         shared: Arc<Shared>,
         id: u64,
@@ -108,9 +109,9 @@ impl Group {
                     let damaged = !engine.log.holes().is_empty();
                     stop.cancel();
                     engine.close().await;
-                    // Where the log trusted a segment's footer, Raft is the first to read the frames. A damaged frame
-                    // that no peer can fill may still be cut before the group starts, but never beneath a running log.
-                    // So open the log again, and read every frame first.
+                    // If recovery trusted a segment's footer and skipped its frames, Raft is the first to find damage
+                    // there. A damaged frame that no peer can repair may be cut off before the group starts, but never
+                    // while the log is in use. So open the log again, and this time read every frame.
                     if !damaged || options.read_all {
                         return Err(error);
                     }
@@ -204,7 +205,7 @@ impl Group {
         self.id
     }
 
-    /// What log lines call the journal.
+    /// The journal's name in log lines.
     pub fn name(&self) -> &str {
         self.engine.log.name()
     }
@@ -246,9 +247,9 @@ impl Group {
         self.shared.limits
     }
 
-    /// Whether the replica stopped by itself and may be opened again, because nothing is left that would stop it at
-    /// once: the damage that stopped it is repaired, or the disk had refused reads for too long. After a failed write
-    /// only a new process may go on.
+    /// Whether the replica stopped by itself and may be opened again, because it would not stop again at once: either
+    /// the damage that stopped it is repaired, or it stopped because reads failed for too long. After a failed write,
+    /// the process must be restarted instead.
     pub fn is_to_be_reopened(&self) -> bool {
         let log = self.replica.log();
         let stopped = self.replica.status().role == Role::Stopped && !self.stop.is_cancelled();
@@ -324,10 +325,10 @@ impl Group {
         }
     }
 
-    /// Transfers the leadership to `to`, or to the follower that holds most of the log; only to a node that `may` lead
-    /// and holds enough of the log. Stops feeding Raft, waits until everything that Raft was given is committed, then
-    /// asks the follower to take over. Clients see only entries refused that Raft was never given, with `Moved`. Returns
-    /// the new leader, which is another node if the chosen one did not take over within a heartbeat interval.
+    /// Transfers the leadership to `to`, or to the follower that holds most of the log. The target must pass `may` and
+    /// hold enough of the log. Stops proposing entries, waits until all proposed entries are committed, then asks the
+    /// target to take over. Only entries that were never proposed are refused, with `Moved`. Returns the new leader,
+    /// which may be another node if the target did not take over within a heartbeat interval.
     pub async fn transfer(&self, to: Option<u64>, may: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let status = self.status();
         let Some(term) = self.transferable_term() else {
@@ -366,8 +367,9 @@ impl Group {
                 }
             }
         };
-        // openraft cannot cancel a transfer: from here on this leader takes no entries and sends no heartbeats. So if the
-        // target is down or refuses, ask the other voters, because one of them would win the election anyway, but later.
+        // openraft cannot cancel a transfer: from here on this leader accepts no entries and sends no heartbeats. So if
+        // the target is down or refuses, ask the other voters, because one of them would win the election anyway, but
+        // later.
         let ask_all = async {
             for node in [target].into_iter().chain(candidates.substitutes(target, &may)) {
                 let now = self.status();
@@ -403,7 +405,7 @@ async fn open_log(
 ) -> anyhow::Result<(Log, Writer, Keeper)> {
     let dir = shared.identity.group_dir(JournalId(id));
     let ids = Ids { cluster: shared.cluster(), node: shared.node(), group: id };
-    // If a journal that was opened here before has no log, its disk was lost. Never create that journal anew, because a
+    // If a journal that was opened here before has no log, its disk was lost. Never create that log again, because a
     // voter with an empty log would have forgotten what it promised.
     let create = !shared.identity.file().groups.contains_key(&JournalId(id));
     let (fs, options) = (shared.env.fs.clone(), Options { create, ..options.clone() });
@@ -518,7 +520,7 @@ async fn report_failure(log: journal_log::Log, failed: mpsc::Sender<Failure>, st
     }
 }
 
-/// Makes the node look at its groups again once this replica has stopped by itself.
+/// Makes the node recheck its groups once this replica has stopped by itself.
 async fn report_stop(shared: Arc<Shared>, replica: Arc<Replica>, stop: CancellationToken) {
     let mut changes = replica.watch_status();
     let stopped = async { while replica.status().role != Role::Stopped && changes.changed().await {} };

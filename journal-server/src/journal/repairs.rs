@@ -1,5 +1,5 @@
-//! Owns [`Repairs`]: all logs of this node, running or waiting for repair. So peers get answers even while no group
-//! runs here, and two nodes that are damaged in different places can repair each other.
+//! [`Repairs`] is the registry of all logs of this node, running or waiting for repair. It answers the repair requests
+//! of peers even while no group runs here, so two nodes that are damaged in different places can repair each other.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,11 +13,11 @@ use crate::process::offload::Offload;
 use journal_log::{Damaged, Log, LogEntry, LogId, Vote};
 
 /// A log that waits for its repair, shared by the task that repairs it and the code that answers peers from it. Access
-/// to the log may take as long as its disk takes; the counters can be read at once.
+/// to the log may block on the disk; reading the counters never blocks.
 pub(super) struct LogUnderRepair {
-    /// What log lines call the journal.
+    /// The journal's name in log lines.
     pub(super) name: String,
-    /// None once the log is whole and was taken to be opened again.
+    /// `None` once the log is repaired and has been taken out to be reopened.
     pub(super) damaged: Mutex<Option<Damaged>>,
     repaired: AtomicU64,
     damaged_segments: AtomicU64,
@@ -68,7 +68,7 @@ pub(super) struct Registration {
     number: u64,
 }
 
-/// What this node holds of some positions.
+/// The answer to a peer's repair request: what this node holds of a range of positions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
     pub entries: Vec<LogEntry>,
@@ -78,7 +78,7 @@ pub struct Answer {
     /// The first position that this log can hold.
     pub first: u64,
     pub damaged: Vec<u64>,
-    /// The end of the purged entries, and the chain there.
+    /// The purge mark, and the chain checksum at it.
     pub cut: Option<(LogId, u64)>,
 }
 
@@ -89,10 +89,11 @@ impl Repairs {
         Registration { repairs: self.clone(), group, number }
     }
 
-    /// What this node holds of `[from, to)`, about `max_bytes` of it. None if it has no such group.
+    /// Returns the entries that this node holds in `[from, to)`, up to about `max_bytes`. `None` if it has no such
+    /// group.
     ///
     /// Entries and vote are read first and made durable afterwards. So a peer that learns that an entry is missing here
-    /// may rely on that for as long as the vote stands.
+    /// may rely on that for as long as the vote is unchanged.
     pub async fn answer(
         &self,
         offload: Offload,
@@ -162,7 +163,8 @@ impl Drop for Registration {
 const DAMAGED_MAX: usize = 4096;
 
 fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
-    // Read the vote first: its term never falls, so it also holds for everything that is read after it.
+    // Read the vote first. Its term never decreases, so the term is a lower bound for everything that is read
+    // afterwards.
     let vote = log.vote();
     let (first, last) = (log.first_position(), log.last());
     let (mut at, end) = (from.max(first), to.min(last.map_or(0, |id| id.position + 1)));

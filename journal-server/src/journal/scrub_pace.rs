@@ -9,9 +9,9 @@ use tokio::sync::Mutex;
 pub struct Pace {
     /// Rate limit for all journals together; 0 disables the scrubbers.
     pub(super) bytes_per_second: u64,
-    /// From the start of one pass to the start of the next.
+    /// Time from the start of one pass to the start of the next.
     pub(super) every: Duration,
-    /// Held by the scrubber that reads, for as long as its bytes take at that rate. So the journals take turns.
+    /// A scrubber holds this lock for as long as its read takes at the rate limit, so the journals take turns.
     pub(super) turn: Mutex<()>,
 }
 

@@ -1,5 +1,5 @@
 //! The scrubber: slowly reads all sealed segments, because clients rarely read the old ones, and damage must be found
-//! while other nodes still have the lost entries. The mender fills the holes that it finds.
+//! while other nodes still have the lost entries. `HoleFiller` fills the holes that the scrubber finds.
 
 use std::sync::Arc;
 use std::time::Duration;
