@@ -28,16 +28,17 @@ use journal_log::Options;
 const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// How long a reopened replica must run until its earlier stops are forgotten. A replica that stops by itself is opened
+/// How long a reopened replica must run before its restart backoff is reset. A replica that stops by itself is opened
 /// again after a pause, which doubles with each stop; after this time the next pause is the shortest again.
 const STABLE: Duration = Duration::from_secs(60);
-/// Number of stops in a row at which `/livez` fails, because a new process may help.
+/// Number of stops in a row at which `/livez` fails, because a restart may help.
 const STOPS_LIVE: u32 = 5;
 
-/// Longest time that the start of the node waits for its journals to open. Slower ones go on opening in the background.
+/// Longest time that the start of the node waits for its journals to open. Slower ones continue to open in the
+/// background.
 const OPENING_MAX: Duration = Duration::from_secs(2);
 
-/// Interval at which this node tries to transfer the leaderships that it cannot serve with.
+/// Interval at which this node tries to transfer the leaderships of groups whose replicated state is frozen here.
 const TRANSFER_FROZEN_EVERY: Duration = Duration::from_secs(1);
 
 /// Number of leadership transfers, or of groups being closed, that run at the same time. They run concurrently because
@@ -73,10 +74,11 @@ struct Attempt {
     reported: watch::Receiver<bool>,
 }
 
-/// Stops in a row of one replica that stopped by itself, each less than [`STABLE`] after it was opened again.
+/// The consecutive stops of one replica that stopped by itself. A stop is consecutive if it comes less than [`STABLE`]
+/// after the replica was reopened.
 struct Stops {
     count: u32,
-    /// When it may be opened again. None while it runs.
+    /// When the replica may be opened again. `None` while it runs.
     due: Option<Instant>,
     opened: Instant,
     check: Check,
@@ -114,8 +116,8 @@ impl Stops {
 }
 
 impl Groups {
-    /// Opens `system`, and every journal that its state knows of; follows it from then on. `voters`
-    /// are the members that the cluster was formed with, empty on a node that joins.
+    /// Opens `system`, and every journal that the catalogue lists, and follows the catalogue from then on. `voters` are
+    /// the members that the cluster was formed with, empty on a node that joins.
     pub async fn start(shared: Arc<Shared>, voters: BTreeMap<u64, Member>) -> anyhow::Result<Arc<Groups>> {
         let (lost, lost_nodes) = mpsc::channel(16);
         let id = JournalId::SYSTEM.0;
@@ -202,7 +204,7 @@ impl Groups {
     }
 
     /// The refusal for a journal that is not in this node's catalogue. A journal's id is the position of its creation.
-    /// If that is not applied here yet, the journal may exist, and only other nodes can tell.
+    /// If that position is not applied here yet, the journal may exist, and the client must ask another node.
     pub fn absent(&self, id: u64) -> Refusal {
         // Read `applied` first: the state that is read afterwards then contains everything that was created below it.
         let applied = self.system.progress().applied;
@@ -268,7 +270,7 @@ impl Groups {
         }
     }
 
-    /// Waits until the group's first leader entry has committed, as this node knows.
+    /// Waits until this node knows that the first entry of the group's leader is committed.
     async fn await_leader(&self, id: u64) -> Result<(), CommandError> {
         let led = async {
             loop {
@@ -331,8 +333,8 @@ impl Groups {
             group.close().await;
             self.remains.lock().insert(id);
         }
-        // A journal's id is the position of its creation. If that is not applied here yet, the catalogue may merely not
-        // contain the journal yet, so its files must stay.
+        // A journal's id is the position of its creation. If that position is not applied here yet, the catalogue may
+        // merely not contain the journal yet, so its files must stay.
         let unwanted = |id: &&u64| !records.contains_key(id) && !self.openings.lock().contains_key(id);
         let remains: Vec<u64> = self.remains.lock().iter().filter(unwanted).copied().collect();
         for id in remains {
@@ -425,7 +427,7 @@ impl Groups {
                     );
                     on_wait(format!("{error:#}"));
                     // A damaged log waits for its repair, and a full disk for free space. Any other disk failure is
-                    // final, as everywhere in this server: the next process finds out what is on the disk.
+                    // final, as everywhere in this server: recovery after the restart determines what is on the disk.
                     if ExitReason::of(&error) == ExitReason::FailedDisk {
                         let why = format!("journal {id} cannot be opened: {error:#}");
                         drop(self.shared.failed.try_send(Failure { exit: ExitReason::FailedDisk, why }));
@@ -451,8 +453,8 @@ impl Groups {
     }
 
     /// Removes the files of a journal that the catalogue no longer lists. Safe to repeat, also after a crash at any
-    /// moment, because the node file forgets the journal first: a missing directory is then not taken for a lost disk,
-    /// and a directory that is left over is found at the next start.
+    /// moment, because the journal is removed from the node file first: a missing directory is then not mistaken for a
+    /// lost disk, and a directory that is left over is found at the next start.
     async fn remove(&self, id: u64) -> io::Result<()> {
         let identity = &self.shared.identity;
         identity.note_closed(JournalId(id)).await?;
@@ -486,9 +488,9 @@ impl Groups {
         !failed.load(Ordering::Relaxed)
     }
 
-    /// Transfers the leaderships that this node cannot serve with, because an entry above its feature level has frozen
-    /// the replicated state. It does not know which other nodes have that level, so it chooses at random: otherwise two
-    /// nodes without that level could pass the leadership to each other for ever.
+    /// Transfers the leaderships of groups that this node cannot serve, because an entry above its feature level has
+    /// frozen their replicated state. This node does not know which other nodes have that level, so it chooses at
+    /// random: otherwise two nodes without that level could pass the leadership to each other for ever.
     async fn transfer_frozen(&self) {
         let transfer = async |group: Arc<Group>| {
             let own = self.shared.node();
@@ -525,8 +527,8 @@ impl Groups {
     }
 }
 
-/// The options of a journal's log. That of a checkpoint is written once and read rarely, so it needs no preallocated
-/// segment and little memory. There is another one every few minutes, so all of them share their metrics.
+/// The options of a journal's log. The log of a checkpoint is written once and read rarely, so it needs no preallocated
+/// segment and little memory. A new checkpoint is written every few minutes, so all checkpoints share their metrics.
 fn log_options(options: &Options, record: &JournalRecord) -> Options {
     let options = Options { name: record.name.as_str().into(), ..options.clone() };
     match record.checkpoint {
@@ -553,7 +555,7 @@ async fn wait_for_most(attempts: Vec<watch::Receiver<bool>>) {
     let _ = tokio::time::timeout(OPENING_MAX, all).await;
 }
 
-/// Transfers the leaderships that this node cannot serve with, again and again until the node stops.
+/// Periodically transfers the leaderships of groups whose state is frozen here, until the node stops.
 async fn transfer_frozen(groups: Arc<Groups>) {
     let stop = groups.shared.stop.clone();
     while stop.run_until_cancelled(tokio::time::sleep(TRANSFER_FROZEN_EVERY)).await.is_some() {
@@ -561,8 +563,8 @@ async fn transfer_frozen(groups: Arc<Groups>) {
     }
 }
 
-/// Waits for the next change, and for ever once the sender is gone: the replica of `system` has stopped then, and the
-/// tasks that follow the catalogue must go on, because the node has to react to that.
+/// Waits for the next change. Never returns once the sender is dropped, which means that the replica of `system` has
+/// stopped. The tasks that follow the catalogue must keep running then, because the node has to react to that stop.
 pub(super) async fn next_change<T>(watched: &mut watch::Receiver<T>) {
     if watched.changed().await.is_err() {
         std::future::pending::<()>().await;

@@ -12,7 +12,7 @@ use crate::node::catalogue::Groups;
 use crate::node::peer_disks::SILENCE;
 use crate::raft::ReplicaStatus;
 
-/// What changed since the last look.
+/// A change since the last check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
     Lost { node: String },
@@ -54,13 +54,14 @@ pub(super) struct Changes {
 
 #[derive(Debug)]
 struct Contact {
-    /// When the member was first seen in the membership. It has some time to answer first.
+    /// When the member was first seen in the membership. A new member has a grace period before it counts as lost.
     since: Instant,
     lost: bool,
 }
 
 impl Changes {
-    /// Compares the cluster with the last look, and logs the differences. `system` is the catalogue's status.
+    /// Compares the cluster with its state at the last call, and logs the differences. `system` is the catalogue's
+    /// status.
     pub fn look(&mut self, system: &ReplicaStatus, groups: &Groups, answers: impl Fn(u64) -> bool) {
         let mut changes = self.of_members(groups.shared().node(), system, &answers, Instant::now());
         let is_journal = |id: &u64| {

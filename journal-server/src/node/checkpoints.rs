@@ -1,10 +1,10 @@
-//! Checkpoints on this node: begins and registers them in the catalogue, tells the other nodes which ones are whole
+//! Checkpoints on this node: begins and registers them in the catalogue, tells the other nodes which ones are complete
 //! here, and trims the journals that this node leads up to them.
 //!
 //! Which checkpoints exist, and how far they allow a journal to be trimmed, is decided in `state/checkpoints.rs`. The
-//! leader of a journal trims it by its own copy of the catalogue: an old copy only trims less. It waits until the voters
-//! hold the checkpoint that replaces the trimmed entries, so that each of them can bring the journal back alone if the
-//! others are lost. While a disk is short of space, a majority is enough.
+//! leader of a journal trims it according to its own copy of the catalogue, which is safe because a stale copy only
+//! trims less. It waits until the voters hold the checkpoint that replaces the trimmed entries, so that each of them
+//! can restore the journal alone if the others are lost. While a disk is short of space, a majority is enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::state::{BeginCheckpoint, Catalogue, Command, Outcome, Registered};
 
 /// Interval at which the journals that this node leads are trimmed as far as possible.
 const TRIM_EVERY: Duration = Duration::from_millis(500);
-/// Longest time to wait for one step, because the others wait meanwhile. The next round tries again.
+/// Longest time to wait for one step, because the other steps wait meanwhile. The next round tries again.
 const STEP_MAX: Duration = Duration::from_secs(5);
 /// Number of journals that are trimmed at the same time.
 const TRIMS: usize = 32;
@@ -42,12 +42,12 @@ pub enum Trim {
     Due(u64),
     /// There is one checkpoint, and none before it.
     WaitsForSecond,
-    /// These voters must hold the checkpoint before.
+    /// These voters must receive the checkpoint before the journal is trimmed.
     WaitsFor { checkpoint: u64, nodes: BTreeSet<u64> },
 }
 
 impl Groups {
-    /// Begins a checkpoint; returns the id of the journal that takes its pieces. Only the catalogue's leader can.
+    /// Begins a checkpoint; returns the id of the journal that stores its pieces. Works only on the catalogue's leader.
     pub async fn begin_checkpoint(&self, journal: u64, replaces: u64, bytes_max: u64) -> Result<u64, CommandError> {
         self.caught_up().await?;
         let env = &self.shared().env;
@@ -69,14 +69,15 @@ impl Groups {
         }
     }
 
-    /// Registers a checkpoint of the journal. Only the catalogue's leader can.
+    /// Registers a checkpoint of the journal. Works only on the catalogue's leader.
     pub async fn finish_checkpoint(&self, journal: u64, id: u64, registered: Registered) -> Result<(), CommandError> {
         self.caught_up().await?;
         let belongs = |catalogue: &Catalogue| catalogue.checkpoints(journal).any(|(it, _)| it == id);
         if !self.with_catalogue(belongs) {
             return Err(refusal::no_such_journal(format!("{id}, or it is no checkpoint of journal {journal}")).into());
         }
-        // A position beyond the journal's end would keep all later checkpoints out, because those must cover more.
+        // A position beyond the journal's end would block all later checkpoints, because each must cover more than the
+        // one before.
         self.await_commit(journal, registered.position.saturating_add(1)).await?;
         self.await_commit(id, registered.end).await?;
         let registered = Registered { time_ms: self.shared().env.wall_clock.now_ms(), ..registered };
@@ -98,7 +99,7 @@ impl Groups {
         tokio::time::timeout(COMMIT_MAX, committed).await.map_err(late)?
     }
 
-    /// The registered checkpoints that this node holds whole.
+    /// The registered checkpoints that this node holds completely.
     pub fn checkpoints_held(&self) -> Vec<u64> {
         let ends: Vec<(u64, u64)> = self.with_catalogue(|catalogue| {
             let registered =
@@ -111,7 +112,7 @@ impl Groups {
             .collect()
     }
 
-    /// What the checkpoints of each journal take on this disk.
+    /// The disk space that the checkpoints of each journal use on this node.
     pub fn checkpoint_sizes(&self) -> BTreeMap<u64, CheckpointSizes> {
         let checkpoints: Vec<(u64, u64, bool)> = self.with_catalogue(|catalogue| {
             let checkpoints =
@@ -119,7 +120,7 @@ impl Groups {
             checkpoints.map(|(id, parent, it)| (*id, parent, it.registered.is_some())).collect()
         });
         let mut sizes: BTreeMap<u64, CheckpointSizes> = BTreeMap::new();
-        // By id, so that the newest registered one is the last.
+        // The checkpoints are ordered by id, so the newest registered one comes last.
         for (id, parent, is_registered) in checkpoints {
             let bytes = self.get(id).map_or(0, |group| group.replica().log().written_bytes());
             let sizes = sizes.entry(parent).or_default();
@@ -136,7 +137,8 @@ fn is_whole(checkpoint: &Group, end: u64) -> bool {
     checkpoint.progress().tail.min(durable) >= end && log.purged().is_none() && log.holes().is_empty()
 }
 
-/// How far this journal is to be trimmed now. Only its leader can say so, and only it trims.
+/// How far this journal is to be trimmed now. The result is valid only on the journal's leader, which does the
+/// trimming.
 pub fn trim_of(node: &Node, groups: &Groups, journal: &Group) -> Trim {
     let (trim_point, has_one) = groups.with_catalogue(|catalogue| {
         let has_one = catalogue.checkpoints(journal.id()).any(|(_, it)| it.registered.is_some());
@@ -177,8 +179,9 @@ pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken)
     }
 }
 
-/// Gives up the older checkpoint of each journal, if this node leads the catalogue. Ordinary entries are refused now, and
-/// without this they would be refused until the next checkpoint, which might find no space either.
+/// Deletes the older checkpoint of each journal, if this node leads the catalogue. Called while ordinary entries are
+/// refused for lack of space. Otherwise they would stay refused until the next checkpoint, for which there might be no
+/// space either.
 async fn keep_newest(groups: &Groups) {
     let Leadership::Leading { .. } = groups.system().leadership() else { return };
     for journal in groups.with_catalogue(Catalogue::trimmable_further) {

@@ -1,5 +1,5 @@
-//! Exchanges the messages that [`crate::identity::forming`] decides on: asks the other initial members who they are,
-//! offers them the cluster, and answers the questions and offers of other nodes.
+//! Exchanges the messages that [`crate::identity::forming`] decides on: asks the other initial members for their
+//! identity, offers them the cluster, and answers the questions and offers of other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +98,8 @@ impl Forming {
 
     // ---- asking ----------------------------------------------------------------------------
 
-    /// Lets a node that waits at `address` into this cluster, whose feature level is `level`; answers its id and name.
+    /// Admits the joining node at `address` to this cluster, whose feature level is `level`. Returns the node's id and
+    /// name.
     pub async fn admit(&self, address: &str, members: Vec<Member>, level: u32) -> Result<(u64, String), Refusal> {
         let not_ready = |why: String| Refusal::new(Reason::NotReady, format!("{address}: {why}"));
         let probed = self.ask(address).await.map_err(not_ready)?;
@@ -242,7 +243,7 @@ mod tests {
     use crate::process::health::Health;
     use crate::raft::fake_peer::Plain;
 
-    /// The last member may never take the offer, for example because its disk is lost.
+    /// The last member may never accept the offer, for example because its disk is lost.
     #[tokio::test]
     async fn the_first_node_is_ready_before_all_took_its_offer() {
         const NOWHERE: &str = "127.0.0.1:1";

@@ -11,8 +11,8 @@ use crate::node::catalogue::Groups;
 use crate::node::checkpoints::{Trim, trim_of};
 use crate::state::TrimPolicy;
 
-/// The gauges of every group that ever ran in this process. A metrics recorder never forgets a gauge, so gauges that
-/// mean nothing any more are set to 0. The groups that hold checkpoints have none, because a new one comes every few
+/// The gauges of every group that ever ran in this process. A metrics recorder never removes a gauge, so obsolete
+/// gauges are set to 0. The groups that hold checkpoints have no gauges, because a new such group is created every few
 /// minutes.
 #[derive(Default)]
 pub struct Gauges {
@@ -27,7 +27,7 @@ struct OfGroup {
     quota: Gauge,
     /// By the name of the follower.
     lags: BTreeMap<String, Gauge>,
-    /// Of journals that are trimmed up to checkpoints.
+    /// Only for journals that are trimmed up to checkpoints.
     checkpoints: Option<OfCheckpoints>,
 }
 

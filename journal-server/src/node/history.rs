@@ -1,4 +1,4 @@
-//! The last minutes of what the page of a node draws, so that it shows them as soon as it is opened.
+//! Recent samples for the charts of a node's live view, so that the page can draw them as soon as it is opened.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -53,7 +53,7 @@ impl History {
         }
     }
 
-    /// Bytes an hour by which the journal grew in the time that is kept. 0 if trims took more than was written.
+    /// The journal's growth over the kept samples, in bytes per hour. 0 if trims removed more than was written.
     pub fn growth(&self, journal: u64) -> u64 {
         let mut samples = self.0.iter().filter_map(|(at, sample)| Some((at, sample.written_bytes.get(&journal)?)));
         let (Some((first, before)), Some((last, now))) = (samples.next(), samples.next_back()) else { return 0 };

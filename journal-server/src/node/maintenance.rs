@@ -20,7 +20,7 @@ use crate::process::health::Check;
 
 /// Interval at which nodes exchange health reports.
 const EXCHANGE: Duration = Duration::from_millis(500);
-/// The same while this node is coming up, so that it notices soon when it is ready.
+/// The interval while this node is starting, so that it notices soon when it is ready.
 const COMING_UP: Duration = Duration::from_millis(20);
 
 /// Exchanges health reports with the peers, adds up the disk space of the journals, decides readiness, and transfers
@@ -43,8 +43,9 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
                 if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE * 2).await {
                     node.removal.on_report(&health);
-                    // Perhaps only one node knows that this one lost acknowledged entries. So its answer counts if it
-                    // has applied as much of the catalogue as this node, even if other nodes have applied more.
+                    // Perhaps only one node knows that this node lost acknowledged entries. So a peer's answer counts
+                    // if the peer has applied as much of the catalogue as this node, even if other nodes have applied
+                    // more.
                     if health.you_are_fenced && health.catalogue_applied >= own_groups.system().progress().applied {
                         own_groups.shared().peers.fenced().on_report();
                     }
@@ -58,8 +59,8 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         let fenced = |id: &u64| groups.shared().peers.fenced().contains(*id);
         node.peer_disks.lock().set_fenced(status.nodes.keys().copied().filter(fenced).collect());
         node.transfer_when_short_of_space(&groups).await;
-        // Remember the disk's request, because it comes only once in a while, and at that moment no other node may be
-        // fit to lead.
+        // Remember the disk monitor's request to transfer leaderships, because it is repeated only rarely, and at that
+        // moment no other node may be fit to lead.
         let health = disk.health();
         gives_away &= health >= DiskHealth::Slow;
         if gives_away && node.peer_disks.lock().should_lead(health) {
@@ -91,7 +92,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
             biased;
             () = stop.cancelled() => return,
             request = transfers.changed() => gives_away |= request.is_ok(),
-            // At once, because clients are kept waiting until another node leads.
+            // React at once, because clients are kept waiting until another node leads.
             _ = space_levels.changed() => {}
             () = node.handover.wanted.notified() => {}
             () = tokio::time::sleep(pause) => {}

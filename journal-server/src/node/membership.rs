@@ -1,5 +1,5 @@
-//! The membership reconciler: changes the members of each Raft group that this node leads, step by step, until they are
-//! those of the catalogue. It also records the catalogue's first state.
+//! The membership reconciler: changes the members of each Raft group that this node leads, step by step, until they
+//! match the catalogue. It also records the catalogue's first state.
 //!
 //! The change itself is recorded in the catalogue; this module only executes it, in small steps from the group's
 //! current membership. Every node runs the reconciler at every change of the catalogue, five times a second while a
@@ -22,10 +22,10 @@ use crate::state::{self, Catalogue, Command, GroupView, MemberStep, Outcome};
 
 /// Longest time between two runs of the reconciler while no change of members is under way.
 const LOOK: Duration = Duration::from_secs(10);
-/// The same while a change is under way, or after a run that failed.
+/// The interval while a change is under way, or after a run that failed.
 const LOOK_BUSY: Duration = Duration::from_millis(200);
-/// Versions of the catalogue above which `system` is trimmed. Above `VERSIONS_MIN`, it is also trimmed once they take
-/// more than `VERSIONS_BYTES_MAX` of memory.
+/// `system` is trimmed once it holds more than this number of catalogue versions. With more than `VERSIONS_MIN`
+/// versions, it is also trimmed once they use more than `VERSIONS_BYTES_MAX` of memory.
 const VERSIONS_MAX: usize = 256;
 const VERSIONS_MIN: usize = 16;
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
@@ -66,11 +66,11 @@ async fn once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     let leads = |group: &Arc<Group>| matches!(group.leadership(), Leadership::Leading { .. });
     let led: Vec<_> = groups.all().into_iter().filter(leads).collect();
     let Some(one) = led.first() else {
-        // This node may be the next leader, so it runs often while a change is under way.
+        // This node may be the next leader, so run the reconciler often while a change is under way.
         return Ok(groups.with_catalogue(|catalogue| catalogue.change.is_some()));
     };
     if system.status().role == Role::Stopped {
-        // This node learns of no change of members any more.
+        // The replica of `system` has stopped, so this node no longer learns of membership changes.
         give_away(groups, one).await;
         return Ok(false);
     }
@@ -125,8 +125,8 @@ async fn forget(groups: &Groups) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reports the nodes that were found here to have lost acknowledged entries, until the catalogue lists them as fenced.
-/// The report is repeated because the catalogue may have had no leader to take it.
+/// Reports the nodes whose loss of acknowledged entries this node has detected, until the catalogue lists them as
+/// fenced. The report is repeated because the catalogue may have had no leader to record it.
 async fn report_lost_entries(groups: &Groups) {
     let found: BTreeSet<u64> =
         groups.all().iter().flat_map(|group| group.replica().acknowledged().found_out()).collect();
@@ -150,10 +150,10 @@ async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
     Ok(Some(client.check_tail(request).await?.into_inner().tail))
 }
 
-/// Transfers all leaderships of this node, `led` among them, because it cannot carry out changes of members: it does
-/// not learn of them, or it is fenced and must be replaced itself. Only a group's leader can change its members. The
-/// successor is chosen at random: otherwise two nodes that both learn of no change could pass the leaderships to each
-/// other for ever.
+/// Transfers all leaderships of this node, `led` among them, because it cannot carry out changes of members: either it
+/// does not learn of them, or it is fenced and must be replaced itself. Only a group's leader can change its members.
+/// The successor is chosen at random: otherwise two nodes that both learn of no change could pass the leaderships to
+/// each other for ever.
 async fn give_away(groups: &Groups, led: &Group) {
     let view = led.replica().view();
     let mut others = view.answering.clone();
@@ -183,8 +183,8 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
         let view = replica.view();
         let step = state::next_step(catalogue, &view);
         // A node that is removed from the catalogue's group cannot change any other group any more, so the catalogue's
-        // group removes nodes last. But a change that it has begun is always finished, whatever was requested since,
-        // because the other groups had removed the leaving nodes before it began.
+        // group removes nodes last. But a joint configuration that this group has entered is always finished, whatever
+        // was requested since, because the other groups had removed the leaving nodes before this group entered it.
         let begins = view.configs.len() < 2;
         if group.id() == JournalId::SYSTEM.0 && begins && leaves_out(&step, &view) && others_to_go(catalogue) {
             return Ok(true);
@@ -223,8 +223,8 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
     Ok(true)
 }
 
-/// Takes one step. If a step is abandoned half-way for lack of a majority, the next run goes on from the membership
-/// that it left.
+/// Takes one step. If a step is abandoned half-way for lack of a majority, the next run continues from the membership
+/// that the step left behind.
 async fn take(replica: &Replica, step: &MemberStep) -> Result<(), CommandError> {
     match step {
         MemberStep::AddLearner { node, member } => replica.add_learner(*node, member.clone()).await,

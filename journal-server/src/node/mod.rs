@@ -52,21 +52,22 @@ pub struct Node {
     handover: Handover,
 }
 
-/// How a leader that alone is short of disk space gives up its leaderships before it refuses entries for that reason.
+/// State of the leadership transfer for lack of space. If only the leader is short of disk space, it transfers its
+/// leaderships instead of refusing entries.
 #[derive(Debug, Default)]
 struct Handover {
     /// Notified when an entry arrives that another leader would admit.
     wanted: Notify,
-    /// The last attempt failed. Until one succeeds, such entries are refused for lack of space, because clients must
-    /// not retry for ever.
+    /// The last transfer failed. Until a transfer succeeds, such entries are refused for lack of space, because clients
+    /// must not retry for ever.
     failed: AtomicBool,
 }
 
-/// Whether this node was removed from its cluster. The entries that remove it need not reach it, so it asks the other
-/// nodes with every health report, and believes the one that has applied most of the catalogue.
+/// Whether this node was removed from its cluster. The entries that remove it may never reach it, so it asks the other
+/// nodes with every health report, and trusts the node that has applied most of the catalogue.
 #[derive(Debug, Default)]
 struct RemovalStatus {
-    /// How far the node whose answer is believed had applied the catalogue.
+    /// The applied catalogue position of the node whose answer is trusted.
     as_of: Mutex<u64>,
     removed: watch::Sender<bool>,
 }
@@ -153,12 +154,13 @@ impl Node {
         }
     }
 
-    /// The same as an answer to `node`, which also learns from it whether it still belongs to the cluster.
+    /// The health report as an answer to `node`. It also tells `node` whether it still belongs to the cluster.
     pub fn answer(&self, node: NodeId, groups: &Groups) -> NodeHealth {
         // Read the position first: the catalogue that is read afterwards is at least as new.
         let catalogue_applied = groups.system().progress().applied;
         let you_left = groups.with_catalogue(|catalogue| catalogue.removed.contains(&node.0));
-        // Also true if only a leader on this node knows so far, because the catalogue may have no leader to record it.
+        // Also true if so far only a group leader on this node knows of the fencing, because the catalogue may have no
+        // leader to record it.
         let you_are_fenced = groups.all().iter().any(|it| it.replica().acknowledged().is_fenced(node.0));
         NodeHealth { catalogue_applied, you_left, you_are_fenced, ..self.health_report(groups) }
     }
@@ -195,7 +197,7 @@ impl Node {
     }
 
     /// The command that raises the feature level in force. None unless this node leads the catalogue and every member
-    /// has reported lately that it knows a higher level.
+    /// has reported recently that it supports a higher level.
     fn level_raise(&self, groups: &Groups) -> Option<Command> {
         let Leadership::Leading { .. } = groups.system().leadership() else { return None };
         groups.with_catalogue(|catalogue| {

@@ -1,5 +1,5 @@
 //! Keeps what the other members report of their disks, checkpoints and feature levels, and decides what that permits
-//! this node: admission of entries, trims, leadership transfers, and leaving when its disk hangs. Pure.
+//! this node: admission of entries, trims, leadership transfers, and exiting when its disk hangs. Pure.
 //!
 //! Reports of learners and of fenced nodes are kept but not counted, because they are part of no majority.
 
@@ -20,9 +20,9 @@ pub struct DiskReport {
     pub at: Instant,
     pub space_level: SpaceLevel,
     pub disk: DiskHealth,
-    /// The newest feature level that it knows.
+    /// The newest feature level that the member supports.
     pub level: u32,
-    /// The registered checkpoints that it holds whole.
+    /// The registered checkpoints that the member holds completely.
     pub checkpoints_held: Vec<u64>,
 }
 
@@ -52,7 +52,7 @@ impl PeerDisks {
         self.reports.get(&node).filter(|report| report.at.elapsed() < SILENCE)
     }
 
-    /// The last report of a member that is not fenced. A fenced member counts as silent, however well its disk is,
+    /// The last report of a member that is not fenced. A fenced member counts as silent, however healthy its disk is,
     /// because no entry can be committed with its help.
     fn counted(&self, node: u64) -> Option<&DiskReport> {
         self.lately(node).filter(|_| !self.fenced.contains(&node))
@@ -62,7 +62,7 @@ impl PeerDisks {
         self.lately(node).is_some()
     }
 
-    /// The space level of a member, if it has reported lately and is not fenced.
+    /// The space level of a member, if it has reported recently and is not fenced.
     pub fn space_level(&self, node: u64) -> Option<SpaceLevel> {
         self.counted(node).map(|report| report.space_level)
     }
@@ -71,19 +71,18 @@ impl PeerDisks {
         self.counted(node).map(|report| report.disk)
     }
 
-    /// The newest feature level that this node, which knows `own`, and all these members know. None if a member has not
-    /// reported lately, because it may be of any release.
+    /// The newest feature level that this node (`own`) and all these members support. `None` if a member has not
+    /// reported recently, because it may run any release.
     pub fn common_level(&self, own: u32, mut members: impl Iterator<Item = u64>) -> Option<u32> {
         members.try_fold(own, |common, node| Some(common.min(self.lately(node)?.level)))
     }
 
-    /// The other voters that must hold this checkpoint before the entries that it covers are trimmed: those that have
-    /// reported lately and do not hold it, and while it is not held by a majority, this node included, the silent ones,
-    /// too. A voter that was away gets the checkpoint when it is back, from those that hold it.
+    /// The other voters that must receive this checkpoint before the entries that it covers are trimmed. These are the
+    /// voters that have reported recently and lack it. Until a majority (counting this node) holds it, silent voters
+    /// are included, too. A voter that was down gets the checkpoint from the others when it returns.
     ///
-    /// While a disk is short of space, that of this node (`own`) or of another voter, a majority is enough. A full disk
-    /// cannot take the checkpoint, and only the trim makes space on it. If the trim waited, the other disks would fill
-    /// up, too.
+    /// While this node (`own`) or another voter is short of disk space, a majority is enough. A full disk cannot store
+    /// the checkpoint, and only the trim frees space on it. If the trim waited, the other disks would fill up, too.
     pub fn lack_checkpoint(&self, checkpoint: u64, own: SpaceLevel) -> BTreeSet<u64> {
         let holds = |node: &u64| self.counted(*node).map(|report| report.checkpoints_held.contains(&checkpoint));
         let holders = self.voters.iter().filter(|node| holds(node) == Some(true)).count();
@@ -96,10 +95,11 @@ impl PeerDisks {
         self.voters.iter().filter(lacks).copied().collect()
     }
 
-    /// Whether a majority, this node with `own` among them, has the disk space for such entries (admission).
+    /// Whether a majority has disk space for ordinary or `urgent` entries (admission). `own` is this node's space
+    /// level.
     ///
-    /// While no member is short of space, silent members count as having enough: whether they answer is for Raft to
-    /// find out. Once a member is short, silent ones do not count, because every majority that is left may need the
+    /// While no member is short of space, silent members count as having enough, because detecting dead members is
+    /// Raft's job. Once a member is short, silent ones do not count, because every majority that is left may need the
     /// disk that is short, and an entry that this disk refuses would wait for ever.
     pub fn admit(&self, own: SpaceLevel, urgent: bool) -> bool {
         let others = self.voters.iter().map(|node| self.space_level(*node));
@@ -111,7 +111,7 @@ impl PeerDisks {
         space_levels.iter().filter(has_space).count() * 2 > space_levels.len()
     }
 
-    /// Whether a leadership may be transferred to this node: it has reported lately, and its disk is not so slow that
+    /// Whether a leadership may be transferred to this node: it has reported recently, and its disk is not so slow that
     /// it would transfer the leadership away again.
     pub fn may_lead(&self, node: u64) -> bool {
         self.disk(node).is_some_and(|disk| disk < DiskHealth::Slow)
@@ -122,8 +122,8 @@ impl PeerDisks {
         self.space_level(node) == Some(SpaceLevel::Ok) && self.may_lead(node)
     }
 
-    /// Whether another voter can lead while this node, whose space level is `own`, refuses such entries: a majority
-    /// admits them, and one of its nodes is fit to lead.
+    /// Whether another voter can lead while this node, whose space level is `own`, refuses ordinary or `urgent`
+    /// entries: a majority must admit them, and some other voter must be fit to lead.
     pub fn can_take_over(&self, own: SpaceLevel, urgent: bool) -> bool {
         !own.admits(urgent) && self.admit(own, urgent) && self.voters.iter().any(|node| self.has_space_to_lead(*node))
     }
@@ -142,15 +142,15 @@ impl PeerDisks {
         self.voters.iter().filter(|node| are(**node)).count() * 2 > self.voters.len() + 1
     }
 
-    /// Whether this node, whose disk hangs, may leave, because enough other voters have usable disks. If shared storage
-    /// hangs for all nodes, none may leave: the cluster is merely slow then.
+    /// Whether this node, whose disk hangs, may exit, because enough other voters have usable disks. If shared storage
+    /// hangs for all nodes, no node may exit: the cluster is merely slow then.
     pub fn can_spare_us(&self) -> bool {
         self.suffice_who(|node| self.may_lead(node))
     }
 
     /// Whether this node, whose disk is slow or worse, should transfer its leaderships to a node with a better disk.
-    /// Not while the other voters have no majority without it, because then every entry needs this very disk, whichever
-    /// node leads, and so does the vote for the next leader.
+    /// False while the other voters are no majority without this node, because then every entry must be written to this
+    /// disk whichever node leads, and so must the vote for the next leader.
     pub fn should_lead(&self, own: DiskHealth) -> bool {
         self.suffice_who(|node| self.counted(node).is_some())
             && self.voters.iter().any(|node| self.is_better(*node, own))
@@ -216,7 +216,7 @@ mod tests {
         }
     }
 
-    /// It answers, but gets no entries and has no vote.
+    /// A fenced node answers, but gets no entries and has no vote.
     #[test]
     fn a_fenced_node_counts_as_silent() {
         const CHECKPOINT: u64 = 7;
@@ -310,11 +310,11 @@ mod tests {
         use DiskHealth::{Degraded, Failed, Slow};
         let disk = |disk| Some((SpaceLevel::Ok, disk));
         let well = disk(DiskHealth::Ok);
-        // The disks of the others; whether this node leaves if its disk hangs; whether it transfers its leaderships
-        // away if its disk hangs; and whether it does so if its disk is slow.
+        // The disks of the others; whether this node exits if its disk hangs; whether it transfers its leaderships away
+        // if its disk hangs; and whether it does so if its disk is slow.
         let table = [
             ([well, well], true, true, true),
-            // Degraded disks go on working, but a slow node does not prefer them to its own.
+            // Degraded disks keep working, but a slow node does not prefer them to its own.
             ([disk(Degraded), disk(Degraded)], true, true, false),
             ([well, disk(Slow)], false, true, true),
             // The disks of the others are slow, too.

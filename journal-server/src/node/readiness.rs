@@ -12,10 +12,10 @@ use crate::process::health::{Check, Health};
 use crate::raft::Role;
 use crate::refusal::{self, Reason};
 
-/// A node that has not been ready for this long is no longer coming up.
+/// A node that has not been ready for this long no longer counts as starting.
 const COMING_UP_MAX: Duration = Duration::from_secs(10);
-/// Journals that are named for each trouble. A few are enough, because a cause that affects hundreds of journals is
-/// rarely in the journals themselves.
+/// Number of journals that are named for each trouble. A few are enough, because a cause that affects hundreds of
+/// journals is rarely in the journals themselves.
 const REASONS_MAX: usize = 3;
 
 /// One health check for each trouble, so that every one of them appears in the metrics and raises its alert.
@@ -32,7 +32,7 @@ impl Readiness {
 
     pub fn update(&mut self, health: &Health, troubles: BTreeMap<Trouble, String>) {
         self.unready_since = (!troubles.is_empty()).then(|| self.unready_since.unwrap_or_else(Instant::now));
-        // First the new ones: in between the node would be ready.
+        // Set the new troubles before clearing the old ones, because otherwise the node would briefly appear ready.
         for (trouble, why) in &troubles {
             let check = self.checks.entry(*trouble).or_insert_with(|| health.check(format!("journals: {trouble}")));
             check.not_ready(*trouble, why);
