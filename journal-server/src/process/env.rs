@@ -1,5 +1,5 @@
 //! The environment that a simulator replaces: disk, network, random numbers, and whether there are threads. Timeouts
-//! and measurements use tokio's clock, which can be paused; the time of day is for people.
+//! and measurements use tokio's clock, which can be paused; wall-clock time is only for display.
 //!
 //! Other modules must open sockets and draw random numbers through [`Env`], because a simulation has to be repeatable
 //! from its seed.
@@ -72,8 +72,8 @@ impl Env {
     }
 }
 
-/// The latency of a simulated disk: asked before a batch is performed, and again before that is reported. Not used with
-/// threads, because real disks have a latency of their own.
+/// The latency of a simulated disk: it is sampled before a write batch is executed, and again before its completion is
+/// reported. Not used with threads, because real disks have a latency of their own.
 #[derive(Clone)]
 pub struct Pace(Arc<dyn Fn() -> Duration + Send + Sync>);
 
@@ -88,7 +88,7 @@ impl Pace {
 }
 
 impl Default for Pace {
-    /// No time at all.
+    /// Zero latency.
     fn default() -> Pace {
         Pace::new(|| Duration::ZERO)
     }
@@ -105,7 +105,7 @@ impl Debug for Pace {
 pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
 
 impl WallClock {
-    /// `now_ms` answers milliseconds since 1970.
+    /// `now_ms` returns milliseconds since 1970.
     pub fn new(now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> WallClock {
         WallClock(Arc::new(now_ms))
     }

@@ -4,9 +4,9 @@
 //! wins; the server then drops every socket and the process exits with the failure's code. [`FatalError::fail`] may be
 //! called from any thread and never blocks.
 //!
-//! A panic is fatal, too, because a task that panicked may leave what it owned half changed. Only the handling of one
+//! A panic is fatal, too, because a task that panicked may leave its state inconsistent. Only the handling of one
 //! client's call or connection is [`contained`], because it owns nothing that others need, and because one input that
-//! panics would otherwise end node after node, for as long as its client retries.
+//! panics would otherwise crash one node after another, for as long as its client retries.
 
 use std::cell::Cell;
 use std::io;
@@ -19,17 +19,17 @@ use journal_client::stderr;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// How long the process may take to end in order after a fatal error. After that it is ended by force, because a
-/// process that hangs must not keep its sockets open.
+/// How long the process may take to shut down after a fatal error. After that it is terminated, because a process that
+/// hangs must not keep its sockets open.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The exit code of the process, for scripts and for the unit file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ExitReason {
-    /// It was told to stop, and did so in order.
+    /// The process was asked to stop, and shut down gracefully.
     Clean = 0,
-    /// It could not start, for a reason that may pass.
+    /// The process could not start, for a reason that may be temporary.
     Start = 1,
     /// The configuration is wrong.
     Config = 2,
@@ -39,13 +39,13 @@ pub enum ExitReason {
     FailedDisk = 4,
     /// A write hung for too long.
     HungDisk = 5,
-    /// Something that cannot happen did.
+    /// An invariant was violated.
     Bug = 6,
 }
 
 impl ExitReason {
-    /// The exit code of a process that cannot open its data directory. A shortage may pass, so another start is worth
-    /// trying. Missing or damaged data stays so until an operator repairs it.
+    /// The exit code of a process that cannot open its data directory. A shortage may be temporary, so another start is
+    /// worth trying. Missing or damaged data stays so until an operator repairs it.
     pub fn of(error: &anyhow::Error) -> ExitReason {
         use std::io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
         use std::io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
@@ -79,8 +79,8 @@ struct Inner {
 }
 
 impl FatalError {
-    /// With a watchdog, which ends the process if it does not end in time by itself. A runtime that hangs must
-    /// not keep its sockets open.
+    /// Creates the handle with a watchdog. After a failure, the watchdog terminates the process if it does not exit in
+    /// time, because a runtime that hangs must not keep its sockets open.
     pub fn with_watchdog() -> FatalError {
         FatalError(Arc::new(Inner { has_watchdog: true, ..Inner::default() }))
     }
@@ -132,7 +132,7 @@ fn end_soon(exit: ExitReason) {
 }
 
 thread_local! {
-    /// Whether what this thread runs now is [`contained`].
+    /// Whether the code that this thread is running is [`contained`].
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -171,7 +171,7 @@ pub fn essentially<T>(run: impl FnOnce() -> T) -> T {
     scoped(false, run)
 }
 
-/// From now on a panic ends the process, on whatever thread it is, unless it is [`contained`].
+/// From now on a panic on any thread ends the process, unless it is [`contained`].
 pub fn exit_at_panics() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -1,7 +1,7 @@
 //! Health checks: the state of each part of the node, gathered for `/livez`, `/readyz` and the operator's tool.
 //!
-//! Live means that a restart would not help. Ready means that clients may be sent here. A degraded part names its trouble
-//! and changes neither.
+//! Live means that a restart would not help. Ready means that clients may be sent here. A degraded part reports its
+//! trouble, but affects neither liveness nor readiness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub struct Line {
     pub name: String,
     pub live: bool,
     pub ready: bool,
-    /// The short name of the trouble, and the reason. Both are empty when all is well.
+    /// The short name of the trouble, and the reason. Both are empty while the part is healthy.
     pub trouble: String,
     pub reason: String,
 }
@@ -51,7 +51,7 @@ impl State {
 }
 
 impl Health {
-    /// Registers a check with this name; ready from the start. An existing check of the same name is taken over.
+    /// Registers a check with this name, which is initially ready. It replaces an existing check of the same name.
     pub fn check(&self, name: impl Into<String>) -> Check {
         let check = Check { health: self.clone(), name: name.into() };
         check.ok();

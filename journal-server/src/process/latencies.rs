@@ -1,4 +1,4 @@
-//! Latencies of the last half to whole minute, as a node's status shows them. Prometheus gets the same measurements as
+//! Latencies of the last 30 to 60 seconds, as a node's status shows them. Prometheus gets the same measurements as
 //! histograms.
 
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The metrics of this process, and how they are written for Prometheus.
 //!
-//! One recorder serves the whole process, because the `metrics` macros have one; several servers in
-//! one process (tests) share it. Units are in the names, and decide the buckets.
+//! One recorder serves the whole process, because the `metrics` macros use a global recorder; several servers in one
+//! process (tests) share it. A metric's name contains its unit, which selects the histogram buckets.
 
 use std::fmt::Write;
 use std::sync::OnceLock;
@@ -20,13 +20,13 @@ const ENTRIES: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 
 /// How often recorded samples are folded into the buckets. Until then they take memory.
 pub const UPKEEP: Duration = Duration::from_secs(5);
 
-/// The handle that renders, installed at the first call.
+/// The handle that renders the metrics. The first call installs the recorder.
 pub fn handle() -> PrometheusHandle {
     static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
     HANDLE.get_or_init(install).clone()
 }
 
-/// Everything, in Prometheus' text format.
+/// All metrics, in Prometheus' text format.
 pub fn render(handle: &PrometheusHandle) -> String {
     let mut text = handle.render();
     process(&mut text);
@@ -50,7 +50,7 @@ fn install() -> PrometheusHandle {
     handle
 }
 
-/// What a metric is, for its help text.
+/// The type of a metric, for its help text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Counter,
@@ -58,8 +58,8 @@ enum Kind {
     Histogram,
 }
 
-/// Everything that a node exports, in the order of the table in docs/OPERATIONS.md. Labels: `journal` is a
-/// journal's id (0 is the catalogue), whose name `journal_info` tells, or `checkpoints` for all of them together;
+/// Everything that a node exports, in the order of the table in docs/OPERATIONS.md. The label `journal` is a journal's
+/// id (0 is the catalogue), or `checkpoints` for all checkpoints together; `journal_info` maps ids to names. The label
 /// `peer` is a node's name.
 const METRICS: &[(&str, Kind, &str)] = {
     use Kind::{Counter, Gauge, Histogram};
@@ -87,7 +87,7 @@ const METRICS: &[(&str, Kind, &str)] = {
         ),
         ("journal_append_refusals_total", Counter, "Refused appends to a journal, by reason"),
         ("journal_append_unknown_total", Counter, "Entries of which clients were told that their outcome is unknown"),
-        // Where the groups are.
+        // The state of the groups.
         ("journal_info", Gauge, "Always 1; the label `name` is what the journal is called"),
         ("journal_leads", Gauge, "1 if this node leads the journal and may serve it"),
         ("journal_leader_changes_total", Counter, "Leaderships of the journal that began, as seen by this node"),
@@ -192,14 +192,14 @@ fn line(text: &mut String, name: &str, value: impl std::fmt::Display) {
     let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
 }
 
-/// Writes the metrics that the kernel reports about this process, as far as it does.
+/// Writes the metrics that the kernel reports about this process, if they are available.
 fn process(text: &mut String) {
     let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else { return };
     // The command's name may contain blanks; the numbers begin after its closing parenthesis.
     let Some((_, fields)) = stat.rsplit_once(") ") else { return };
     let fields: Vec<u64> = fields.split(' ').map(|field| field.trim().parse().unwrap_or(0)).collect();
-    // Fields 14 and 15 of proc_pid_stat(5), user and system time in ticks, of which the first two
-    // are gone. A tick is 1/100 s on every Linux.
+    // Fields 14 and 15 of proc_pid_stat(5) are user and system time in ticks. The first two fields were cut off above.
+    // A tick is 1/100 s on every Linux.
     let (Some(user), Some(system)) = (fields.get(11), fields.get(12)) else { return };
     line(text, "process_cpu_seconds_total", (user + system) as f64 / 100.0);
     let resident = std::fs::read_to_string("/proc/self/status").ok().and_then(|status| {

@@ -1,6 +1,6 @@
-//! What a node has once, whatever journals it runs: its [`disk`], its [`health`] checks, its [`fatal`] errors, its
-//! [`metrics`] and [`latencies`], and the threads for blocking work ([`offload`]). [`address_override`] redirects
-//! connections to other nodes, and [`mod@env`] is what the simulation replaces.
+//! The process-wide parts of a node, which all its journals share: its [`disk`], its [`health`] checks, its [`fatal`]
+//! errors, its [`metrics`] and [`latencies`], and the threads for blocking work ([`offload`]). [`address_override`]
+//! redirects connections to other nodes, and [`mod@env`] is what the simulation replaces.
 
 pub mod address_override;
 pub mod disk;

@@ -1,10 +1,10 @@
 //! Disk space that ordinary entries must leave free for checkpoints.
 //!
 //! Pure. A journal of adapters is trimmed up to its checkpoints, so a disk that has no space for the next one stays
-//! full for ever. Therefore ordinary entries are refused earlier, by what the next checkpoints will take: as much as
-//! the newest one of each journal takes, less what is written of the next one already. If the next one is so much
-//! larger that it runs out of space all the same, the older one is given up meanwhile, and the next attempt has that
-//! space, too.
+//! full for ever. Therefore ordinary entries are refused earlier, which leaves space for the next checkpoints. For each
+//! journal, that is the size of its newest checkpoint, minus the part of the next one that is already written. If the
+//! next checkpoint is much larger and still runs out of space, the older checkpoint is deleted, so that the next
+//! attempt can use its space, too.
 //!
 //! Two rules keep this from doing harm on a disk that is too small for it:
 //!
@@ -13,10 +13,10 @@
 //! - No more than half of the disk is kept free, so that journals without checkpoints can be used beside one whose
 //!   checkpoints are too large for this disk.
 
-/// What the checkpoints of one journal take on this disk, in bytes.
+/// The disk space that the checkpoints of one journal use, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CheckpointSizes {
-    /// The newest registered one; 0: there is none.
+    /// Size of the newest registered checkpoint; 0 if there is none.
     pub newest: u64,
     /// Bytes of the next checkpoint that are written already.
     pub next: u64,
@@ -37,7 +37,7 @@ mod tests {
         let sizes = |newest, next| CheckpointSizes { newest, next };
         let table = [
             (vec![], 0),
-            // The first checkpoint of a journal: it takes what there is.
+            // No space is kept free for the first checkpoint of a journal.
             (vec![sizes(0, 0)], 0),
             (vec![sizes(0, 70)], 0),
             (vec![sizes(100, 0)], 100),

@@ -1,8 +1,8 @@
 //! The disk under a node: its free space, and its health by the latency of its syncs.
 //!
-//! [`Disk`] is the one handle for both. The leader asks it before it admits an entry, the follower before it takes one,
-//! and the writers report every sync. Decisions are pure (`space_level`, `slow`); this file samples, publishes and counts. A
-//! slow disk is only reported here: the task that watches [`Disk::transfers`] moves the leaderships.
+//! [`Disk`] is the one handle for both. The leader asks it before it admits an entry, the follower before it accepts
+//! one, and the writers report every sync. Decisions are pure (`space_level`, `slow`); this file samples, publishes and
+//! counts. A slow disk is only reported here: the task that watches [`Disk::transfers`] moves the leaderships.
 
 mod checkpoint_space;
 pub mod mounts;
@@ -34,9 +34,9 @@ use space_level::ReserveUse;
 pub use space_level::{SpaceLevel, SpaceThresholds, available};
 pub use urgent_rate_limit::UrgentRateLimit;
 
-/// Bounds of the time between two samples of the free space. Within them, it is the time in which a fast disk fills the
-/// space that is left above the first threshold. At 500 MB/s, 100 MB are written in the shortest time, which is less
-/// than lies between two thresholds.
+/// Bounds of the interval between two samples of the free space. Within these bounds, the interval is the time that a
+/// fast disk needs to fill the space left above the first threshold. At 500 MB/s, the shortest interval allows 100 MB
+/// of writes, which is less than the distance between two thresholds.
 const SAMPLE_MIN: Duration = Duration::from_millis(200);
 const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const FAST_DISK_BYTES_PER_SECOND: u64 = 2_000_000_000;
@@ -69,7 +69,7 @@ struct Inner {
     total_bytes: AtomicU64,
     free_bytes: AtomicU64,
     journal_bytes: AtomicU64,
-    /// Free space that ordinary entries leave to checkpoints; and what it was last computed to be.
+    /// Space that ordinary entries must leave free for checkpoints: the amount in force, and the amount computed last.
     kept_free: AtomicU64,
     kept_free_next: AtomicU64,
     health: AtomicU8,
@@ -82,7 +82,7 @@ struct Inner {
 struct Syncs {
     watch: LatencyMonitor,
     next: u64,
-    /// When each sync under way began. Numbers rise with time: the first is the oldest.
+    /// When each sync under way began, by sequence number. The first is the oldest.
     under_way: BTreeMap<u64, Instant>,
     recent: RecentLatencies,
 }
@@ -130,7 +130,7 @@ impl Disk {
         SpaceLevel::from_wire(self.0.space_level.load(Ordering::Relaxed).into())
     }
 
-    /// Whether a follower takes a request that has this many bytes of ordinary entries in it.
+    /// Whether a follower accepts a request that has this many bytes of ordinary entries in it.
     pub fn has_space_for(&self, ordinary_bytes: u64) -> bool {
         self.0.reserve_use.lock().takes(self.space_level(), ordinary_bytes)
     }
@@ -156,9 +156,9 @@ impl Disk {
         self.0.journal_bytes.load(Ordering::Relaxed)
     }
 
-    /// Keeps free what the next checkpoints of these journals will take: ordinary entries are refused that much earlier.
-    /// To be called again and again. A higher amount counts from the second call on, because when a checkpoint is
-    /// registered, the files of the one that it displaces are there for a moment longer.
+    /// Keeps space free for the next checkpoints of these journals, by refusing ordinary entries that much earlier.
+    /// Call it periodically. An increase takes effect only at the second call, because when a checkpoint is registered,
+    /// the files of the checkpoint that it displaces remain for a moment.
     pub fn keep_free_for(&self, journals: impl IntoIterator<Item = CheckpointSizes>) {
         let total_bytes = self.space().total_bytes;
         let usable_bytes = self.0.quota.unwrap_or(total_bytes).min(total_bytes).saturating_sub(self.0.thresholds.low());
@@ -175,7 +175,7 @@ impl Disk {
         DiskHealth::from_wire(self.0.health.load(Ordering::Relaxed).into())
     }
 
-    /// Counts up whenever the node should transfer its leaderships.
+    /// A counter that is incremented whenever the node should transfer its leaderships.
     pub fn transfers(&self) -> watch::Receiver<u64> {
         self.0.transfers.subscribe()
     }
@@ -220,7 +220,7 @@ impl Disk {
                     complained = false;
                     self.sampled(space);
                 }
-                // If the disk is gone, the next write fails. Until then the last level stands.
+                // If the disk is gone, the next write fails. Until then the last level stays in force.
                 Err(error) if !complained => {
                     complained = true;
                     tracing::warn!(dir = %self.0.dir.display(), %error, "cannot read the free space");
@@ -330,7 +330,7 @@ impl Disk {
     }
 }
 
-/// One sync under way. Dropping it without [`SyncTimer::done`] forgets it.
+/// One sync under way. Dropping it without [`SyncTimer::done`] discards the measurement.
 #[derive(Debug)]
 pub struct SyncTimer {
     disk: Disk,

@@ -1,8 +1,8 @@
 //! Warns about file systems that do not suit a data directory.
 //!
 //! Segments are preallocated, so that a sync changes no metadata. A copy-on-write file system allocates new blocks at
-//! every write, which undoes that. Some file systems lose everything at a power cut. Neither is refused, but the
-//! operator gets a warning.
+//! every write, which defeats the preallocation. Some file systems lose everything at a power cut. Neither is refused,
+//! but the operator gets a warning.
 
 use std::path::{Path, PathBuf};
 
@@ -46,7 +46,7 @@ fn kind_of(table: &str, dir: &Path) -> Option<String> {
     Some(kind.to_owned())
 }
 
-/// Blanks in a mount point stand as `\040`, in octal.
+/// Decodes the octal escapes in a mount point, such as `\040` for a space.
 fn unescape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;

@@ -81,7 +81,7 @@ impl LatencyMonitor {
         LatencyMonitor { limits, last_degraded: None, last_slow: None, last_transfer: None }
     }
 
-    /// A sync ended at `now` after this long.
+    /// Records a sync that ended at `now` and lasted `took`.
     pub fn synced(&mut self, now: Instant, took: Duration) {
         if took >= self.limits.degraded {
             self.last_degraded = Some(now);

@@ -1,8 +1,8 @@
 //! Space levels: how much disk space is left, as a level that decides what is still admitted (disk pressure).
 //!
 //! Pure. `low > urgent > reserve > floor` are amounts of free space; the level is the lowest threshold that the free
-//! space is under. It gets worse at once, and better only with a margin (hysteresis), so that a file more or less does
-//! not make it flap.
+//! space is under. The level gets worse at once, but better only with a margin (hysteresis), so that creating or
+//! deleting one file does not make it flap.
 
 use std::fmt;
 
@@ -17,11 +17,12 @@ pub enum SpaceLevel {
     Ok = 0,
     /// Below `low`: a leader refuses ordinary entries.
     Low = 1,
-    /// Below `urgent`: it refuses urgent ones too.
+    /// Below `urgent`: a leader refuses urgent entries too.
     Urgent = 2,
-    /// Below `reserve`: a follower takes only what frees space, and what precedes that.
+    /// Below `reserve`: a follower accepts only entries that free space, and a limited amount of entries that precede
+    /// them.
     Reserve = 3,
-    /// Below `floor`: nothing is written that is not needed to vote.
+    /// Below `floor`: the node writes only the data that it needs to vote.
     Floor = 4,
 }
 
@@ -34,7 +35,7 @@ impl SpaceLevel {
         SpaceLevel::ALL.get(level as usize).copied().unwrap_or(SpaceLevel::Floor)
     }
 
-    /// Whether a leader may take an entry in.
+    /// Whether a leader may admit an entry.
     pub fn admits(self, urgent: bool) -> bool {
         self < if urgent { SpaceLevel::Urgent } else { SpaceLevel::Low }
     }
@@ -46,10 +47,11 @@ impl fmt::Display for SpaceLevel {
     }
 }
 
-/// Bytes of ordinary entries that a follower has taken since its disk fell below `reserve`.
+/// Bytes of ordinary entries that a follower has accepted since its disk fell below `reserve`.
 ///
 /// An entry that frees space cannot overtake the entries that were sent before it, and those come in requests of their
-/// own. So the follower takes a limited amount of them. More would use up the reserve, down to where nothing is taken.
+/// own. So the follower accepts a limited amount of them. Without the limit they would use up the reserve down to
+/// `floor`, where nothing is accepted.
 #[derive(Debug, Default)]
 pub struct ReserveUse {
     taken_bytes: u64,
@@ -58,7 +60,7 @@ pub struct ReserveUse {
 impl ReserveUse {
     const BYTES_MAX: u64 = 8 << 20;
 
-    /// Whether the follower takes a request that has this many bytes of ordinary entries in it.
+    /// Whether the follower accepts a request that has this many bytes of ordinary entries in it.
     pub fn takes(&mut self, space_level: SpaceLevel, ordinary_bytes: u64) -> bool {
         if space_level < SpaceLevel::Reserve {
             self.taken_bytes = 0;
@@ -81,7 +83,7 @@ pub struct SpaceThresholds {
 }
 
 impl SpaceThresholds {
-    /// Computes the configured thresholds for a disk of this size, or says what is wrong with them there.
+    /// Computes the configured thresholds for a disk of this size, or returns why they are invalid for it.
     pub fn of(thresholds: &config::SpaceThresholds, total_bytes: u64) -> Result<SpaceThresholds, String> {
         let list = [
             ("space-low", thresholds.low),
@@ -118,8 +120,8 @@ impl SpaceThresholds {
         self.bytes[0]
     }
 
-    /// The level at this much free space, if the level was `before`. Ordinary entries must also leave `kept_free` bytes,
-    /// so that much more must be free above the first threshold, and above no other.
+    /// The level at this much free space, if the level was `before`. `kept_free`, the space for checkpoints, is added
+    /// to the first threshold only, because only ordinary entries must leave it free.
     pub fn evaluate(&self, free_bytes: u64, kept_free: u64, before: SpaceLevel) -> SpaceLevel {
         let mut thresholds = *self;
         thresholds.bytes[0] = thresholds.bytes[0].saturating_add(kept_free);
@@ -173,7 +175,7 @@ mod tests {
             (1100, SpaceLevel::Low, SpaceLevel::Ok),
             (699, SpaceLevel::Low, SpaceLevel::Urgent),
             (0, SpaceLevel::Ok, SpaceLevel::Floor),
-            // All the way up at once, but only as far as the margins allow.
+            // The level can improve by several steps at once, but only as far as the margins allow.
             (720, SpaceLevel::Floor, SpaceLevel::Urgent),
             (770, SpaceLevel::Floor, SpaceLevel::Low),
             (5000, SpaceLevel::Floor, SpaceLevel::Ok),
@@ -221,7 +223,7 @@ mod tests {
             (SpaceLevel::Reserve, 0, true),
             (SpaceLevel::Floor, 0, false),
             (SpaceLevel::Reserve, 1, false),
-            // The level was left in between.
+            // The disk has left the `reserve` level in between, which resets the count.
             (SpaceLevel::Urgent, 1, true),
             (SpaceLevel::Reserve, 8 * MIB + 1, false),
             (SpaceLevel::Reserve, 8 * MIB, true),

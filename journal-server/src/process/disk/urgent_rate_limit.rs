@@ -1,7 +1,7 @@
 //! Rate limit for urgent entries while ordinary entries are refused for lack of disk space (a token bucket).
 //!
-//! Pure. Urgent entries are those that lead out of a full disk: deletes, compactions, checkpoints, and the status
-//! reports of the adapters that make them. They are few and small. A client that marks everything as urgent must not
+//! Pure. Urgent entries are those needed to recover from a full disk: deletes, compactions, checkpoints, and the status
+//! reports of the adapters that propose them. They are few and small. A client that marks everything as urgent must not
 //! fill the reserve, so urgent entries are paid from an allowance that grows with time. While ordinary entries are
 //! admitted, too, nothing is paid, because urgency then has no effect.
 
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Growth of the allowance, in bytes per second. Enough for a status report a second of every adapter, and for deletes
-/// as fast as a compaction can follow them.
+/// Growth of the allowance, in bytes per second. Enough for one status report per second from every adapter, and for
+/// deletes as fast as a compaction can follow them.
 pub const BYTES_PER_SECOND: u64 = 1 << 20;
 /// Largest allowance, in bytes. It is smaller than the least distance between two thresholds, so a burst cannot cross a
 /// level.
@@ -22,7 +22,7 @@ const ENTRY_OVERHEAD: u64 = 256;
 #[derive(Debug, Clone, Copy)]
 pub struct UrgentRateLimit {
     bytes: u64,
-    /// The time up to which growth is contained in `bytes`.
+    /// The time up to which `bytes` has been refilled.
     at: Instant,
 }
 
@@ -54,7 +54,7 @@ impl UrgentRateLimit {
             (self.bytes, self.at) = (BYTES_MAX, now);
             return;
         }
-        // The rest that is less than a byte stays in the time that is not counted yet.
+        // Advance `at` only by the time that produced whole bytes, so that fractions of a byte are not lost.
         let counted = (grown * NANOS).div_ceil(u128::from(BYTES_PER_SECOND));
         self.bytes = (self.bytes + grown as u64).min(BYTES_MAX);
         self.at += Duration::from_nanos(counted as u64);
