@@ -1,4 +1,4 @@
-//! What followers acknowledged to a leader, by which it finds out that one of them has lost entries.
+//! Records what followers acknowledged to a leader, so that the leader can detect that a follower has lost entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub struct Acknowledged {
 #[derive(Debug, Default, Clone)]
 struct Follower {
     /// The term in which `last` was acknowledged. Only the current leadership counts, because a leader in between may
-    /// have truncated what was acknowledged to an earlier one.
+    /// have truncated what was acknowledged to an earlier leadership.
     term: u64,
     last: Option<journal_log::LogId>,
     fenced: bool,
@@ -40,7 +40,7 @@ impl Acknowledged {
         record.last = record.last.max(Some(upto));
     }
 
-    /// Whether a follower that shows `last` has lost what it acknowledged in `term`.
+    /// Whether a follower whose log ends at `last` has lost what it acknowledged in `term`.
     pub(super) fn has_lost(&self, follower: u64, term: u64, last: Option<journal_log::LogId>) -> bool {
         let mut inner = self.inner.lock();
         let record = inner.entry(follower).or_default();
@@ -55,8 +55,8 @@ impl Acknowledged {
         self.inner.lock().get(&follower).filter(|record| record.term == term)?.last
     }
 
-    /// All followers that were found here to have lost entries. Forgets those that have left the cluster, because
-    /// they may be added again.
+    /// All followers whose loss of entries this node has detected. Forgets followers that have left the cluster,
+    /// because they may be added again.
     pub fn found_out(&self) -> Vec<u64> {
         let mut inner = self.inner.lock();
         inner.retain(|node, _| !self.everywhere.has_left(*node));
@@ -94,8 +94,8 @@ mod tests {
         assert!(!acknowledged.has_lost(2, 4, at(10)) && !acknowledged.has_lost(2, 4, at(12)));
         assert!(!acknowledged.is_fenced(2));
         assert!(acknowledged.has_lost(2, 4, at(9)));
-        // It stays fenced when its log has grown again, because it may have voted for a candidate without the lost
-        // entries.
+        // The follower stays fenced when its log has grown again, because it may have voted for a candidate without the
+        // lost entries.
         assert!(acknowledged.has_lost(2, 4, at(12)) && acknowledged.is_fenced(2));
         assert!(!acknowledged.is_fenced(3));
     }

@@ -41,8 +41,8 @@ impl LeaderClaim<'_> {
             .filter(|id| !self.acknowledged.is_fenced(*id))
             .filter_map(|id| Some((id, status.nodes.get(&id)?.address.as_str())))
             .map(async |(id, address)| {
-                // Read before the question is sent, because the answer need not show what the voter acknowledges
-                // afterwards.
+                // Read before the question is sent, because the answer may not include entries that the voter
+                // acknowledges afterwards.
                 let acknowledged = self.acknowledged.last_of(id, status.term);
                 (id, acknowledged, self.ask(id, address).await)
             })
@@ -78,8 +78,8 @@ fn is_majority(configs: &[BTreeSet<u64>], with_us: &BTreeSet<u64>) -> bool {
 }
 
 impl super::Replica {
-    /// A voter's answer. Reads the end of the log before the vote, because otherwise a later leader's truncation
-    /// could show without that leader's term.
+    /// A voter's answer. Reads the end of the log before the vote, because otherwise a later leader's truncation could
+    /// be reported without that leader's term.
     pub fn confirm(&self) -> peer::ConfirmReply {
         let last = self.log.written().map(|id| peer::LogId { term: id.term, position: id.position });
         peer::ConfirmReply { term: self.log.vote().map_or(0, |vote| vote.term), last }

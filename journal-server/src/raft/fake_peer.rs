@@ -22,7 +22,7 @@ use crate::identity::ClusterId;
 pub struct FakePeer {
     counts: Arc<Counts>,
     promised: Arc<Mutex<Option<peer::ConfirmReply>>>,
-    /// Each replication stream takes one permit before it shows the follower's log.
+    /// Each replication stream takes one permit before it reports the end of the follower's log.
     pub showings: Arc<Semaphore>,
 }
 
@@ -49,7 +49,7 @@ impl FakePeer {
         address
     }
 
-    /// Sets the term and the end of the log that this peer shows, in confirmations and on replication streams.
+    /// Sets the term and the end of the log that this peer reports, in confirmations and on replication streams.
     pub fn promise(&self, promised: peer::ConfirmReply) {
         *self.promised.lock() = Some(promised);
     }

@@ -1,21 +1,21 @@
 //! Fencing: nodes that hold less than they once acknowledged take no part in elections.
 //!
 //! **Why.** An entry is acknowledged once a majority holds it, and a later leader needs the votes of a majority. The
-//! two majorities share at least one node, and that node votes for no candidate that lacks the entry. A node that
-//! lost the entry would vote for such a candidate. It may have lost a vote, too, and would then vote twice in the
-//! same term. Therefore no node requests a vote from a fenced node or grants it one, and the fenced node itself does
-//! neither. Each vote has two sides, and it is enough that one of them knows of the fencing: from the node that
-//! detected the loss, which tells the fenced node within a second, or from the catalogue.
+//! two majorities share at least one node, and that node votes for no candidate that lacks the entry. A node that lost
+//! the entry would vote for such a candidate. It may have lost a vote, too, and would then vote twice in the same term.
+//! Therefore no node requests a vote from a fenced node or grants it one, and the fenced node itself does neither. It
+//! is enough that either the candidate or the voter knows of the fencing. A node learns of it from the catalogue, or
+//! from the node that detected the loss, which notifies the fenced node within a second.
 //!
 //! **Fencing prevents no useful election.** No leader replicates entries to a fenced node any more, so a leader that
 //! needed its vote could commit nothing. Where the other nodes are no majority without it, committed entries may be
-//! lost for good, and an operator has to decide.
+//! lost permanently, and an operator has to decide.
 //!
-//! **No healthy node stays fenced.** A replacement has a new id. A node that was removed, and added again with its
-//! old directory, became a voter again by entries that come after the one that removed it from the fenced list. A
-//! node that holds those later entries has been told that the earlier one is committed, and applies it at every
-//! start. A node that detected the loss forgets it once the other one has left the cluster. And a node ignores a
-//! report from a node that has applied less of the catalogue than itself.
+//! **No healthy node stays fenced.** A replacement has a new id. A node that was removed, and added again with its old
+//! directory, is first taken off the fenced list by one entry, and then made a voter again by later entries. Any node
+//! that holds those later entries knows that the first one is committed, and applies it at every start. A node that
+//! detected the loss forgets it once the fenced node has left the cluster. And a node ignores a report from a node that
+//! has applied less of the catalogue than itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

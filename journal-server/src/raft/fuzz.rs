@@ -1,15 +1,15 @@
 //! Entry points for fuzzers that act as peers of a node. Not a part of the node; `chaos/fuzz/` and `tests/fuzz/` call
 //! it.
 //!
-//! A message from a peer is refused or translated for openraft, and a translated message reads back as it was sent.
-//! Nothing that a wire can carry may panic here.
+//! A message from a peer is refused or translated for openraft, and a translated message reads back as it was sent. No
+//! bytes from the network may cause a panic here.
 
 use journal_log::WriterTable;
 use proto::peer;
 
 use super::{state_machine, types};
 
-/// The entries of a request, as they would reach openraft and go on to other nodes.
+/// The entries of a request, as they would reach openraft and be forwarded to other nodes.
 pub fn entries(entries: Vec<peer::LogEntry>, writers: Vec<String>) {
     let writers: WriterTable = writers.into_iter().collect();
     for message in entries {

@@ -29,10 +29,10 @@ pub trait ReplicationAdmission: Send + Sync + 'static {
 }
 
 impl Replica {
-    /// Serves one replication stream. The first message shows which entries are durable here.
+    /// Serves one replication stream. The first message reports which entries are durable here.
     ///
     /// The vote and the entries reach openraft in the order of the stream, and the replies keep that order. A request
-    /// without room ends the stream before openraft sees it.
+    /// for which there is no disk space ends the stream before openraft sees it.
     pub fn replicate<S>(
         self: &Arc<Self>,
         requests: S,
@@ -41,8 +41,9 @@ impl Replica {
     where
         S: Stream<Item = Result<peer::AppendEntries, tonic::Status>> + Send + Unpin + 'static,
     {
-        // This shows what a crash would leave now. `Log::durable` already reflects truncations and snapshots that are
-        // still to be written: while a snapshot is being written it is empty, which would look like a loss.
+        // Report the log as a crash would leave it now. `Log::durable` is unsuitable, because it already reflects
+        // truncations and snapshots that are still to be written: while a snapshot is being written it is empty, which
+        // would look like a loss.
         let peer::ConfirmReply { term, last } = self.confirm();
         let opened = peer::AppendEntriesReply { term, outcome: Some(Outcome::Opened(peer::Opened { last })) };
 
@@ -59,7 +60,7 @@ impl Replica {
                     Ok(()) => match request_in(group, request) {
                         Ok(request) => {
                             contact.note(&request, Instant::now());
-                            // openraft already has the requests before this one, and their replies make room in the
+                            // openraft already has the requests before this one, and their replies free space in the
                             // channel.
                             let _ = terms.send(types::segment_vote(&request.vote).term).await;
                             return Some((request, (requests, early_end)));
@@ -151,8 +152,8 @@ impl Replica {
         Ok(request)
     }
 
-    /// Refuses a snapshot that no leader sends. openraft asserts that none arrives, and the state machine makes the
-    /// state that it accepts durable, so a bad one would be back at every start.
+    /// Refuses a snapshot that no correct leader sends. openraft asserts that no such snapshot arrives. Also, the state
+    /// machine makes an accepted snapshot durable, so a bad one would be loaded again at every start.
     fn check_snapshot(&self, vote: &types::Vote, at: journal_log::LogId, state: &[u8]) -> Result<(), Malformed> {
         let mark = self.progress.get();
         if at.term > types::segment_vote(vote).term || (at.term > mark.tail_term && at.position < mark.tail) {
@@ -168,16 +169,16 @@ impl Replica {
         Ok(())
     }
 
-    /// Removes entries that contradict a snapshot at `at` although they lie below it: entries of a later term than
-    /// the snapshot's end, which a deposed leader wrote. openraft removes them only if they reach up to the
-    /// snapshot's position. Otherwise it takes its own log for the newer one (and stops, where its assertions are
+    /// Removes entries that contradict a snapshot at `at` although they lie below it: entries of a later term than the
+    /// snapshot's end, which a deposed leader wrote. openraft removes them only if they reach up to the snapshot's
+    /// position. Otherwise it considers its own log newer than the snapshot (and stops, where its assertions are
     /// compiled in).
     async fn remove_conflicts(&self, vote: types::Vote, at: journal_log::LogId) -> Result<(), String> {
         let bounds = self.log.term_bounds();
         let Some(first) = bounds.iter().find(|id| id.term > at.term && id.position <= at.position) else {
             return Ok(());
         };
-        // No leader of this snapshot has that entry, so a probe there finds the conflict.
+        // The leader that sent this snapshot does not have that entry, so a probe there finds the conflict.
         let prev = journal_log::LogId { term: at.term, position: first.position };
         let probe = AppendEntriesRequest {
             vote,
@@ -214,8 +215,8 @@ fn leader_in(vote: Option<peer::Vote>) -> Result<types::Vote, Malformed> {
     }
 }
 
-/// Refuses entries that no log holds in this order, because the log would refuse them after openraft has taken them,
-/// and that stops this replica.
+/// Refuses entries in an order that no valid log has. Otherwise the log would refuse them after openraft has accepted
+/// them, which stops this replica.
 fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malformed> {
     let mut last = request.prev_log_id.as_ref().map(types::segment_id);
     let term_max = types::segment_vote(&request.vote).term;
@@ -473,7 +474,8 @@ mod tests {
         replica.log().close();
     }
 
-    /// openraft takes its own log for the newer one, and asserts that this never happens.
+    /// Without the removal of these entries, openraft considers its own log newer than the snapshot, and fails an
+    /// assertion.
     #[tokio::test]
     async fn a_snapshot_replaces_entries_of_a_deposed_leader() {
         let (replica, _) = follower(&FaultDisk::new(7)).await;

@@ -1,6 +1,6 @@
 //! Leader contact: when a group's leader last contacted this node, and what this node should hold by now. Only this
-//! tells whether a follower is up to date, because the vote on its disk may name a leader that is long gone, and its
-//! own log does not show what is missing.
+//! contact shows whether a follower is up to date, because the vote on its disk may name a leader that is long gone,
+//! and its own log does not show what is missing.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ const INITIAL_SHARE: u32 = 4;
 /// Contact with the leader of one group, as this node observes it.
 #[derive(Debug)]
 pub(super) struct LeaderContact {
-    /// Without a request for this long, the leader counts as silent. A follower may take this long, and up to twice
-    /// as long, to receive what the leader reports as committed.
+    /// Without a request for this long, the leader counts as silent. A follower has between one and two timeouts to
+    /// receive the entries that the leader reports as committed.
     timeout: Duration,
     last: Mutex<Option<LastContact>>,
 }
@@ -33,8 +33,8 @@ struct LastContact {
     term: u64,
     /// The committed tail, as the leader last reported it.
     tail: u64,
-    /// The tail that this node should hold by now. In the initial phase it is the latest tail reported, afterwards one
-    /// that was reported one to two times `timeout` ago.
+    /// The tail that this node should hold by now. In the initial phase it is the latest tail reported, afterwards the
+    /// tail that was reported between one and two timeouts ago.
     due: u64,
     /// The tail that is due next, and when the leader reported it.
     next: (u64, Instant),

@@ -4,8 +4,8 @@
 //! nothing here blocks: appends, truncations, purges and hints are queued, and only a vote is waited
 //! for. Entries are readable from the ring as soon as `append` returns.
 //!
-//! `save_committed` is the journal's commit hook: it moves the mark that tail streams follow, before
-//! openraft does anything else with a commit.
+//! `save_committed` is the journal's commit hook: it advances the watermark that tail streams follow, before openraft
+//! does anything else with a commit.
 
 use std::fmt::Debug;
 use std::io;
@@ -25,7 +25,7 @@ use journal_log::{Log, LogId as SegmentId};
 
 /// Limits the entries in one replication request, in bytes. A larger entry travels alone.
 pub const REPLICATE_BYTES_MAX: usize = 1 << 20;
-/// Limits what apply and openraft's own scans read at once, in bytes.
+/// Limits the bytes that are read at once to apply entries, or for openraft's own scans.
 const SCAN_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ impl LogStore {
     }
 
     /// A log that has failed accepts nothing more, so it does not hold what Raft believes it does. Raft must learn of
-    /// that before it goes on, because it would report entries as committed that are not there, and readers would see
+    /// that before it continues, because it would report entries as committed that are not there, and readers would see
     /// the old entries in their place.
     fn check(&self) -> io::Result<()> {
         match self.log.failed() {
@@ -109,8 +109,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     /// Entries to replicate; no entries if they were purged meanwhile. Only a replication stream that openraft has
-    /// closed still asks for those, because a purge waits for all others. Such a stream ends by itself, while an
-    /// error would count as a failed disk and stop this replica.
+    /// closed can still ask for purged entries, because a purge waits for all open streams. Such a stream ends by
+    /// itself, while an error would count as a failed disk and stop this replica.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         match self.read(start, end, REPLICATE_BYTES_MAX).await {
             Err(_) if start < self.log.first_position() => Ok(Vec::new()),
@@ -119,7 +119,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
-        // The last log id of each term in the range: known without reading.
+        // The last log id of each term in the range, which is known without reading the disk.
         let (first, last) = (types::segment_id(range.start()), types::segment_id(range.end()));
         let bounds = self.log.term_bounds();
         let inside = |begin: &&SegmentId| begin.position > first.position && begin.position <= last.position;
@@ -145,8 +145,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    /// Waits until the vote is durable, and with it everything appended before: openraft takes the
-    /// end of this call as proof that all earlier entries are flushed.
+    /// Waits until the vote is durable, and with it everything appended before: openraft treats the return of this call
+    /// as proof that all earlier entries are flushed.
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
         let vote = types::segment_vote(vote);
@@ -263,7 +263,7 @@ mod tests {
 
         disk.fail(journal_log::disk::fault::Fault::eio(journal_log::disk::fault::Op::Write, 0));
         append(vec![entry(1, 3)]).await.unwrap_err();
-        // A new leader has other entries at 1 and 2. The log cannot follow, and still holds the old ones.
+        // A new leader has other entries at 1 and 2. The log fails to truncate, and still holds the old entries.
         store.truncate_after(Some(types::log_id(SegmentId::new(1, 0)))).await.unwrap_err();
         assert_eq!(log.log_id_at(2), Some(SegmentId::new(1, 2)));
         store.save_committed(Some(types::log_id(SegmentId::new(2, 2)))).await.unwrap_err();
@@ -327,7 +327,7 @@ mod tests {
         let mut reader = store.clone();
         let mut applied = std::pin::pin!(reader.entries_stream(0..10).await);
         applied.next().await.unwrap().unwrap();
-        // Of the others, only those that are in memory already can still be applied.
+        // Of the remaining entries, only those that are in memory already can still be applied.
         store.purge(types::log_id(SegmentId::new(1, 9))).await.unwrap();
         let ahead = applied.take_while(|entry| std::future::ready(entry.is_ok())).count().await;
         assert!(ahead < 4, "{ahead} more entries were in memory");

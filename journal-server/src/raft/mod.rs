@@ -1,8 +1,8 @@
 //! Raft: the only module that names openraft. All other code uses a [`Replica`].
 //!
-//! openraft decides; this folder gives it a log (`log_store`, over `journal-log`), a state machine
-//! (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a runtime. Its
-//! defaults are wrong for us in many places; `docs/TESTING.md` lists the traps and their tests.
+//! openraft runs the protocol; this module gives it a log (`log_store`, over `journal-log`), a state machine
+//! (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a runtime. Its defaults are wrong
+//! for us in many places; `docs/TESTING.md` lists the traps and their tests.
 
 mod acknowledged;
 mod confirm;
@@ -242,7 +242,7 @@ impl Replica {
             timeout: self.election_timeout,
         };
         claim.confirm(&status, || self.log.vote().map_or(0, |vote| vote.term)).await?;
-        // Read the tail again, because a follower may have shown a higher one meanwhile, and tails must never go
+        // Read the tail again, because a follower may have reported a higher one meanwhile, and tails must never go
         // back.
         match self.progress.get() {
             mark if mark.tail_term == status.term => Ok(mark.tail),
@@ -324,13 +324,14 @@ impl Replica {
         let tail = self.progress.get().tail;
         let caught_up = status.matched.iter().filter(|(_, matched)| lacks_little(&self.log, **matched + 1, tail));
         let caught_up = caught_up.map(|(id, _)| *id);
-        // A node that held the whole log before it died may never vote again, so it must answer, too.
+        // A node that held the whole log before it died may never vote again, so a node counts as caught up only if it
+        // also answers.
         let answering = self.answering();
         let caught_up = caught_up.filter(|node| answering.contains(node)).chain([self.node]).collect();
         GroupView { configs: status.configs, nodes: status.nodes, caught_up, answering }
     }
 
-    /// The nodes that have answered this leader lately.
+    /// The nodes that have answered this leader recently.
     fn answering(&self) -> BTreeSet<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -391,12 +392,12 @@ impl Replica {
     }
 }
 
-/// A learner that lacks no more than this of the leader's log, in entries and in bytes, counts as caught up, because
-/// the rest arrives while it is voted in. The bytes are twice what may be in flight to it.
+/// A learner counts as caught up if it lags behind the leader's log by no more than this, in entries and in bytes,
+/// because the rest arrives while it is promoted. The byte limit is twice what may be in flight to the learner.
 const CAUGHT_UP_LAG: u64 = 4096;
 const CAUGHT_UP_BYTES: usize = 8 << 20;
 
-/// Whether `[from, tail)` is within these limits. Entries that have left the leader's memory count as too many.
+/// Whether `[from, tail)` is within these limits. False if some of the entries are no longer in the leader's memory.
 fn lacks_little(log: &Log, from: u64, tail: u64) -> bool {
     let lag = tail.saturating_sub(from);
     let cached = || log.read_cached(from, tail, CAUGHT_UP_BYTES).map_or(0, |entries| entries.len() as u64);
@@ -419,7 +420,7 @@ impl ReplicaStatusWatch {
 pub enum CommandError {
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// It may have been carried out.
+    /// The command may have been carried out.
     #[error("outcome unknown: {0}")]
     Unknown(String),
 }
@@ -468,9 +469,9 @@ fn command_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
     }
 }
 
-/// Every setting whose default is wrong for us, and why it is what it is.
+/// Overrides every openraft setting whose default is wrong for this server, each with its reason.
 fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
-    // Due a little before the tick that is meant, which may come a little early or late.
+    // Make a heartbeat due slightly before its tick, because the tick may come a little early or late.
     let heartbeat = timing.heartbeat_ms - crate::config::TICK.as_millis() as u64 / 5;
     let config = openraft::Config {
         cluster_name: format!("journal-{group}"),
@@ -479,8 +480,9 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
         election_timeout_max: timing.election_ms_max,
         // Replication proves a leader alive as well as a heartbeat does.
         heartbeat_min_interval: Some(heartbeat),
-        // An old leader's heartbeats block elections in a partial partition otherwise. Its silence must
-        // hold a follower's lease, its election timeout, and the tick at which that is seen.
+        // Without this, the heartbeats of a leader that lost its quorum block elections in a partial partition. The
+        // leader must stay silent for a follower's lease, plus its election timeout, plus the tick at which the
+        // follower notices the timeout.
         quorum_loss_probe_interval: Some(timing.election_ms_max * 5 / 2),
         // A node that was cut off must not depose the leader when it returns.
         enable_pre_vote: Some(true),
@@ -492,7 +494,7 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        // By bytes, in the log store.
+        // The log store also limits each request by bytes.
         max_payload_entries: 4096,
         backoff: "10ms 20ms ...500ms".to_owned(),
         ..openraft::Config::default()

@@ -1,9 +1,9 @@
 //! openraft's network, outgoing: replication is pipelined on the bulk connection, with a window for flow control;
 //! everything else uses the control stream.
 //!
-//! Fencing: a follower that shows less than it acknowledged under this leadership has lost entries that may have been
-//! committed because of its acknowledgement. This leader logs an error, fences the follower, and never sends it
-//! anything again, because feeding it would hide the loss.
+//! Fencing: a follower whose log holds less than it acknowledged under this leadership has lost entries that may have
+//! been committed because of its acknowledgement. This leader logs an error, fences the follower, and never sends it
+//! anything again, because replicating to it would hide the loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,8 +40,8 @@ const PIPELINE: usize = 4;
 /// Limits how long a stream with requests in flight may go without a reply before it is given up, because openraft
 /// would wait for ever. Limits the opening of a stream, too.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a commit index without entries waits for entries to travel with. The timer rounds this up to its next
-/// step, which takes half a millisecond on average.
+/// How long a commit index without entries is delayed, so that it can be sent together with entries. The timer rounds
+/// this up to its next step, which takes half a millisecond on average.
 const COMMIT_LINGER: Duration = Duration::from_micros(1);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -64,13 +64,14 @@ impl MemberConnections {
 /// Makes the networks of one group.
 pub struct Network {
     pub group: u64,
-    /// Read for this node's own vote, because its term is that of the leadership.
+    /// Used to read this node's own vote, whose term is the term of the leadership.
     pub log: Log,
     pub peers: Arc<Peers>,
     pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<Acknowledged>,
-    /// Receives every follower that is found to have lost entries, to be recorded in the catalogue. Bounded and
-    /// lossy, because the membership reconciler also repeats [`Acknowledged::found_out`] until the catalogue has it.
+    /// Receives every follower that is found to have lost entries, to be recorded in the catalogue. The channel is
+    /// bounded and may drop reports, because the membership reconciler also reports [`Acknowledged::found_out`]
+    /// repeatedly until the catalogue lists those nodes.
     pub lost: mpsc::Sender<u64>,
 }
 
@@ -267,9 +268,9 @@ impl Link {
 
     /// Opens a replication stream and feeds it, at most [`PIPELINE`] requests ahead of the replies.
     ///
-    /// Nothing is sent before the follower has shown its log, because every request keeps the follower from calling
-    /// an election: a leader that receives no replies would stop the journal with every stream that it tries to open
-    /// again. And a follower that has lost entries is sent nothing at all.
+    /// Nothing is sent before the follower has reported the end of its log, because every request keeps the follower
+    /// from calling an election. Otherwise a leader that can send but not receive would block elections each time it
+    /// reopens the stream. Also, a follower that has lost entries is sent nothing at all.
     async fn replicate<'s, S>(&'s mut self, mut input: S) -> Rpc<AppendResults<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -288,7 +289,7 @@ impl Link {
             })
         };
         // The connection polls for requests even if their replies are not awaited any more. The requests of a stream
-        // that was given up would wait for ever, and take what openraft provides for the next stream.
+        // that was given up would wait for ever, and consume the requests that openraft provides for the next stream.
         let given_up = CancellationToken::new();
         let requests = requests.take_until(given_up.clone().cancelled_owned());
         let given_up = given_up.drop_guard();
@@ -326,8 +327,8 @@ impl Link {
                 window.free.add_permits(1);
                 Some(given_up)
             } else {
-                // The requests end before openraft has this result, because it may then purge the entries that
-                // the next request would read.
+                // End the request stream before openraft gets this result, because openraft may then purge the entries
+                // that the next request would read.
                 drop(given_up);
                 None
             };
@@ -336,13 +337,13 @@ impl Link {
         Ok(results.boxed())
     }
 
-    /// The first message of a stream shows the follower's log.
+    /// Handles the first message of a stream, which reports the end of the follower's log.
     fn take_opening(&self, reply: Option<peer::AppendEntriesReply>) -> Rpc<()> {
         let its_term = reply.as_ref().map_or(0, |reply| reply.term);
         let Some(append_entries_reply::Outcome::Opened(opened)) = reply.and_then(|reply| reply.outcome) else {
             return Err(unreachable("the stream does not begin with what the follower holds"));
         };
-        // A later leader may have truncated what the follower acknowledged to this one, which is no loss.
+        // A later leader may have truncated what the follower acknowledged to this leader, which is not a loss.
         if its_term > self.own_term() {
             return Err(unreachable(format!("it knows of term {its_term}")));
         }
@@ -443,8 +444,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
     }
 
     /// Skips a request without entries if the next one follows at once, because such a request only reports a commit
-    /// index, and so does the next one. openraft takes the reply to a later request as one to all before it, because
-    /// it ends at the same entry or a later one.
+    /// index, and so does the next one. openraft treats the reply to a later request as a reply to all earlier ones,
+    /// because the later request ends at the same entry or beyond it.
     async fn superseded(&mut self, mut request: AppendEntriesRequest<TypeConfig>) -> AppendEntriesRequest<TypeConfig> {
         while request.entries.is_empty() {
             match tokio::time::timeout(COMMIT_LINGER, self.input.next()).await {
@@ -504,7 +505,7 @@ mod tests {
         let sent: Vec<u64> = std::iter::from_fn(&mut taken).collect();
         assert_eq!(sent, (1..=PIPELINE as u64).collect::<Vec<_>>());
         const { assert!(PIPELINE > 1, "one at a time is what openraft does by itself") };
-        // Each reply lets one more request out.
+        // Each reply allows one more request.
         window.free.add_permits(1);
         assert_eq!((taken(), taken()), (Some(PIPELINE as u64 + 1), None));
     }

@@ -1,4 +1,4 @@
-//! The outcomes of one append stream, in the order in which its entries came.
+//! The outcomes of one append stream, in the order in which its entries arrived.
 //!
 //! Raft settles entries from its own task, nearly always in order. The stream's task takes whole runs of settled
 //! outcomes and answers each run with one message. It shares [`AppendOutcomes`] with the responders of its entries.
@@ -121,7 +121,8 @@ impl AppendOutcomes {
         self.slots.lock().pending.is_empty()
     }
 
-    /// When what can be taken now, or was taken last, began to be settled.
+    /// When the front of the queue was last settled. This is when the outcomes that can be taken now, or were taken
+    /// last, first became available.
     pub fn settled(&self) -> Option<Instant> {
         self.slots.lock().settled
     }

@@ -1,6 +1,6 @@
 //! The connections to the other nodes: per peer one for bulk traffic and one for control messages, shared by all
-//! groups. openraft opens a stream for every heartbeat; here the control messages of all groups share two long-lived
-//! streams per peer instead, one of them for votes.
+//! groups. openraft would open a stream for every heartbeat; here the control messages of all groups share two
+//! long-lived streams per peer instead, one of them for votes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,8 +41,8 @@ impl SenderIdentity {
     }
 }
 
-/// Limits the calls that wait for one control stream of a peer. Many, because at a tick all groups send their
-/// heartbeats at once.
+/// Limits the calls that wait for one control stream of a peer. The limit is high because at a tick all groups send
+/// their heartbeats at once.
 const CONTROL_QUEUE: usize = 1024;
 /// Limits how long opening a control stream may take. The next call tries again.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -188,8 +188,8 @@ impl ControlTask {
             for (_, reply) in std::mem::take(&mut waiting) {
                 answer(reply, Err(why.clone()));
             }
-            // Calls that queued up while the stream could not be opened are stale. They fail, so that their callers
-            // go on.
+            // Calls that queued up while the stream could not be opened are stale. They fail, so that their callers can
+            // continue.
             while let Ok(call) = self.calls.try_recv() {
                 answer(call.reply, Err(why.clone()));
             }
@@ -244,7 +244,7 @@ impl ControlTask {
     }
 }
 
-/// A caller that stopped waiting is no error.
+/// Sends the reply. It is not an error if the caller has stopped waiting.
 fn answer<T>(reply: oneshot::Sender<T>, value: T) {
     let _ = reply.send(value);
 }

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use journal_log::LogId;
 
-/// What a reader may see.
+/// The positions that bound what a reader may see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
     /// One past the last committed position: the tail as this node knows it.

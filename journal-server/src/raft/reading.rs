@@ -1,5 +1,6 @@
-//! Reads a group's log for Raft and for tail streams, which must not see its holes. A read that meets damage waits for
-//! the repair beneath it; one that the disk refuses is retried with backoff, because an error here ends the replica.
+//! Reads a group's log for Raft and for tail streams, which must not see its holes. A read that meets damage waits
+//! until the hole is repaired. A read that fails with an I/O error is retried with backoff, because an error here stops
+//! the replica.
 
 use std::io;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use journal_log::{Error, Log, LogEntry};
 /// How long a read waits for a hole to be filled, or for the disk to answer again, before it fails and the group stops.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause before a failed read is retried: it doubles from the first to the second. A path that fails over, or a
-/// volume that is attached again, refuses reads for a moment.
+/// First and longest pause before a failed read is retried. The pause doubles with each attempt. Reads can fail for a
+/// moment while a storage path fails over or a volume is reattached.
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
@@ -31,7 +32,7 @@ pub async fn read(log: &Log, offload: Offload, from: u64, to: u64, max_bytes: us
         match offload.run(move || Ok(reader.read_blocking(from, to, max_bytes))).await? {
             Err(Error::Damaged { hole }) => {
                 let filled = async {
-                    // A hole that was filled meanwhile has changed nothing since.
+                    // If the hole was filled meanwhile, do not wait, because no further change may come.
                     let still =
                         log.holes().iter().any(|open| (open.segment, open.offset) == (hole.segment, hole.offset));
                     !still || holes.changed().await.is_ok()
@@ -40,7 +41,7 @@ pub async fn read(log: &Log, offload: Offload, from: u64, to: u64, max_bytes: us
                     return Err(Error::Damaged { hole }.into());
                 }
             }
-            // `Invalid`: bytes from before a repair.
+            // `Invalid` means that the read saw bytes from before a repair.
             Err(Error::Io { .. } | Error::Invalid { .. }) if Instant::now() + pause < deadline => {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(RETRY_MAX);

@@ -1,9 +1,9 @@
 //! openraft's runtime: tokio, with randomness that a simulation can seed, and with sleeps that suit
 //! many groups in one process.
 //!
-//! Election timeouts are the only randomness of Raft. They are drawn from a generator of the thread,
-//! seeded once: from the operating system in production, from the simulation's seed there. The
-//! simulation runs every node on one thread, so one seed decides everything.
+//! Election timeouts are the only randomness of Raft. They are drawn from a thread-local generator that is seeded once:
+//! from the operating system in production, and from the simulation's seed in a simulation. The simulation runs every
+//! node on one thread, so one seed decides everything.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -39,9 +39,9 @@ fn next_seed() -> u64 {
     z ^ (z >> 31)
 }
 
-/// How long a candidate waits for a vote. A vote is written to disk before it is granted, and disks may be slow, all
-/// of them at once. A late vote still counts as long as the candidate has not begun another campaign. That takes a
-/// majority of pre-votes, and a node that is busy writing a vote answers those only afterwards.
+/// How long a candidate waits for a vote. A vote is written to disk before it is granted, and disks may be slow, all of
+/// them at once. A late vote still counts as long as the candidate has not begun another campaign. Another campaign
+/// needs a majority of pre-votes, and a node answers a pre-vote only after it has finished writing its vote.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A sleep until a moment at least this far ahead is a tick, and is aligned to the grid. Other sleeps are not.
 const TICK_MIN: Duration = Duration::from_millis(2);
@@ -59,9 +59,9 @@ thread_local! {
     static GRID: Cell<Grid> = const { Cell::new(Grid::Unset) };
 }
 
-/// The first point of the grid at or after `deadline`. Every group draws the phase of its ticks by itself. On one
-/// grid they fall together, so that a process with many groups wakes once for all of them and their heartbeats travel
-/// in one write. The grid begins when it is first used, so that nodes stay out of step with each other.
+/// The first point of the grid at or after `deadline`. Every group would tick at its own random phase. On a common grid
+/// the ticks coincide, so that a process with many groups wakes once for all of them and their heartbeats travel in one
+/// write. The grid begins when it is first used, so that nodes stay out of step with each other.
 fn on_grid(deadline: Instant) -> Instant {
     let began = match GRID.get() {
         Grid::Off => return deadline,
@@ -77,8 +77,9 @@ fn on_grid(deadline: Instant) -> Instant {
 }
 
 /// A sleep that never ends early, because a caller that computes its next deadline from the clock would spin. A pause
-/// too short for a timer yields a few times, which takes about as long, before it uses the timer: openraft pauses for
-/// a microsecond between two completions of the disk, and a timer would make it a millisecond.
+/// too short for a timer yields a few times, which takes about as long as the pause, before it uses the timer. This
+/// matters because openraft pauses for a microsecond between two completions of the disk, and a timer would make it a
+/// millisecond.
 #[derive(Debug)]
 pub enum Sleep {
     Timer(Pin<Box<tokio::time::Sleep>>),
@@ -148,9 +149,9 @@ impl AsyncRuntime for Runtime {
     }
 
     /// openraft wraps its calls to other nodes in this timeout, and gives a vote no longer than the shortest election
-    /// timeout. Storage that is slower than that would prevent every election. So no call ends here before
-    /// `VOTE_TIMEOUT`, the longest of them, and `network` limits each kind of call itself. (There is one more use:
-    /// waiting for a core that has stopped, which reports that at once.)
+    /// timeout. Storage that is slower than that would prevent every election. So this timeout is at least
+    /// `VOTE_TIMEOUT`, the longest timeout of any call, and `network` limits each kind of call itself. (openraft also
+    /// uses it to wait for a stopped core, but such a core answers at once.)
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration.max(VOTE_TIMEOUT), future)
     }
@@ -187,8 +188,8 @@ mod tests {
 
     type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
-    /// A ticker that is woken early asks for the same deadline again, at once, until the clock has got there. With a
-    /// clock that stands still while a task runs, it asks for ever.
+    /// A ticker that is woken early asks for the same deadline again, at once, until the clock has reached the
+    /// deadline. With a clock that stands still while a task runs, it asks for ever.
     #[tokio::test(start_paused = true)]
     async fn no_sleep_ends_before_its_deadline() {
         for wait in [0, 1, 9, 10, 500, 999, 1_000, 1_999, 2_000, 19_999, 20_000, 100_000] {

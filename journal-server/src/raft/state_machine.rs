@@ -1,14 +1,14 @@
 //! The replicated state as openraft's state machine, and its snapshots.
 //!
 //! Only control entries and memberships change the state. Ordinary entries only advance the applied position. Every
-//! change of the state becomes a version, written into the segment stream at the entry that made it. Only trims that
-//! follow each other closely share one, and the applied position on disk waits for it. The snapshot at a cut is the
-//! version in force there, so a joining node receives all entries from `start` on, and a purge never removes entries
-//! that a reader may still ask for.
+//! change of the state becomes a version, written into the segment stream at the entry that made it. As an exception,
+//! trims that follow each other closely share one version, and the applied position on disk does not advance until that
+//! version is saved. The snapshot at a cut is the version in force there, so a joining node receives all entries from
+//! `start` on, and a purge never removes entries that a reader may still ask for.
 //!
-//! A control entry above this build's feature level freezes the state there. Apply goes on consuming entries, because
-//! openraft stops the group otherwise, but the applied position on disk stays below that entry, so that an upgraded
-//! node applies the rest after its restart.
+//! A control entry above this build's feature level freezes the state there. Apply continues to consume entries,
+//! because openraft stops the group otherwise, but the applied position on disk stays below that entry, so that an
+//! upgraded node applies the rest after its restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,9 +28,9 @@ use crate::raft::progress::ProgressTracker;
 use crate::state::{self, BadState, GroupState, Outcome};
 use journal_log::{self, Kind, Log, Version};
 
-/// Least distance in positions from the last version to one that is saved because of a trim. Versions above the trim
-/// point stay in memory and are written again with every segment, so a program that trims after each append would fill
-/// memory and disks with them. After a restart, no more entries than this are applied again.
+/// Minimum distance, in positions, between the last version and a version that is saved because of a trim. Versions
+/// above the trim point stay in memory and are written again with every segment, so a program that trims after each
+/// append would fill memory and disks with them. After a restart, at most this many entries are applied again.
 const TRIM_VERSION_DISTANCE: u64 = 1024;
 
 /// The content of a snapshot: one version, and the chain checksum at its position.
@@ -83,7 +83,7 @@ impl StateMachine {
             }
             None => (genesis, StoredMembership::default()),
         };
-        // Raft reports only what is new to it, so nothing else would tell the tail of an idle journal.
+        // Raft reports only new commits, so the tail of an idle journal would otherwise stay unknown.
         if let Some(committed) = log.recovered_commit().max(applied) {
             progress.committed(committed);
         }
@@ -105,7 +105,7 @@ impl StateMachine {
         })
     }
 
-    /// Follows the state. The catalogue's watchers open and close groups by it.
+    /// Follows the state. The catalogue's watchers open and close groups according to it.
     pub fn watch(&self) -> watch::Receiver<Arc<GroupState>> {
         self.state.subscribe()
     }
@@ -146,8 +146,8 @@ impl StateMachine {
         }
     }
 
-    /// Records that an entry is applied, and saves the state as a version if it has changed since the last one. If it
-    /// `may_wait` and the last version is near, one of the next entries saves it instead.
+    /// Records that an entry is applied, and saves the state as a version if it has changed since the last one. If
+    /// `may_wait` is set and the last version is recent, the state is saved at a later entry instead.
     fn note_applied(&mut self, id: LogId, changed: bool, may_wait: bool) {
         let is_saved = !changed && self.saved == self.applied;
         self.applied = Some(id);
@@ -205,7 +205,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let meta = SnapshotMeta { last_log_id: Some(types::log_id(at)), last_membership: membership };
         let snapshot = SnapshotData { version: self.version.clone(), chain };
         let mut current = self.current.lock();
-        // An overtaken snapshot is not sent to followers, because it may lack its chain.
+        // A snapshot that a newer one has superseded is not sent to followers, because it may lack its chain.
         if let Some((newest, snapshot)) = current.clone().filter(|(newest, _)| *newest > at) {
             return whole(newest, snapshot);
         }
@@ -316,7 +316,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.membership = membership;
         *self.current.lock() = Some((types::segment_id(&at), snapshot));
         self.progress.committed(types::segment_id(&at));
-        // In this order, because a reader that sees the applied position must find its effect in the state.
+        // Publish the state before the applied position, because a reader that sees the applied position must find its
+        // effect in the state.
         let start = state.start();
         self.state.send_replace(Arc::new(state));
         self.progress.applied(types::segment_id(&at), start);
@@ -331,18 +332,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let Some(cut) = self.log.purged() else { return Ok(None) };
         match self.snapshot_at(cut) {
             Some(mut builder) => builder.build_snapshot().await.map(Some),
-            // Recovery refuses such a log before Raft starts; only the upstream suite asks this.
+            // Recovery refuses such a log before Raft starts; only openraft's test suite gets here.
             None => Ok(None),
         }
     }
 }
 
-/// Makes the empty log of a new group begin where its state does, instead of at position 0, as a log begins after a
-/// snapshot. Call it before Raft starts, only on founders, and in place of [`super::Replica::initialize`].
+/// Makes the empty log of a new group begin at the `start` of its state instead of at position 0, as if a snapshot had
+/// been installed. Call it before Raft starts, only on founders, and in place of [`super::Replica::initialize`].
 ///
-/// Every founder writes the same voters, purge mark and chain. So the first leader's log fits the logs of all
-/// founders, and a node that is no founder, or lost the race, is sent this very snapshot. The mark is of term 0, in
-/// which no node leads.
+/// Every founder writes the same voters, purge mark and chain. So the first leader's log matches the logs of all
+/// founders. Any node that has not begun its log this way, founder or not, is sent the same snapshot. The mark is of
+/// term 0, in which no node leads.
 pub async fn begin_log(log: &Log, genesis: &GroupState, voters: &BTreeMap<u64, state::Member>) -> anyhow::Result<()> {
     let at = journal_log::LogId::new(0, genesis.start() - 1);
     let membership = Membership::new(vec![voters.keys().copied().collect()], voters.clone())?;

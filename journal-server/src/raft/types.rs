@@ -1,5 +1,5 @@
-//! openraft's type parameters fixed once, and the translations at its two edges: to the segment's
-//! types (disk) and to the peers' messages (wire).
+//! openraft's type parameters, and the conversions between openraft's types and those of the log (disk) and of the
+//! peers' messages (wire).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -145,8 +145,8 @@ pub(super) fn id_out(id: &LogId) -> peer::LogId {
     peer::LogId { term: id.term, position: id.position }
 }
 
-/// Terms and positions from a peer must be below this. Half of what a log can read back, because numbers that are
-/// counted on from them must be readable, too.
+/// Terms and positions from a peer must be below this. It is half of the log's own limit, because terms and positions
+/// keep increasing from there and must stay within that limit.
 const NUMBERS_END: u64 = journal_log::NUMBERS_END / 2;
 
 fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
