@@ -1,9 +1,9 @@
 //! The catalogue, which is the state of the group `system`: which journals exist, who the members are, and which
 //! change of members is under way.
 //!
-//! The catalogue says what *should* be. The leader of each group makes it so (membership reconciler) and reports
-//! [`Command::ChangeCarried`]. Because the change is recorded before any group acts on it, the next leader continues
-//! it.
+//! The catalogue holds the *desired* state. The leader of each group brings its group to that state (membership
+//! reconciler) and reports [`Command::ChangeCarried`]. Because the change is recorded before any group acts on it, the
+//! next leader continues it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,12 +17,12 @@ pub struct Catalogue {
     pub change: Option<PendingChange>,
     /// Fenced nodes: they lost entries that they had acknowledged. They stay here until they are removed.
     pub fenced: BTreeSet<u64>,
-    /// Former members that every group has let go of. A removed node asks other nodes whether it is listed here,
-    /// because the entries that removed it may never reach it.
+    /// Former members that every group has removed. A removed node asks other nodes whether it is listed here, because
+    /// the entries that removed it may never reach it.
     pub removed: BTreeSet<u64>,
     /// The first readable position of `system` itself.
     pub start: u64,
-    /// The feature level in force: every member knows it, and nothing above it is proposed. Never falls.
+    /// The feature level in force: every member knows it, and nothing above it is proposed. It never decreases.
     pub level: u32,
 }
 
@@ -30,11 +30,12 @@ pub struct Catalogue {
 pub struct JournalRecord {
     pub name: String,
     pub policy: TrimPolicy,
-    /// Bytes on each node's disk; 0: no limit but the disk.
+    /// The quota on each node's disk, in bytes. With 0, only the disk limits the journal.
     pub quota_bytes: u64,
     /// Exactly these nodes initialise the group, with exactly this set.
     pub voters: BTreeMap<u64, Member>,
-    /// Drawn by the node that created the journal; a restored one has that of the journal that it continues.
+    /// A random number drawn by the node that created the journal. A restored journal keeps the lineage of the journal
+    /// that it continues.
     pub lineage: u64,
     /// How many restores lie between the beginning of the lineage and this journal.
     pub generation: u64,
@@ -42,7 +43,7 @@ pub struct JournalRecord {
     pub first: u64,
     /// The parent journal: its access rules apply to this journal, and deleting it deletes this one. 0: none.
     pub parent: u64,
-    /// Only of a journal that holds the pieces of a checkpoint.
+    /// Set only for a journal that holds the pieces of a checkpoint.
     pub checkpoint: Option<Checkpoint>,
     /// The entries below this position may be trimmed, because a checkpoint replaces them; 0: none.
     pub covered: u64,
@@ -61,8 +62,8 @@ pub struct PendingChange {
     pub what: MemberChange,
     /// The groups that have yet to carry it out; 0 is `system`.
     pub groups: BTreeSet<u64>,
-    /// Nodes that this change removes, or a change that it displaced. Until the change ends they still vote in some
-    /// groups, and may lead.
+    /// Nodes that are removed by this change, or by an earlier change that it displaced. Until the change ends they
+    /// still vote in some groups, and may lead.
     pub leaving: BTreeSet<u64>,
 }
 
@@ -80,8 +81,8 @@ impl Default for Catalogue {
     }
 }
 
-/// The first position of a new journal must be below this. No journal reaches this position by appending, and one
-/// that began there would soon reach positions that no log accepts.
+/// The first position of a new journal must be below this. No journal reaches this position by appending, and a journal
+/// that began higher could reach positions that no log accepts.
 const FIRST_END: u64 = 1 << 60;
 
 impl Catalogue {
@@ -230,7 +231,7 @@ impl Catalogue {
                 return Err(Refused::ChangeUnderWay(pending.id));
             }
             if matches!(change, MemberChange::SetAddress { .. }) {
-                // The pending change goes on, with the node at its new address.
+                // The pending change continues, with the node at its new address.
                 what = pending.what.clone();
             }
             leaving.clone_from(&pending.leaving);

@@ -8,8 +8,8 @@
 //!
 //! The two newest registered ones are kept. A reader that begins with the older one and replays the journal compares
 //! its state with the newer checkpoint when it passes that position, which verifies the newer one. So the journal is
-//! trimmed up to the older one. Only while disk space is so short that writes are refused, the newest one alone is
-//! kept.
+//! trimmed up to the older one. As an exception, only the newest checkpoint is kept while writes are refused for lack
+//! of disk space.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use super::{Catalogue, JournalRecord, Member, Outcome, Refused, TrimPolicy};
 /// Registered checkpoints that a journal keeps.
 const KEPT: usize = 2;
 
-/// What the catalogue records of a checkpoint, beside what it records of every journal.
+/// What the catalogue records of a checkpoint, in addition to the fields of every journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
     /// The largest size that its writer announced: the quota of its journal.
@@ -50,7 +50,7 @@ pub struct BeginCheckpoint {
     /// The unfinished checkpoint that it replaces; 0: there is none.
     pub replaces: u64,
     pub bytes_max: u64,
-    /// As of every new journal: exactly these nodes initialise the group.
+    /// As for every new journal, exactly these nodes initialise the group.
     pub voters: BTreeMap<u64, Member>,
     pub lineage: u64,
     pub time_ms: u64,
@@ -133,8 +133,8 @@ impl Catalogue {
         Outcome::Done
     }
 
-    /// Deletes the registered checkpoints of a journal except the `count` newest ones. If there are as many, the oldest
-    /// of them covers the entries before it from now on.
+    /// Deletes the registered checkpoints of a journal except the `count` newest ones. If `count` checkpoints remain,
+    /// the journal may from now on be trimmed up to the oldest of them.
     pub(super) fn keep_newest(&mut self, journal: u64, count: usize) {
         let registered = self.checkpoints(journal).filter_map(|(id, it)| Some((id, it.registered?.position)));
         let registered: Vec<(u64, u64)> = registered.collect();
@@ -203,7 +203,7 @@ mod tests {
         // The writer that was replaced cannot finish, and cannot replace the one that replaced it.
         assert_eq!(world.finish(10, 50), Outcome::Refused(Refused::NoSuchJournal));
         assert_eq!(world.begin(13, 10), Outcome::Refused(Refused::OtherCheckpoint(12)));
-        // One that was finished meanwhile cannot be replaced either.
+        // A checkpoint that was finished meanwhile cannot be replaced either.
         assert_eq!(world.finish(12, 50), Outcome::Done);
         assert_eq!(world.begin(14, 12), Outcome::Refused(Refused::OtherCheckpoint(0)));
     }

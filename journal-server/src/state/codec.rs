@@ -102,7 +102,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
     })
 }
 
-/// The membership travels beside the state and is opaque here: only `raft/` knows its meaning.
+/// The membership is encoded next to the state and is opaque here: only `raft/` knows its meaning.
 pub fn encode_version(state: &GroupState, membership: (Option<peer::LogId>, peer::Membership)) -> Bytes {
     use wire::version::State as Wire;
     let state = match state {

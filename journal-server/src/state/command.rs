@@ -29,7 +29,7 @@ pub enum Command {
         change_id: u64,
         group_id: u64,
     },
-    /// Fences a node, because it showed less of the log than it had acknowledged.
+    /// Fences a node, because its log held less than it had acknowledged.
     Fence {
         node: u64,
     },
@@ -39,7 +39,7 @@ pub enum Command {
         level: u32,
         members: BTreeSet<u64>,
     },
-    /// The checkpoint's id, and that of its journal, is the position of this entry.
+    /// The position of this entry is the id of the checkpoint, and of the journal that holds its pieces.
     BeginCheckpoint(BeginCheckpoint),
     FinishCheckpoint {
         id: u64,

@@ -1,5 +1,5 @@
-//! Membership reconciler: computes the next step that brings one group's members to those of the catalogue. The
-//! leader asks at every election and every few seconds, so a new leader continues where the last one stopped.
+//! Membership reconciler: computes the next step that brings one group's members to those of the catalogue. The leader
+//! calls it at every election and every few seconds, so a new leader continues where the last one stopped.
 //!
 //! Pure. Steps are small, and each leaves the group able to work: first learners are added, then one joint change
 //! sets the voters once the new nodes hold the whole log, then the remaining former members are removed.
@@ -16,7 +16,7 @@ pub struct GroupView {
     pub nodes: BTreeMap<u64, Member>,
     /// Nodes that hold the log from `start` up to (nearly) its end, and answer.
     pub caught_up: BTreeSet<u64>,
-    /// Nodes that answered the leader lately.
+    /// Nodes that answered the leader recently.
     pub answering: BTreeSet<u64>,
 }
 
@@ -41,7 +41,7 @@ pub enum MemberStep {
     },
 }
 
-/// The next step from `view` to what `catalogue` says, or [`MemberStep::Done`].
+/// The next step from `view` towards the members in `catalogue`, or [`MemberStep::Done`].
 pub fn next_step(catalogue: &Catalogue, view: &GroupView) -> MemberStep {
     let members = &catalogue.members;
     // Finish a joint configuration before anything else, in the direction it was going.

@@ -1,5 +1,5 @@
-//! The replicated state machine of a group: what applying its control entries decides. Pure: no clock, no randomness,
-//! no I/O, so that every node that has applied the same entries holds the same state.
+//! The replicated state machine of a group, which applies its control entries. Pure: no clock, no randomness, no I/O,
+//! so that every node that has applied the same entries holds the same state.
 //!
 //! The state is small by design. A journal's state is its `start`; the catalogue's is which journals and members
 //! exist. The payload of ordinary entries is never read.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// A node's place in memberships: its name and the address that peers and clients reach it by.
+/// A node as a member of a group: its name, and the address at which peers and clients reach it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Member {
     pub name: String,
