@@ -1,8 +1,9 @@
 //! `journal append`: appends entries from arguments, lines or a file, in order.
 //!
-//! A rejected entry and all after it are certainly not in the journal, so they are sent again until the retry
-//! time is over, if the reason may pass. An unknown outcome ends the command at once, because only the user
-//! knows whether a duplicate is worse than a missing entry. With `--resend`, a missing entry is worse.
+//! A rejected entry and all after it are certainly not in the journal, so they are sent again until the retry time is
+//! over, if the reason may be temporary. An unknown outcome ends the command at once, because only the user knows
+//! whether a duplicate is worse than a missing entry. With `--resend`, the user accepts duplicates, so such entries are
+//! sent again.
 
 use std::io::{BufRead, BufReader, StdinLock, Write};
 use std::path::PathBuf;
@@ -55,7 +56,7 @@ const RETRY_FOR: u64 = 10;
 const WINDOW: usize = 512;
 /// Limit on bytes of entries in flight.
 const WINDOW_BYTES: usize = 1 << 20;
-/// Between two attempts at rejected entries.
+/// Pause before rejected entries are sent again.
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
@@ -114,7 +115,7 @@ impl Source {
         Ok(Source::Given(entries.into_iter()))
     }
 
-    /// The next entries, or `None` at the end. From standard input only as many lines as are there already,
+    /// The next entries, or `None` at the end. From standard input it reads only the lines that are already available,
     /// so that interactive input is answered line by line.
     fn next_window(&mut self) -> anyhow::Result<Option<Vec<Bytes>>> {
         let mut window = Vec::new();
@@ -135,7 +136,7 @@ impl Source {
     }
 }
 
-/// Reads a line, without its line end. Unless `wait` is set, only a line that is in the buffer completely.
+/// Reads a line, without its line end. Unless `wait` is set, returns a line only if it is already completely buffered.
 fn next_line(lines: &mut Lines, wait: bool) -> anyhow::Result<Option<Bytes>> {
     if !wait && !lines.buffer().contains(&b'\n') {
         return Ok(None);
@@ -154,9 +155,9 @@ fn next_line(lines: &mut Lines, wait: bool) -> anyhow::Result<Option<Bytes>> {
 /// Appends entries over one stream after another.
 struct Sender {
     journal: RemoteJournal,
-    /// `None`: without end.
+    /// `None` means to retry for ever.
     retry_for: Option<Duration>,
-    /// Whether an entry may be sent again whose outcome is unknown.
+    /// Whether an entry with an unknown outcome may be sent again.
     resend: bool,
     stream: Option<Box<dyn Appender>>,
     /// Number of acknowledged entries.
@@ -195,7 +196,7 @@ impl Sender {
             None => {
                 match self.journal.appender().await {
                     Ok(opened) => self.stream.insert(opened),
-                    // Nothing was sent, so this is a rejection that may pass.
+                    // Nothing was sent, so this is a temporary rejection.
                     Err(Error::Unavailable(why)) if self.resend => {
                         let refusal = Refusal::new(Reason::NotReady, why);
                         return Ok((Vec::new(), Some(AppendError::Rejected(refusal))));

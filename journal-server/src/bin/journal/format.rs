@@ -78,7 +78,7 @@ pub fn bytes(bytes: u64) -> String {
 /// Milliseconds since 1970 as `2026-11-03T14:03:07.250Z`.
 pub fn time(ms: u64) -> String {
     let (days, ms_of_day) = (ms / 86_400_000, ms % 86_400_000);
-    // Years that begin with March have their leap day at the end, and 400 of them always have as many days.
+    // Count years from March, so that the leap day comes last. Every era of 400 years has the same number of days.
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);
     let year_of_era = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(time(951_782_400_000), "2000-02-29T00:00:00.000Z");
         assert_eq!(time(1_798_761_599_999), "2026-12-31T23:59:59.999Z");
         assert_eq!(time(4_107_542_400_000), "2100-03-01T00:00:00.000Z");
-        // Whatever a journal holds, it can be told.
+        // Any timestamp that a journal may hold can be formatted.
         assert!(time(u64::MAX).ends_with('Z'));
     }
 

@@ -143,7 +143,7 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
     }
 }
 
-/// Checks that a promotion took effect, because it also ends when another change replaces it.
+/// Checks that a promotion took effect, because a promotion also ends when another change replaces it.
 async fn must_vote(admin: &Admin, node: NodeId) -> anyhow::Result<()> {
     let begun = Instant::now();
     // The node that answers may be slightly behind.

@@ -1,5 +1,5 @@
-//! `journal repair --accept-loss`: the last resort when no peer has what a node lost. Deletes the damaged
-//! positions and all after them, prints which, and records the loss.
+//! `journal repair --accept-loss`: the last resort when no peer has the entries that a node lost. Deletes the damaged
+//! positions and all after them, prints them, and records the loss.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;

@@ -1,8 +1,9 @@
 //! `journal restore`: copies the journals of one remaining node of a lost cluster into a new cluster.
 //!
-//! Every entry keeps its position, because other programs have stored positions: readers their progress, and
-//! adapters which entries are theirs. So the new journal begins shortly before the first entry. Where the old journal
-//! holds no entry, the new one gets an empty entry. The old directory is changed no more than by a start of its node.
+//! Every entry keeps its position, because other programs have stored positions: readers store their progress, and
+//! adapters store which entries are theirs. So the new journal begins shortly before the first entry. Where the old
+//! journal holds no entry, the new one gets an empty entry. The command changes the old directory no more than starting
+//! its node would.
 //!
 //! A journal that was trimmed up to its checkpoints is of no use without them, so they are copied, too. A
 //! checkpoint beyond the end of the log is skipped (ADR 17).
@@ -43,8 +44,8 @@ pub struct Args {
 
 /// Limit on bytes that are read in one step.
 const WINDOW_BYTES: usize = 1 << 20;
-/// Positions between the new journal's beginning and its first entry. Every leader takes one for itself before any entry
-/// is appended; the others get empty entries.
+/// Positions between the new journal's beginning and its first entry. Each newly elected leader uses one position
+/// before any entry is appended; the remaining positions get empty entries.
 const LEADERS_MAX: u64 = 64;
 
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
@@ -73,7 +74,8 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
             let outcome = async {
                 let (new, last) = restore(&cluster, &name, record, parent, &open(group)?).await?;
                 let copied = restore_checkpoints(&cluster.journal_with_id(new), &catalogue, *id, last, &groups).await?;
-                // A free journal begins above 1 without a checkpoint if it was trimmed and then restored.
+                // A journal with the trim policy `free` begins above position 1 without a checkpoint if it was trimmed
+                // and then restored.
                 let began_with_checkpoint = record.first > 1 && record.policy == state::TrimPolicy::Checkpointed;
                 ensure!(
                     copied > 0 || (record.covered == 0 && !began_with_checkpoint),
@@ -152,7 +154,8 @@ async fn restore(
     ensure!(new, "the cluster already has a journal of that name");
     let journal = cluster.journal(name).await?;
     fill(&journal, log, start).await?;
-    // Other journals may not be trimmed freely. What lies below is empty.
+    // Only a journal with the policy `free` can be trimmed here. In other journals, the positions below `start` keep
+    // their empty entries.
     if policy == TrimPolicy::Free && start > journal.describe().await?.start.0 {
         journal.trim(Position(start)).await?;
     }
@@ -192,7 +195,7 @@ async fn fill(journal: &RemoteJournal, log: &Log, start: u64) -> anyhow::Result<
     Ok(())
 }
 
-/// Copies the registered checkpoints that the node holds whole, oldest first, up to the journal's `last` position.
+/// Copies the registered checkpoints that the node holds completely, oldest first, up to the journal's `last` position.
 /// Returns their number.
 async fn restore_checkpoints(
     journal: &RemoteJournal,

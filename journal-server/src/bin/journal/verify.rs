@@ -69,7 +69,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// What to do first about unreadable entries. The other nodes are not asked here, because this one is stopped.
+/// The first advice about unreadable entries. The other nodes are not asked here, because this one is stopped.
 pub const START_IS_ENOUGH: &str =
     "if another node has these entries, starting this node is enough: it fetches them from there";
 

@@ -19,7 +19,8 @@ pub struct Lag(Mutex<Pairs>);
 
 #[derive(Default)]
 struct Pairs {
-    /// Positions with only one of the two events so far: its time, and whether it was the acknowledgement.
+    /// Positions for which only the acknowledgement or only the arrival was seen so far: the time of that event, and
+    /// whether it was the acknowledgement.
     unmatched: HashMap<Position, (Instant, bool)>,
     latencies: Option<Latencies>,
 }

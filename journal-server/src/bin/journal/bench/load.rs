@@ -47,8 +47,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on entries in flight in an open loop. A target that falls further behind does not keep up at all; more
 /// entries wait here, and their latency counts from when they were due.
 const IN_FLIGHT_MAX: usize = 100_000;
-/// The shortest sleep of the pacer. Entries that become due meanwhile are sent together, and their latency counts
-/// from when they were due. Waking up for each of tens of thousands per second would take a good part of a core
+/// The shortest sleep of the pacer. Entries that become due meanwhile are sent together, and their latency counts from
+/// when they were due. Waking up for each of tens of thousands of entries per second would take a good part of a core
 /// from the system under test.
 const PACER_SLEEP_MIN: Duration = Duration::from_micros(200);
 /// How long an appender waits after a failure, because a target can refuse quickly and the loop would spin.
@@ -260,7 +260,7 @@ mod tests {
         }
     }
 
-    /// Answers nothing during one stall, then at once.
+    /// A target that answers nothing during one stall, and otherwise answers at once.
     struct Stalls {
         from: Instant,
         stall: Duration,
