@@ -1,8 +1,8 @@
 //! Fuzz targets: each is a function that takes any bytes. `chaos/fuzz/` runs them with libFuzzer, `tests/fuzz/` with
 //! seeded mutations of the corpus. Not a part of the node.
 //!
-//! A target returns a word for what became of the input, which shows whether inputs get past the first checks. It
-//! panics on everything that must never happen.
+//! A target returns a label for the outcome of the input. The labels show whether inputs get past the first checks. A
+//! target panics if an invariant is violated.
 
 use journal_client::Refusal;
 use prost::Message;
@@ -83,7 +83,7 @@ const MESSAGES: &[(&str, Read)] = &every_message! {
         Vote, Membership,
     },
     health::{HealthCheckRequest, HealthCheckResponse},
-    // Later ones come last, so that inputs which were found keep their types.
+    // New types are appended, so that the first byte of a saved input still selects the same type.
     journal::{BeginCheckpointRequest, BeginCheckpointReply, FinishCheckpointRequest, FinishCheckpointReply},
 };
 

@@ -1,14 +1,14 @@
 //! journal-server: a replicated, fsync-batched, append-only log service.
 //!
-//! [`server`] starts a node and its parts. A request comes in through [`api`], which checks the caller; [`node`] has the
-//! journals that are open; [`journal`] admits entries and serves readers; [`raft`] replicates entries and writes them
-//! into the crate `journal-log`. What the entries of the catalogue decide is in [`state`], which is pure.
+//! [`server`] starts a node and its parts. A request comes in through [`api`], which checks the caller; [`node`] owns
+//! the open journals; [`journal`] admits entries and serves readers; [`raft`] replicates entries and writes them into
+//! the crate `journal-log`. [`state`] is the pure state machine that applies the catalogue's entries.
 //!
-//! [`identity`] is who a node is, from its first start on. [`process`] is what a node has once: its disk, its health, its
-//! metrics and its way to end. [`view`] is what operators see of a cluster.
+//! [`identity`] stores the ids of a node and its cluster. [`process`] holds the process-wide parts: disk, health
+//! checks, metrics and fatal errors. [`view`] builds the cluster status that operators see.
 //!
 //! [`config`] reads the settings once, and [`reload`] reads certificates and access rules whenever they change.
-//! [`refusal`] is how a node tells a caller why it refuses a request.
+//! [`refusal`] has the refusals that several modules return.
 
 pub mod api;
 pub mod config;

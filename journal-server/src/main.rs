@@ -1,4 +1,5 @@
-//! The process: configuration, logging, one runtime, one server; then signals until it ends.
+//! The entry point: loads the configuration, sets up logging, starts the runtime and the server, and then handles
+//! signals until the process exits.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ mod allocator {
     #[repr(transparent)]
     pub struct Settings(*const c_char);
 
-    // SAFETY: the pointer leads to a constant, which never changes.
+    // SAFETY: the pointer points to a constant, which never changes.
     unsafe impl Sync for Settings {}
 
     // SAFETY: the name and the type are those that jemalloc looks for.
@@ -61,7 +62,7 @@ fn main() -> ExitCode {
     let exit = match runtime {
         Ok(runtime) => {
             let exit = runtime.block_on(run(config));
-            // Do not wait for blocking work, because a disk that hangs must not hold the process up.
+            // Do not wait for blocking work, because a disk that hangs must not delay the exit.
             runtime.shutdown_background();
             exit
         }
@@ -74,7 +75,8 @@ fn main() -> ExitCode {
     code(exit)
 }
 
-/// Raises the limit of open files, because every segment and every connection is one. The usual soft limit is 1024.
+/// Raises the limit of open files, because every segment and every connection needs a file descriptor. The usual soft
+/// limit is 1024.
 fn open_many_files() {
     match rlimit::increase_nofile_limit(u64::MAX) {
         Ok(files) if files >= FILES_MIN => {}

@@ -19,14 +19,15 @@ pub(crate) fn acceptor(config: &Config) -> Result<Option<Arc<Reloading<rustls::S
     Ok(Some(Arc::new(tls)))
 }
 
-/// Reads changed certificate files, and exports when the certificate in use ends, so that an alert can fire before.
+/// Reads changed certificate files, and exports the expiry time of the certificate in use, so that an alert can fire in
+/// advance.
 fn export_expiry(tls: &Reloading<rustls::ServerConfig>) {
     if let Some(certificate) = tls.certificate() {
         metrics::gauge!("journal_tls_certificate_expiry_seconds").set(certificate.ends as f64);
     }
 }
 
-/// The certificates that this node shows, as a server and as a client of the other nodes.
+/// The certificates that this node presents, as a server and as a client of the other nodes.
 pub fn client_tls(config: &Config) -> Option<Tls> {
     config.tls.as_ref().map(|tls| Tls {
         ca: tls.ca.clone(),
@@ -46,8 +47,8 @@ pub(crate) fn rules(config: &Config) -> Result<Rules, String> {
     }
 }
 
-/// Reads changed certificate files also while no client connects, so that mistakes in them are logged soon, and the
-/// metric of the expiry is right.
+/// Reads changed certificate files even while no client connects, so that mistakes in them are logged soon, and the
+/// expiry metric stays current.
 pub(crate) async fn reload_certificates(tls: Arc<Reloading<rustls::ServerConfig>>, every: Duration) {
     loop {
         tokio::time::sleep(every).await;

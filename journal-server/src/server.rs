@@ -113,7 +113,7 @@ impl Server {
 
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let health = Health::default();
-        // The node asks itself like the others, and learns of them by its own answer.
+        // The live view queries this node like any other, and learns the addresses of the other nodes from its answer.
         let cluster = Cluster::new(vec![advertise.clone()], connector.clone(), Settings::default())
             .map_err(|error| failure(ExitReason::Config, error))?;
         let live_view = LiveView::new(cluster.admin());
@@ -178,8 +178,8 @@ impl Server {
             let listener = env.net.listen(address).await;
             let listener =
                 listener.map_err(|error| failure(ExitReason::Start, format!("cannot listen on {address}: {error}")))?;
-            // A connection count of its own, because probes must be answered however many connections clients have.
-            // It authenticates no caller, so the rules cannot limit its pages.
+            // This listener has its own connection count, because probes must be answered however many connections
+            // clients have. It authenticates no caller, so the rules cannot limit its pages.
             let pages = Pages { gate: None, ..front.pages };
             let front = Front { routes: None, tls: None, clients: Arc::default(), pages, ..front };
             tasks.spawn(front.accept(listener, fatal_error.clone(), stop.clone(), tasks.clone()));
@@ -239,7 +239,7 @@ impl Server {
         self.groups.borrow().clone()
     }
 
-    /// Graceful shutdown: transfers leaderships, answers what it can, writes the clean-stop marks.
+    /// Graceful shutdown: transfers leaderships, answers the pending requests that it can, writes the clean-stop marks.
     pub async fn shutdown(self) -> ExitReason {
         if let Some(failure) = self.fatal_error.failure() {
             self.stop.cancel();
@@ -331,7 +331,8 @@ impl Opening {
         });
         {
             let (fatal_error, stop) = (self.fatal_error.clone(), self.stop.clone());
-            // Only the stop ends this task, because the groups outlive the orderly stop and hold the sending end.
+            // End this task on `stop`. The channel does not close by itself, because the groups hold its sender and
+            // outlive the graceful shutdown.
             self.tasks.spawn(async move {
                 if let Some(Some(failure)) = stop.run_until_cancelled(failures.recv()).await {
                     fatal_error.fail(failure.exit, failure.why);
@@ -372,7 +373,7 @@ struct Dialer {
 impl Dial for Dialer {
     fn channel(&self, address: &str) -> transport::Channel {
         // Clients send a keep-alive twice a second. Nodes need fewer, because heartbeats detect a dead peer and every
-        // call has its own timeout. Between nodes, a keep-alive only has to close dead connections in the end.
+        // call has its own timeout. Between nodes, a keep-alive only has to close dead connections eventually.
         let options = ChannelOptions { keep_alive_interval: Duration::from_secs(2), ..ChannelOptions::default() };
         let channel = transport::channel(address, self.connector.clone(), &options);
         channel.unwrap_or_else(|error| {

@@ -1,8 +1,8 @@
 //! Combines the status reports of all nodes into one view of the cluster.
 //!
-//! Reports may contradict each other for a moment, and those of a removed node for ever. So each fact comes
-//! from its best source: a journal's state from its leader of the newest term, the member list from the
-//! leader of the catalogue, and a node's own state from that node.
+//! Reports may contradict each other for a moment, and the report of a removed node may do so for ever. So each fact
+//! comes from its best source: a journal's state from its leader of the newest term, the member list from the leader of
+//! the catalogue, and a node's own state from that node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +43,7 @@ pub struct Node {
     pub newest_level: u32,
     pub uptime_ms: u64,
     pub leads: usize,
-    /// Of appends to the journals that it leads, until they were committed. 0: there were none in the last minute.
+    /// Commit latency of appends to the journals that this node leads. 0 if there were no appends in the last minute.
     pub append_p50_us: u64,
     pub append_p99_us: u64,
     pub disk: Option<Disk>,
@@ -80,7 +80,7 @@ pub struct Journal {
     pub tail: u64,
     /// Size on the leader's disk.
     pub disk_bytes: u64,
-    /// Over the last quarter of an hour; 0 if it shrank.
+    /// Growth over the last quarter of an hour; 0 if the journal shrank.
     pub growth_bytes_per_hour: u64,
     pub voters: Vec<String>,
     pub learners: Vec<String>,
@@ -97,13 +97,13 @@ pub struct Checkpoint {
     pub id: u64,
     /// The last entry that it covers. None while it is written.
     pub position: Option<u64>,
-    /// When it was registered or, while it is written, begun, in milliseconds since 1970.
+    /// When the checkpoint was registered, or begun if it is still being written, in milliseconds since 1970.
     pub since_ms: u64,
     /// Its size on the disk of the journal's leader.
     pub disk_bytes: u64,
     /// The largest size that was announced.
     pub bytes_max: u64,
-    /// Bytes that the journal has after it. None while it is written.
+    /// Bytes of the journal after the checkpoint. `None` while the checkpoint is being written.
     pub tail_bytes: Option<u64>,
 }
 
@@ -128,7 +128,7 @@ pub const NOT_A_MEMBER: &str = "none";
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Reader {
     pub name: String,
-    /// Positions that it was not sent yet.
+    /// Number of positions that were not sent to the reader yet.
     pub lag: u64,
 }
 
@@ -208,8 +208,8 @@ impl Node {
     }
 }
 
-/// The reports that count for the member list: that of the catalogue's leader of the newest term or, if it
-/// has no leader, all.
+/// The reports from which the member list is taken: the report of the catalogue's leader of the newest term, or all
+/// reports if the catalogue has no leader.
 fn about_members<'a>(statuses: &[&'a NodeStatus]) -> Vec<&'a NodeStatus> {
     let term_led =
         |status: &NodeStatus| status.group(JournalId::SYSTEM).filter(|system| system.leads()).map(|system| system.term);
@@ -281,7 +281,7 @@ fn nodes(answers: &Answers, believed: &[&NodeStatus], journals: &[Journal]) -> V
     nodes
 }
 
-/// A member that no answer covers. A node whose disk was lost comes back at the same address as a new node.
+/// A member that did not answer. A node whose disk was lost comes back at the same address as a new node.
 fn unreachable_member(
     id: Option<String>,
     member: &proto::journal::MemberStatus,
@@ -397,8 +397,8 @@ fn policy(info: &proto::journal::JournalInfo, id: u64) -> String {
     }
 }
 
-/// Whether leaders refuse ordinary entries for lack of disk space, by their own rule: a majority must have space, and once
-/// one node is short of it, those that do not answer do not count.
+/// Whether leaders refuse ordinary entries for lack of disk space, by the same rule as the leaders use: a majority must
+/// have space, and once one node is short of space, nodes that do not answer do not count.
 fn is_out_of_space(nodes: &[Node]) -> bool {
     let voters: Vec<_> = nodes.iter().filter(|node| node.role == "voter").map(|node| node.disk.as_ref()).collect();
     let has_space = |disk: &&Disk| disk.space_level == "ok";
@@ -599,7 +599,7 @@ mod tests {
         assert_eq!(view.node("n9"), None);
     }
 
-    /// One of them was started with the configuration of the other.
+    /// One of the two members was started with the configuration of the other.
     #[test]
     fn a_name_of_two_members_finds_neither() {
         let mut copied = status(2, vec![]);

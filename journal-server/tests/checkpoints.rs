@@ -148,7 +148,7 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     assert_eq!(rows, expected.collect::<Vec<_>>(), "{shown}");
 }
 
-/// It would keep all later checkpoints out, because those must cover more.
+/// Such a checkpoint would block all later ones, because each must cover more than the one before.
 #[tokio::test]
 async fn a_checkpoint_of_entries_that_are_not_there_is_refused() {
     let node = Node::start().await;

@@ -62,7 +62,7 @@ impl Drop for Node {
 fn a_node_runs_on_when_its_log_is_not_read() {
     let mut node = Node::start("true");
     drop(node.log.take());
-    // The node logs into the closed pipe that it was told to stop, and then stops in order.
+    // The node logs into the closed pipe that it received the signal, and then shuts down gracefully.
     assert!(Command::new("kill").arg(node.process.id().to_string()).status().unwrap().success());
     let end = node.process.wait().unwrap();
     assert!(end.success(), "{end}");

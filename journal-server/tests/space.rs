@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use journal_client::{Cluster, Entry, Journal, Settings, TcpConnector, TrimPolicy};
 
-/// Marks that fit the small quotas of these tests.
+/// Space thresholds that suit the small quotas of these tests.
 const MARKS: [&str; 6] = [
     "--segment-size=1MiB",
     "--entry-max=256KiB",
@@ -85,7 +85,7 @@ async fn a_node_started_short_of_space_reports_it() {
     assert_eq!(check.status().unwrap().code(), Some(1));
 }
 
-/// The other nodes have space, so no client is refused because one has not.
+/// The other nodes have space, so one node's lack of space must not cause a refusal.
 #[tokio::test]
 async fn a_leader_short_of_space_hands_over_first() {
     let nodes = Nodes::start(&["18MiB", "0", "0"]);

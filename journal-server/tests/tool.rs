@@ -1,4 +1,4 @@
-//! The operator's tool on data directories: its reports on sound and damaged ones, and what it changes.
+//! The operator's tool on data directories: its reports on intact and damaged ones, and what it changes.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,5 +1,5 @@
-//! The fuzz targets on a stable compiler: seeded mutations of their corpus, and every input that was ever
-//! found to break one. `chaos/fuzz/` has the same targets for libFuzzer; `docs/TESTING.md` tells how to run both.
+//! The fuzz targets on a stable compiler: seeded mutations of their corpus, and every input that was ever found to
+//! break one. `chaos/fuzz/` has the same targets for libFuzzer; `docs/TESTING.md` explains how to run both.
 
 // A test that cannot continue reports that by failing.
 #![allow(clippy::unwrap_used)]
@@ -13,7 +13,7 @@ use journal_server::fuzz::{TARGETS, Target, target};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// Inputs that once broke a target, by its name: kept, and tried first.
+/// Inputs that once broke a target, stored under the target's name. They are tried first.
 fn found() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../chaos/fuzz/found")
 }
