@@ -21,7 +21,7 @@ use journal_client::{
 };
 use proto::Position;
 
-/// Copies of a record are close together, because its writer retries only for a short time.
+/// How many ids a reader remembers. Duplicates of a record are close together, because its writer retries only briefly.
 const IDS_REMEMBERED: usize = 10_000;
 
 #[tokio::main(flavor = "current_thread")]
@@ -53,7 +53,7 @@ async fn record(journal: &RemoteJournal, text: &str) -> anyhow::Result<()> {
             }
             // The record may be in the journal, or appear later. Its id makes sending it again harmless.
             Err(AppendError::Unknown(why)) => eprintln!("attempt {attempt}: unknown: {why}"),
-            // The record is not in the journal. The reason tells whether to retry.
+            // The record is not in the journal. The reason determines whether to retry.
             Err(AppendError::Rejected(refusal)) if refusal.reason.passes() => {
                 eprintln!("attempt {attempt}: {refusal}");
                 tokio::time::sleep(Duration::from_secs(1)).await;

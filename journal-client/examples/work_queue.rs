@@ -1,4 +1,4 @@
-//! A replicated queue: producers append jobs, one worker does them in order and trims what is done.
+//! A replicated queue: producers append jobs, and one worker does them in order and trims the finished ones.
 //!
 //! ```text
 //! work_queue work 127.0.0.1:7400 worker.state
@@ -20,9 +20,9 @@ use futures::StreamExt;
 use journal_client::{AppendError, Cluster, Entry, Journal, RemoteJournal, Settings, TcpConnector, TrimPolicy};
 use proto::Position;
 
-/// How many jobs the worker remembers. Copies of a job are closer together than this.
+/// How many jobs the worker remembers. Duplicates of a job are fewer than this many jobs apart.
 const JOBS_REMEMBERED: usize = 1000;
-/// Positions between trims, because a trim is an entry too and not worth it for every job.
+/// Positions between trims. A trim is itself an entry, so trimming after every job would be wasteful.
 const TRIM_EVERY: u64 = 100;
 
 #[tokio::main(flavor = "current_thread")]
@@ -105,7 +105,7 @@ async fn work(journal: &RemoteJournal, file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The worker's progress: everything below `next` is done, and these jobs were the last.
+/// The worker's progress: the position below which all jobs are done, and the most recently done jobs.
 struct State {
     next: Position,
     done: VecDeque<String>,

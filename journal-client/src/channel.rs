@@ -1,8 +1,7 @@
-//! A gRPC channel that survives any answer.
+//! A gRPC channel that does not panic on any response.
 //!
-//! tonic panics when a status has details that are not base64. Any server at a configured address can send
-//! them, and a journal node exits on every panic. So this wrapper removes such details before tonic reads
-//! them.
+//! tonic panics when a status has details that are not base64. Any server at a configured address can send such
+//! details, and a journal node exits on every panic. So this wrapper removes them before tonic reads the status.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

@@ -1,8 +1,8 @@
-//! Checkpoints of a journal: what a reader begins with instead of the first entry.
+//! Checkpoints of a journal. A reader can start from a checkpoint instead of replaying from the first entry.
 //!
-//! A checkpoint holds the state that all entries up to one position lead to. Its pieces are the entries of a journal of
-//! its own, which [`Journal::checkpoint`](crate::Journal::checkpoint) opens. The journal's cluster knows its
-//! checkpoints, keeps the two newest, and trims the journal up to the older one.
+//! A checkpoint holds the state after applying all entries up to one position. Its pieces are the entries of a separate
+//! journal, which [`Journal::checkpoint`](crate::Journal::checkpoint) opens. The cluster records the checkpoints of
+//! each journal, keeps the two newest, and trims the journal up to the older of the two.
 
 use std::fmt;
 
@@ -17,11 +17,11 @@ use crate::error::Error;
 pub struct Checkpoint {
     /// The journal that holds its pieces.
     pub id: JournalId,
-    /// The largest size that was announced.
+    /// The size limit that the writer announced when it began the checkpoint.
     pub bytes_max: u64,
     /// When it was begun, in milliseconds since 1970, by the clock of a node.
     pub begun_ms: u64,
-    /// None while it is written.
+    /// `None` while the checkpoint is still being written.
     pub registered: Option<Registered>,
 }
 
@@ -36,12 +36,11 @@ pub struct Registered {
     pub hash: ContentHash,
     /// When it was registered, in milliseconds since 1970, by the clock of a node. The caller's value is not used.
     pub registered_ms: u64,
-    /// Bytes that the journal has after the checkpoint, as the node that was asked counts them. The caller's value is
-    /// not used.
+    /// Bytes in the journal after the checkpoint, as counted by the node that answered. The caller's value is not used.
     pub tail_bytes: u64,
 }
 
-/// A hash of everything that a checkpoint holds. Programs that hold the same state compute the same one.
+/// A hash of everything that a checkpoint holds. Programs with the same state compute the same hash.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct ContentHash(pub u128);
 

@@ -47,7 +47,7 @@ where
     run_without_checkpoints(fresh).await + of_checkpoints
 }
 
-/// The same without the clauses about checkpoints.
+/// Like `run_all`, but without the clauses about checkpoints.
 pub async fn run_without_checkpoints<F, J>(fresh: F) -> usize
 where
     F: Fn() -> J,
@@ -337,7 +337,7 @@ pub async fn slow_readers_do_not_block_others(journal: Arc<dyn Journal>) {
         append(&journal, payload.clone()).await;
         quick.take(1).await;
     }
-    // A slow reader gets all of it too, later.
+    // A slow reader still receives all entries, only later.
     assert_eq!(slow[3].take(80).await.len(), 80);
 }
 
@@ -503,7 +503,7 @@ pub async fn a_description_matches_the_journal(journal: Arc<dyn Journal>) {
     let tail = within(journal.check_tail()).await.expect("check_tail");
     assert!(!description.name.is_empty() && !description.cluster_id.is_empty());
     assert!(description.entry_bytes_max >= 4096);
-    // The description may be stale, but it is of this journal.
+    // The description may be stale, but it must describe this journal.
     assert!(description.start <= description.tail && description.tail <= tail.tail);
     let again = within(journal.describe()).await.expect("describe");
     assert_eq!((again.id, again.name), (description.id, description.name));
@@ -668,7 +668,7 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
             let registered = it.registered.expect("all are registered");
             (it.id, Registered { registered_ms: 0, tail_bytes: 0, ..registered })
         });
-        // The last entry that the older one covers stays, so that a reader can compare it.
+        // The last entry that the older checkpoint covers is not trimmed, so that a reader can compare it.
         checkpoints.collect::<Vec<_>>() == written[1..] && description.start == written[1].1.position
     })
     .await;
@@ -681,7 +681,7 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
     assert_eq!(last[0].payload, "piece 1");
 }
 
-/// Waits until a condition holds. Some changes reach the nodes one after the other.
+/// Waits until a condition holds, because some changes do not reach all nodes at the same time.
 async fn eventually<F: Future<Output = bool>>(condition: impl Fn() -> F) {
     let holds = async {
         while !condition().await {

@@ -17,13 +17,13 @@ impl Refusal {
         Refusal { reason, message: message.into(), leader: None }
     }
 
-    /// The same refusal with the leader's address, so that the caller can go there.
+    /// Adds the leader's address to the refusal, so that the caller can retry at the leader.
     pub fn with_leader(self, leader: Option<String>) -> Self {
         Refusal { leader, ..self }
     }
 }
 
-/// Why a request was refused, as far as a program may want to react differently.
+/// Why a request was refused. Reasons are distinguished only where a program may want to react differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
     /// The server gave no reason, or one that this version does not know.
@@ -65,9 +65,9 @@ impl Reason {
         )
     }
 
-    /// Whether the refusal concerns only the node that was asked, or this moment, so that the next leader
-    /// will accept the same request. Refusals that pass with time but are not of this kind (no room, too many
-    /// urgent entries, a membership change in progress) go to the caller at once.
+    /// Whether the refusal concerns only the node that was asked, or only this moment, so that the next leader will
+    /// accept the same request. Other transient refusals (no disk space, too many urgent entries, a membership change
+    /// in progress) are returned to the caller at once.
     pub fn is_of_the_node(self) -> bool {
         matches!(
             self,
@@ -89,7 +89,8 @@ pub enum AppendError {
     /// The entry is not in the journal and never will be.
     #[error("rejected: {0}")]
     Rejected(Refusal),
-    /// The entry may be in the journal already, appear later, or never. Only reading the tail can tell.
+    /// The entry may be in the journal already, may appear later, or may never appear. The caller can find out only by
+    /// reading the tail.
     #[error("outcome unknown: {0}")]
     Unknown(String),
 }

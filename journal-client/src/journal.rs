@@ -15,13 +15,14 @@ use tokio::sync::oneshot;
 use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, TailError};
 
-/// One opaque payload with the checksum that accompanies it through wire, disk and wire again.
+/// One opaque payload, with an end-to-end checksum that stays with it from the writer over the disk to the reader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub payload: Bytes,
     /// CRC-32 (IEEE) of the payload.
     pub crc: u32,
-    /// Admitted when ordinary entries are refused for lack of room. The server limits their rate.
+    /// Whether the entry is admitted even when ordinary entries are refused for lack of disk space. The server limits
+    /// the rate of urgent entries.
     pub urgent: bool,
 }
 
@@ -42,16 +43,16 @@ impl Entry {
 /// - **Acknowledged means durable.** A position is answered only when a majority of the journal's
 ///   nodes holds the entry on disk. Afterwards every reader sees it at that position, once, for as
 ///   long as it is not trimmed.
-/// - **Order.** Entries of one [`Appender`] that get in keep the order of its calls; their positions
-///   rise. Between appenders there is no order but time: if an append was answered before another
-///   was called, its position is lower.
+/// - **Order.** The committed entries of one [`Appender`] keep the order of its calls; their positions rise. Between
+///   appenders there is only real-time order: if an append was answered before another was called, its position is
+///   lower.
 /// - **Readable entries are `[start, tail)`.** An append moves `tail`, a trim moves `start`; neither
 ///   ever goes back. Not every position holds an entry.
 /// - The implementation never sends an entry twice, except one that a leader rejected before reading it,
 ///   because leadership was moving to another node.
 #[async_trait]
 pub trait Journal: Send + Sync + 'static {
-    /// Appends one entry, among many callers. Concurrent calls have no order among themselves.
+    /// Appends one entry, over a stream that all callers share. Concurrent calls have no order among themselves.
     ///
     /// Refusals that concern the node and not the entry (no leader yet, leadership moved) are retried until
     /// the implementation's deadline; an unknown outcome is never retried. Dropping the future cancels the
@@ -61,7 +62,7 @@ pub trait Journal: Send + Sync + 'static {
     /// Opens an append stream for this caller alone, to the current leader.
     async fn appender(&self) -> Result<Box<dyn Appender>, Error>;
 
-    /// Streams the journal from `from` on: first what is there, then each new entry, without end. Runs are
+    /// Streams the journal from `from` on, without end: first the existing entries, then each new entry. Runs are
     /// checked to be gap-free.
     ///
     /// `from` may lie above the tail: the stream waits. Below `start` it ends with [`TailError::Gap`].
@@ -77,26 +78,29 @@ pub trait Journal: Send + Sync + 'static {
     /// The journal's description as the nearest node knows it: not linearizable.
     async fn describe(&self) -> Result<Description, Error>;
 
-    /// Begins a checkpoint of at most `bytes_max` bytes, for which the nodes reserve disk space. There is one unfinished
-    /// checkpoint at most, so this elects the program that writes it: if there is one, `replaces` must name it. It is
-    /// deleted then, and the program that wrote it meets [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal).
+    /// Begins a checkpoint of at most `bytes_max` bytes, for which the nodes reserve disk space. A journal has at most
+    /// one unfinished checkpoint, so this call also elects the writer. If an unfinished checkpoint exists, `replaces`
+    /// must name it. That checkpoint is then deleted, and its writer gets
+    /// [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal).
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error>;
 
-    /// Registers a checkpoint whose pieces are all appended. May be repeated. Once there are two registered ones, the
-    /// journal is trimmed up to the older of them by itself, and any third one is deleted.
+    /// Registers a checkpoint whose pieces are all appended. May be repeated. Once two checkpoints are registered, the
+    /// journal is trimmed automatically up to the older of the two, and any earlier checkpoint is deleted.
     async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error>;
 
-    /// The journal that holds the pieces of a checkpoint. Only an unfinished one takes entries.
+    /// The journal that holds the pieces of a checkpoint. It accepts entries only while the checkpoint is unfinished.
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal>;
 }
 
-/// An append stream: ordered, pipelined, ended by the first entry that is not certainly in the journal.
+/// An ordered, pipelined append stream. It ends at the first entry that is not certainly in the journal.
 ///
-/// While every entry is acknowledged, an appender goes on from leader to leader: it leaves a leader as soon
-/// as it learns of a newer term, and entries that a leader rejected unread because leadership was moving are
-/// sent to the next one, in order. The first entry that is rejected for another reason, or is `Unknown`, ends
-/// it: later entries are rejected too ([`Reason::StreamEnded`](crate::Reason)), and later entries already in
-/// flight may still be appended, or become `Unknown`. The caller then opens another appender.
+/// As long as every entry is acknowledged, an appender fails over from leader to leader. It leaves a leader as soon as
+/// it learns of a newer term. Entries that a leader rejected unread because leadership was moving are sent to the next
+/// leader, in order.
+///
+/// The appender ends at the first entry that is rejected for another reason, or is `Unknown`. Later entries are
+/// rejected too ([`Reason::StreamEnded`](crate::Reason)), but those already in flight may still be appended, or become
+/// `Unknown`. The caller then opens another appender.
 #[async_trait]
 pub trait Appender: Send + Sync {
     /// Sends entries in the order of the calls, and returns one ticket for each entry, in order.
@@ -150,8 +154,8 @@ pub struct TailEntry {
     pub position: Position,
     pub payload: Bytes,
     pub crc: u32,
-    /// When the leader admitted the entry, in milliseconds since 1970, by the leader's clock. Leaders change, and clocks
-    /// are set: it may run backward from one entry to the next.
+    /// When the leader admitted the entry, in milliseconds since 1970, by the leader's clock. The time may go backward
+    /// from one entry to the next, because leaders change and clocks are adjusted.
     pub time_ms: u64,
     /// The name of the certificate that appended the entry; empty if there was none.
     pub writer: Arc<str>,
@@ -179,7 +183,7 @@ pub enum TrimPolicy {
 pub struct Description {
     pub id: JournalId,
     pub name: String,
-    /// Who may give up its entries.
+    /// Who may trim the journal.
     pub policy: TrimPolicy,
     /// The same in every journal that was restored from this one, and in no other.
     pub lineage: Lineage,

@@ -3,8 +3,8 @@
 //! [`Journal`] is the contract. [`RemoteJournal`] implements it against a cluster, [`MemoryJournal`] within a
 //! process, and the [`conformance`] suite tests both against it.
 //!
-//! Wire types stay within [`refusal`] and the remote journal, sockets within [`transport`]. The journal's
-//! server and its clients that are servers themselves share [`tls`] and the log writer [`stderr`].
+//! Only [`refusal`] and the remote journal use wire types, and only [`transport`] uses sockets. [`tls`] and the log
+//! writer [`stderr`] are shared by the journal's server and by clients that are servers themselves.
 
 mod channel;
 mod checkpoint;
@@ -32,7 +32,7 @@ pub use remote::{
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};
 
-/// Compiles the program of that page as it is printed there.
+/// Compiles the example program in `docs/USING-THE-JOURNAL.md` as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/USING-THE-JOURNAL.md")]
 struct UsingTheJournal;

@@ -1,8 +1,8 @@
 //! A journal within a process, for tests, for simulation, and for an adapter that keeps nothing.
 //!
-//! It keeps the whole contract except one line: acknowledged entries are durable only as long as the process
-//! lives. It has no threads, starts no tasks, and answers at once. A test may set the outcome of the next
-//! entries ([`MemoryJournal::next`]) and skip positions, as a real journal does.
+//! It fulfils the whole contract except durability: acknowledged entries last only as long as the process. It has no
+//! threads, starts no tasks, and answers at once. A test may set the outcome of the next entries
+//! ([`MemoryJournal::next`]), and may skip positions as a real journal does.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -57,7 +57,8 @@ struct State {
     checkpoints: Vec<(Checkpoint, MemoryJournal)>,
     /// The id of the last checkpoint.
     last_checkpoint: u64,
-    /// Why it takes no more entries: a checkpoint's journal that is registered or deleted.
+    /// Why the journal accepts no more entries. Set on a checkpoint's journal once the checkpoint is registered or
+    /// deleted.
     closed: Option<Refusal>,
 }
 
@@ -89,12 +90,12 @@ impl MemoryJournal {
         }
     }
 
-    /// Sets the outcome of the next entry that has none set yet.
+    /// Sets the outcome of the next entry. Repeated calls set the outcomes of the entries after it, in order.
     pub fn next(&self, fate: Fate) {
         self.shared.state.lock().fates.push_back(fate);
     }
 
-    /// From now on entries have the time that `now_ms` answers, in milliseconds since 1970, instead of the system's.
+    /// Replaces the system clock as the source of entry timestamps. `now_ms` returns milliseconds since 1970.
     pub fn set_clock(&self, now_ms: impl Fn() -> u64 + Send + 'static) {
         self.shared.state.lock().clock = Box::new(now_ms);
     }
@@ -104,7 +105,7 @@ impl MemoryJournal {
         self.shared.state.lock().generation += 1;
     }
 
-    /// Makes it begin at this position, as if all below had been trimmed. Only for a journal without entries.
+    /// Makes the journal begin at `first`, as if everything below had been trimmed. The journal must be empty.
     pub fn begin_at(&self, first: Position) {
         let mut state = self.shared.state.lock();
         debug_assert!(state.entries.is_empty(), "a journal with entries has begun");
@@ -278,7 +279,7 @@ impl Journal for MemoryJournal {
             id: JournalId(1),
             name: self.shared.name.clone(),
             policy: TrimPolicy::Free,
-            // Nothing is drawn here. Journals with different names are different ones.
+            // Derived from the name instead of random, so journals with different names have different lineages.
             lineage: Lineage(crc32fast::hash(self.shared.name.as_bytes()).into()),
             generation: state.generation,
             start: state.start,
@@ -304,7 +305,7 @@ impl Journal for MemoryJournal {
         if let Some((checkpoint, journal)) = unfinished {
             journal.close(no_such_checkpoint(checkpoint.id));
         }
-        // Ids are not those of other journals, so that no mistake goes unnoticed.
+        // Checkpoint ids differ from the ids of ordinary journals, so that a mix-up is noticed.
         state.last_checkpoint += 1;
         let id = JournalId(1000 + state.last_checkpoint);
         let journal = MemoryJournal::with_entry_bytes_max(format!("checkpoint {id}"), self.shared.entry_bytes_max);

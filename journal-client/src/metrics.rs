@@ -1,8 +1,8 @@
 //! Metrics of the library, through the `metrics` facade. They cost nothing unless the program installs a
 //! recorder, which it must do before it opens a journal.
 //!
-//! Entries are counted when a node answers for them, once per message. An entry that a leader rejects because
-//! leadership moves is sent to the next one, and counted again there.
+//! Entries are counted when a node reports their outcome, with one counter update per message. An entry that a leader
+//! rejects because leadership is moving is sent to the next leader, and counted again.
 
 use metrics::{Counter, Gauge, Unit};
 use tokio::time::Instant;
@@ -20,12 +20,12 @@ pub(crate) struct Metrics {
     pub tails: Counter,
     /// Failed attempts that were retried.
     pub retries: Counter,
-    /// Bytes of entries that callers wait for, as the stream that reported last has them.
+    /// Bytes of unanswered entries. If the journal has several append streams, the last one to report sets the value.
     pub unanswered_bytes: Gauge,
 }
 
 impl Metrics {
-    /// `journal` is the label of that name.
+    /// `journal` is the value of the metric label `journal`.
     pub fn of(journal: String) -> Metrics {
         describe();
         let entries = |answer: &'static str| metrics::counter!("journal_client_entries_total", "journal" => journal.clone(), "answer" => answer);

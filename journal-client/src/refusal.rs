@@ -89,7 +89,7 @@ pub fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// Every reason here with its wire counterpart. Both directions use this table.
+/// Maps each `Reason` to its wire counterpart. Conversions in both directions use this table.
 const REASONS: [(Reason, wire::Reason); 18] = [
     (Reason::Unspecified, wire::Reason::Unspecified),
     (Reason::NotLeader, wire::Reason::NotLeader),

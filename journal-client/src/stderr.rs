@@ -1,12 +1,11 @@
 //! Writes log lines to stderr without ever blocking the process.
 //!
-//! A log collector may hold the pipe open and not read it. Nothing else in the process may wait for that,
-//! shutdown least of all: a thread of its own writes the lines, and lines beyond a byte limit are dropped and
-//! counted.
+//! A log collector may hold the pipe open without reading it. That must not block the process, especially not its
+//! shutdown. So a dedicated thread writes the lines, and lines beyond a byte limit are dropped and counted.
 //!
-//! `tracing-appender` does not do that: it limits the number of lines and not their bytes, logs nothing about what it
-//! dropped, and flushes when a guard is dropped, which `process::exit` never does. [`flush`] flushes before that
-//! (`docs/adr/0027-own-log-writer.md`).
+//! `tracing-appender` is not a substitute: it limits the number of lines and not their bytes, does not report dropped
+//! lines, and flushes only when a guard is dropped, which `process::exit` never does. Here, the process calls [`flush`]
+//! before it exits (`docs/adr/0027-own-log-writer.md`).
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -22,7 +21,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The log queue of this process, if one was created.
 static LINES: OnceLock<Lines> = OnceLock::new();
 
-/// Takes one whole line per write, and never blocks.
+/// A log writer that expects one whole line per write, and never blocks.
 #[derive(Debug, Clone)]
 pub struct Lines {
     queue: Sender<Vec<u8>>,
@@ -50,7 +49,7 @@ impl Lines {
         let waits = waiting.clone();
         let write = move || {
             for line in lines {
-                // The reader of the pipe may be gone, and there is no other place to report that to.
+                // Ignore errors, because the reader of the pipe may be gone and there is nowhere else to report that.
                 let _ = out.write_all(&line);
                 if waits.bytes.fetch_sub(line.len(), Ordering::AcqRel) == line.len() {
                     let dropped = waits.dropped.swap(0, Ordering::Relaxed);

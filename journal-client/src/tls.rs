@@ -1,9 +1,9 @@
 //! TLS configuration from certificate files, and reloading them without a restart.
 //!
-//! Each new connection checks the files (a few `stat` calls) and reads them again if one has changed. Files
-//! that are unreadable or do not match never replace a working configuration, and an expired certificate never
-//! replaces a valid one: the old one stays in use and the log says why. Such files are tried again, because the
-//! reason may pass. Established connections keep the certificates they were made with.
+//! Each new connection checks the files (a few `stat` calls) and reads them again if one has changed. Files that are
+//! unreadable or do not match never replace a working configuration, and an expired certificate never replaces a valid
+//! one. In both cases the old configuration stays in use and the reason is logged. Such files are tried again, because
+//! the failure may be temporary. Established connections keep the certificates they were made with.
 
 mod clients;
 mod refused;
@@ -141,9 +141,9 @@ impl FrontTls {
         let mut config = builder.with_single_cert(chain, key).map_err(|why| self.identity.mismatch(why))?;
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
         if self.clients.is_some() {
-            // No session resumption, because a resumed session does not present its certificate again, and
-            // that may have expired or been revoked since. Connections here last for days, so there is
-            // nothing to save.
+            // Disable session resumption, because a resumed session does not present its certificate again, and the
+            // certificate may have expired or been revoked since. Connections here last for days, so resumption would
+            // gain nothing.
             config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
@@ -189,13 +189,13 @@ impl CertificateSource for FrontTls {
 
 /// A set of certificate files that belong together.
 pub trait CertificateSource: Send + Sync {
-    /// The certificate that this side shows.
+    /// The certificate that this side presents.
     fn identity(&self) -> Option<&Identity>;
     fn files(&self) -> Vec<&Path>;
 }
 
-/// Pause before files that could not be used are tried again. Each attempt reads all of them, and a revocation list may
-/// be long.
+/// Pause before unusable files are tried again. Attempts are limited because each one reads all files, and a revocation
+/// list may be long.
 const RETRY: Duration = Duration::from_secs(1);
 
 type Make<T, P> = Box<dyn Fn(&P) -> Result<T, TlsError> + Send + Sync>;
@@ -210,9 +210,9 @@ pub struct Reloading<T, P = Tls> {
 struct Current<T> {
     stamps: Vec<Stamp>,
     value: Arc<T>,
-    /// When the certificate in use is valid.
+    /// The validity period of the certificate in use.
     validity: Option<Validity>,
-    /// Why the files as they are now cannot be used, if they cannot.
+    /// Why the current files cannot be used. `None` if they are in use.
     failure: Option<Failure>,
 }
 
@@ -221,16 +221,16 @@ struct Failure {
     retry_at: Instant,
 }
 
-/// What operators have to know of a certificate that this side shows.
+/// The status of the certificate that this side presents, for operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CertificateStatus {
-    /// When the certificate in use ends, in Unix time.
+    /// When the certificate in use expires, in Unix time.
     pub ends: i64,
     /// The files have changed and cannot be used, so that the old certificate stays in use.
     pub reload_failed: bool,
 }
 
-/// Something that shows a certificate to others.
+/// A client or server that presents a certificate to its peers.
 pub trait ShowsCertificate: Send + Sync {
     /// The status for the files as they are now. `None` if there is no certificate. Does file I/O.
     fn certificate(&self) -> Option<CertificateStatus>;
@@ -252,8 +252,8 @@ impl<T, P: CertificateSource> Reloading<T, P> {
         let stamps = stamps(&tls);
         let value = Arc::new(make(&tls)?);
         let validity = validity(&tls);
-        // Not an error, because the clock may be wrong until the machine has reached a time server, and because new
-        // files are used without a restart.
+        // Log the error but do not fail, because the clock may be wrong until the machine has reached a time server,
+        // and because new files are picked up without a restart.
         if let Some(error) = not_valid_now(&tls, validity.as_ref()) {
             tracing::error!(trouble = %Trouble::CERTIFICATE_EXPIRES, %error, "others will refuse this certificate");
         }
@@ -266,8 +266,8 @@ impl<T, P: CertificateSource> Reloading<T, P> {
         let stamps = stamps(&self.tls);
         let mut current = self.current.lock();
         let changed = current.stamps != stamps;
-        // Unchanged files may be usable now: a new certificate may have become valid, because the clock of its issuer is
-        // ahead, or this process may have been allowed to read its key.
+        // Files that failed may become usable without changing: a certificate from an issuer whose clock is ahead may
+        // be valid by now, or this process may have been given permission to read the key.
         let retry = current.failure.as_ref().is_some_and(|failure| failure.retry_at <= Instant::now());
         if changed || retry {
             let validity = validity(&self.tls);
@@ -319,8 +319,8 @@ impl Identity {
     }
 }
 
-/// When the certificate that this side shows is valid. `None` if it shows none, or if the file cannot be read: then
-/// making the value fails, too, and says why.
+/// The validity period of the certificate that this side presents. `None` if there is no certificate, or if its file
+/// cannot be read. In the second case `make` fails too, and reports the reason.
 fn validity(tls: &impl CertificateSource) -> Option<Validity> {
     let chain = read_certificates(&tls.identity()?.cert).ok()?;
     Some(parse(chain.first()?)?.validity().clone())
@@ -332,7 +332,7 @@ fn not_valid_now(tls: &impl CertificateSource, validity: Option<&Validity>) -> O
     Some(TlsError::NotValidNow { cert, from: not_before.to_string(), until: not_after.to_string() })
 }
 
-/// A certificate that cannot be parsed here is left to rustls, which says what is wrong with it.
+/// Ignores parse errors, because rustls reports what is wrong with such a certificate.
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
 }

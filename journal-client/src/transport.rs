@@ -90,7 +90,7 @@ impl Connector for TcpConnector {
             .server_name_of(host_of(address))
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let config = config.clone();
-        // Reads certificate files, and disks may be slow.
+        // Use a blocking thread, because `current` reads certificate files and disks may be slow.
         let config = tokio::task::spawn_blocking(move || config.current()).await.map_err(io::Error::other)?;
         let stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await?;
         Ok(Box::new(stream))
@@ -112,8 +112,8 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 pub struct ChannelOptions {
     /// Flow-control window of one stream: bytes in flight to this process that it has not consumed yet.
     pub stream_window: u32,
-    /// Flow-control window of the whole connection. As many slow readers as fit into it (this divided by
-    /// `stream_window`) do not block the other streams.
+    /// Flow-control window of the whole connection. Each slow reader can hold one `stream_window` of it, so other
+    /// streams are blocked only when slow readers hold all of it.
     pub connection_window: u32,
     pub keep_alive_interval: Duration,
     /// A peer that does not answer a keep-alive ping for this long counts as dead.
@@ -153,8 +153,8 @@ pub fn channel(
         .initial_connection_window_size(options.connection_window)
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
-        // On idle connections too, because a call that times out before the keep-alive does would otherwise
-        // leave a dead connection for the next call, forever.
+        // Ping idle connections too. Otherwise, if every call timed out before the keep-alive did, a dead connection
+        // would be reused forever.
         .keep_alive_while_idle(true);
     let address = address.to_owned();
     let timeout = options.connect_timeout;

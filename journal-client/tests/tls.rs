@@ -218,7 +218,7 @@ fn a_certificate_that_is_not_valid_now_is_refused() {
     assert_ne!(certificates.current(), good);
 }
 
-/// A new certificate is valid from the moment at which it was made, by a clock that may be ahead of this one.
+/// A new certificate is valid from its creation time, by the issuer's clock, which may be ahead of the local clock.
 #[test]
 fn a_refused_certificate_is_used_once_it_is_valid() {
     let dir = tempfile::tempdir().unwrap();
@@ -241,7 +241,7 @@ fn a_refused_certificate_is_used_once_it_is_valid() {
     }
 }
 
-/// What `openssl x509 -req` makes without `-extfile`.
+/// A version 1 certificate, as `openssl x509 -req` creates without `-extfile`.
 const VERSION_1: &str = "\
 -----BEGIN CERTIFICATE-----
 MIIBAzCBqQIBATAKBggqhkjOPQQDAjANMQswCQYDVQQDDAJjYTAgFw0yNjEyMjQw

@@ -49,11 +49,11 @@ pub struct NewJournal {
     pub policy: TrimPolicy,
     /// Bytes on each node's disk; 0 means no limit but the disk.
     pub quota_bytes: u64,
-    /// Of the journal that this one continues, for a restore. None: a lineage is drawn.
+    /// For a restore, the lineage of the journal that this one continues. `None`: a random lineage is generated.
     pub lineage: Option<Lineage>,
     pub generation: u64,
-    /// Where it begins, as if everything below had been trimmed. The first entry comes after this position, because
-    /// every leader takes one for itself.
+    /// The position at which the journal begins, as if everything below had been trimmed. The first entry comes after
+    /// this position, because every new leader uses up one position.
     pub first: Position,
     /// The parent of this journal. A caller has the same permissions for the child as for the parent, and the
     /// child is deleted with it.
@@ -61,7 +61,7 @@ pub struct NewJournal {
 }
 
 impl NewJournal {
-    /// A journal from its beginning, which belongs to no other.
+    /// A journal that starts at position 1 and has no parent.
     pub fn new(name: JournalName, policy: TrimPolicy) -> NewJournal {
         NewJournal { name, policy, quota_bytes: 0, lineage: None, generation: 0, first: Position(1), parent: None }
     }
@@ -127,7 +127,7 @@ impl Admin {
         self.create_as(&NewJournal { quota_bytes, ..NewJournal::new(name.clone(), policy) }).await
     }
 
-    /// The same, with everything that can be said of a new journal.
+    /// Like `create`, but with all options of a new journal.
     pub async fn create_as(&self, new: &NewJournal) -> Result<(JournalInfo, bool), Error> {
         let request = wire::CreateRequest {
             name: new.name.as_str().to_owned(),
@@ -135,7 +135,8 @@ impl Admin {
             quota_bytes: new.quota_bytes,
             lineage: new.lineage.map_or(0, |lineage| lineage.0),
             generation: new.generation,
-            // Asked for 1, a node would refuse the name of a journal that began elsewhere.
+            // Send 0 (unspecified) instead of 1. With 1, the node would refuse the request if a journal of this name
+            // exists and began at another position.
             first: if new.first > Position(1) { new.first.0 } else { 0 },
             parent: new.parent.map_or(0, |parent| parent.0),
         };
@@ -260,8 +261,8 @@ impl Admin {
         Ok(RecordedChange { node: NodeId(reply.node_id), position: reply.position, message: reply.message })
     }
 
-    /// What remains to be done of a change, as text; `None` once it is complete. Only nodes count that have
-    /// applied the record of the change and would learn of its end.
+    /// Describes the remaining steps of a change; `None` once it is complete. A node's answer counts only if the node
+    /// has applied the record of the change and would learn of its completion.
     pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
@@ -380,15 +381,15 @@ fn to_node(to: Option<NodeId>) -> u64 {
     to.map_or(0, |node| node.0)
 }
 
-/// What remains of the change recorded at `position`, according to these nodes. `None` if none of them can
-/// know.
+/// The remaining steps of the change recorded at `position`, according to these nodes. `None` if none of the nodes is
+/// in a position to know.
 fn remaining_of(position: u64, answers: &[&NodeStatus]) -> Option<Option<String>> {
     let informed = |status: &NodeStatus| {
         let system = status.group(JournalId::SYSTEM);
         status.follows_changes() && system.is_some_and(|system| system.applied > position)
     };
-    // At the same position it is this change. A change recorded later begins only after this one has ended,
-    // or replaces it.
+    // A node that reports the same position is still working on this change. A later position means that this change is
+    // over, because a later change either begins after it has ended or replaces it.
     let is_over = |status: &NodeStatus| status.change_position == 0 || status.change_position > position;
     let informed_nodes: Vec<_> = answers.iter().filter(|status| informed(status)).collect();
     let first = informed_nodes.first()?;

@@ -70,9 +70,9 @@ async fn drive_shared(driven: Driven, leader: Arc<Leader>) {
     }
 }
 
-/// Tries one leader after another. Entries that reach their deadline meanwhile are answered with the last
-/// refusal. Returns a refusal that will not pass, which then applies to all waiting entries, or `None` once
-/// no entry waits any more.
+/// Tries one leader after another. Entries that reach their deadline meanwhile are answered with the last refusal. A
+/// permanent refusal is returned as the error, and applies to all waiting entries. Returns `None` once no entry is
+/// waiting.
 async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<Option<AppendStream>, Refusal> {
     let mut pause = Pause::new();
     let mut last = Refusal::new(Reason::NotLeader, "no node has answered yet");
@@ -161,8 +161,8 @@ impl Drop for OwnAppender {
     }
 }
 
-/// Goes from leader to leader as long as every entry was committed, or was rejected unread because leadership
-/// was moving, because only then the order is kept. Anything else ends the appender.
+/// Fails over from leader to leader as long as every entry was either committed or rejected unread during a leadership
+/// transfer. Any other outcome ends the appender, because the order of entries could not be kept.
 async fn drive_own(driven: Driven, leader: Arc<Leader>, first: AppendStream, term: Arc<AtomicU64>) {
     let queue = &driven.0;
     let mut stream = first;

@@ -10,8 +10,8 @@ use super::nodes::Nodes;
 use crate::error::{Error, Reason};
 use crate::refusal::error_of_status;
 
-/// The address and description from the first node that answers. Because a node may not have applied the
-/// creation of a journal yet, "no such journal" counts only if more than half of the nodes say so.
+/// The address and description from the first node that answers. "No such journal" counts only if a majority of the
+/// nodes report it, because a single node may not have applied the journal's creation yet.
 pub(super) async fn first_to_describe(
     nodes: &Nodes,
     which: Which,

@@ -42,11 +42,11 @@ struct State {
     failed: BTreeSet<String>,
     /// The node that reports that it is not ready to lead, and since when.
     unready: Option<(String, Instant)>,
-    /// When a node was last asked for what streams do not carry. `None` if the next request is due.
+    /// When the member list was last requested. `None` if a refresh is due now.
     refreshed: Option<Instant>,
 }
 
-/// How often a running client asks for what streams do not carry: the member list.
+/// Interval at which a running client refreshes the member list, which streams do not carry.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
 /// How long a new leader may take to commit its first entry. One that takes longer counts as failed.
@@ -126,10 +126,9 @@ impl Leader {
         Position(self.highest_tail.load(Ordering::Relaxed))
     }
 
-    /// Refreshes the member list from the serving node every [`ASK_EVERY`], because members change under
-    /// streams that last for weeks, and once the leader is gone it is too late to ask. Without a serving node
-    /// it asks all nodes, because a node that is cut off does not say so, while others know a higher tail or
-    /// a newer term.
+    /// Refreshes the member list from the serving node every [`ASK_EVERY`]. Members can change while a stream lasts for
+    /// weeks, and once the leader is gone it is too late to ask. If `serving` is `None`, all nodes are asked, because a
+    /// partitioned node does not report the partition, while other nodes may know a higher tail or a newer term.
     pub fn keep_learning(self: &Arc<Self>, serving: Option<&str>) {
         {
             let mut state = self.state.lock();
@@ -181,9 +180,8 @@ impl Leader {
     /// Handles a refusal, which may name the leader. Returns whether it named a node that has not failed.
     pub fn refused(&self, address: &str, refusal: &Refusal) -> bool {
         if refusal.reason == Reason::NotReady && refusal.leader.is_none() && self.may_become_ready(address) {
-            // A leader whose first entry is not committed yet, so there is no other leader. If it stays
-            // unready, it is a node that cannot run the journal now, and the other nodes know the real
-            // leader.
+            // The node is probably a new leader whose first entry is not committed yet, so there is no other leader to
+            // try. If it stays unready, it cannot run the journal at present, and the other nodes know the real leader.
             return false;
         }
         self.failed(address);
@@ -192,7 +190,8 @@ impl Leader {
         match named {
             Some(hint) if state.address.is_none() => {
                 state.address = Some(hint);
-                // Perhaps only this node knows it, so its member list is refreshed as soon as it serves.
+                // The hinted leader may be missing from our member list, so refresh the list as soon as that leader
+                // serves.
                 state.refreshed = None;
                 true
             }
@@ -217,8 +216,8 @@ impl Leader {
         }
     }
 
-    /// Asks all nodes at once and takes the first leader named that has not failed. A failed one is tried
-    /// again if more than half of the nodes name it, or no node names another.
+    /// Asks all nodes at once and returns the first leader they name that has not failed. A leader that has failed is
+    /// tried again if a majority of the nodes name it, or if no node names another leader.
     async fn search(&self) -> Result<String, Error> {
         let addresses = self.nodes.addresses();
         let majority = addresses.len() / 2 + 1;
@@ -275,11 +274,11 @@ impl Leader {
         let reply = self.attempt(client.describe(wire::DescribeRequest { which })).await?;
         self.nodes.check_cluster(&reply.cluster_id)?;
         self.saw_tail(Position(reply.tail));
-        // Only a term with a leader ends the previous one, because a candidate may never be elected.
+        // Record the term only if it has a leader, because a candidate may never be elected.
         if reply.leader.is_some() {
             self.saw_term(reply.term);
         }
-        // A node that is behind knows an old member list.
+        // Ignore the member list of a node in an older term, because the list may be stale.
         if reply.term >= self.newest_term() {
             self.nodes.learn(&reply.nodes);
         }
@@ -297,8 +296,8 @@ impl Leader {
         }
     }
 
-    /// Sends an idempotent call that only the leader answers. Repeats it, at the leader of that moment, until
-    /// one answers or the deadline passes.
+    /// Sends an idempotent call that only the leader answers. Retries at the current leader until the call succeeds or
+    /// the deadline passes.
     pub async fn ask<T, F>(&self, call: impl Fn(JournalClient<Stamped>) -> F + Send) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
@@ -335,7 +334,7 @@ impl Leader {
         }
     }
 
-    /// Updates what is known about the leader after a failed call to it, and says whether to retry at once.
+    /// Updates what is known about the leader after a failed call to it, and decides whether to retry at once.
     pub fn classify(&self, address: &str, error: Error) -> Failure {
         let try_at_once = match &error {
             Error::Refused(refusal) if refusal.reason.is_of_the_node() => self.refused(address, refusal),

@@ -1,8 +1,8 @@
 //! Journals of a cluster, over gRPC.
 //!
-//! Finds the leader and follows it from node to node, and reports the outcome of every append honestly. It
-//! retries reads freely, but an append only after a leader has said that the entry is not in the journal and
-//! never will be. Any other repetition is the caller's decision.
+//! The client finds the leader, follows it from node to node, and never reports an uncertain append as committed or
+//! rejected. It retries reads freely, but retries an append only after a leader has reported that the entry is not in
+//! the journal and never will be. Any other retry is the caller's decision.
 
 mod admin;
 mod appender;
@@ -42,11 +42,11 @@ use crate::transport::{ChannelOptions, Connector, InvalidAddress};
 /// Client settings. The defaults are for a cluster within one region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// How long to retry refusals that pass and nodes that do not answer.
+    /// How long to keep retrying after transient refusals, or while nodes do not answer.
     pub leader_timeout: Duration,
     /// How long to wait for one node's answer before another node is asked.
     pub attempt_timeout: Duration,
-    /// The same for calls that change the cluster.
+    /// Like `attempt_timeout`, for calls that change the cluster.
     pub admin_timeout: Duration,
     /// Which node tails are read from.
     pub tail_from: TailFrom,
@@ -220,7 +220,8 @@ impl Journal for RemoteJournal {
     }
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        // There is a new one every few minutes, and a metrics recorder never forgets a label.
+        // All checkpoints share one metrics label, because there is a new checkpoint every few minutes and a metrics
+        // recorder never drops a label.
         Arc::new(self.cluster().open(id, "checkpoints".to_owned()))
     }
 }

@@ -1,5 +1,5 @@
-//! The nodes of a cluster as a client knows them, and its connections: one per node for appends and single
-//! calls, another for tail streams, so that neither waits for the other's bytes.
+//! The nodes of a cluster as a client knows them, and its connections. Each node gets one connection for appends and
+//! single calls and another for tail streams, so that neither kind of traffic delays the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(crate) struct Nodes {
 
 #[derive(Default)]
 struct State {
-    /// The cluster of the first answer. Everything known about journals belongs to this cluster.
+    /// The cluster id from the first answer. Everything the client knows about journals belongs to this cluster.
     cluster: Option<MetadataValue<Ascii>>,
     learnt: BTreeSet<String>,
     channels: BTreeMap<(String, Use), Channel>,
@@ -83,8 +83,8 @@ impl Nodes {
         self.configured.iter().chain(more).cloned().collect()
     }
 
-    /// Checks the cluster id in a node's answer. A node of another cluster may have taken over an address of
-    /// ours; because its journals have the same ids, none of its other answers can be trusted.
+    /// Checks the cluster id in a node's answer. A node of another cluster may have taken over one of our addresses.
+    /// None of its answers can be trusted, because that cluster uses the same ids for different journals.
     pub fn check_cluster(&self, id: &str) -> Result<(), Error> {
         let cluster: MetadataValue<Ascii> =
             id.parse().map_err(|_| Error::Protocol(format!("{id:?} is not a cluster id")))?;

@@ -1,12 +1,13 @@
-//! The entries of one appender: waiting, sent, and the caller to answer for each. Pure bookkeeping under one
+//! The queue of one appender: its waiting and sent entries, each with the caller to answer. Pure bookkeeping under one
 //! lock, without I/O.
 //!
-//! It must report outcomes honestly. An entry counts as *sent* from the moment that it is taken for a
-//! message, and from then on only the server can say that it is not in the journal; before, it certainly is
-//! not. So entries are taken as late as possible: when the connection asks for more bytes and fewer than
-//! [`SMALL_MESSAGES`] are unanswered. This is also how batches form (group commit on the client's side):
-//! everything waiting at that moment goes into one message. A single caller never waits, many callers share
-//! the cost of one message, and no timer is involved.
+//! The queue must never report an uncertain outcome as certain. An entry counts as *sent* from the moment it is put
+//! into a message. Before that, it is certainly not in the journal; afterwards, only the server can confirm that it is
+//! not. So entries are put into a message as late as possible: when the connection asks for more bytes and fewer than
+//! [`SMALL_MESSAGES`] messages are unanswered.
+//!
+//! This is also how batches form (group commit on the client's side): all entries waiting at that moment go into one
+//! message. A single caller never waits, many callers share the cost of one message, and no timer is involved.
 //!
 //! Invariants: `returned`, then `sent`, then `waiting` hold the entries in the order of the calls; every
 //! entry is answered exactly once; `sent_bytes` is the cost of `sent`.
@@ -24,7 +25,7 @@ use tokio::time::{Duration, Instant};
 use crate::error::{AppendError, Reason, Refusal};
 use crate::journal::{Entry, Ticket};
 
-/// Below this number of unanswered messages the next one is sent, however small it is.
+/// While fewer messages than this are unanswered, the next message is sent at once, however small it is.
 const SMALL_MESSAGES: usize = 2;
 /// A message of at least this size is sent at once.
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
@@ -50,7 +51,7 @@ pub(super) enum End {
     Lost(String),
 }
 
-/// Whether the appender can go on with another stream.
+/// Whether the appender can continue with another stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Next {
     Another,
@@ -71,7 +72,7 @@ pub(super) struct Queue {
 
 struct State {
     phase: Phase,
-    /// Number of the current stream, so that the remains of an old one take no entries.
+    /// Number of the current stream. It keeps the leftover request side of an old stream from taking entries.
     stream: u64,
     returned: VecDeque<Pending>,
     returned_why: Option<Refusal>,
@@ -84,8 +85,8 @@ struct State {
     closed: bool,
     /// The reason for which new entries are refused, once the appender has ended.
     ended: Option<Refusal>,
-    /// An entry was rejected or is unknown, and was not returned to be sent again. An own appender cannot
-    /// continue, because it would leave that entry out.
+    /// Whether an entry was rejected or has an unknown outcome, and will not be sent again. An appender of `Kind::Own`
+    /// cannot continue then, because it would skip that entry.
     broken: bool,
     /// Whether the first entry that this stream rejected was urgent.
     rejects_urgent: Option<bool>,
@@ -101,7 +102,7 @@ enum Phase {
         entry_bytes_max: usize,
         inflight_bytes_max: usize,
     },
-    /// The stream takes no more entries, but what it sent is still to be answered.
+    /// The stream takes no more entries, but the entries it has sent still await their answers.
     Leaving,
 }
 
@@ -154,7 +155,7 @@ impl Queue {
 
     // ---- the callers' side -----------------------------------------------------------------
 
-    /// Queues one entry, once the budget has room for it.
+    /// Queues one entry, waiting until enough budget is free.
     pub async fn push(&self, entry: Entry) -> Ticket {
         let charged = self.reserve(cost(&entry)).await;
         let (answer, ticket) = Ticket::new();
@@ -162,7 +163,7 @@ impl Queue {
         ticket
     }
 
-    /// Queues entries together and in order, once the budget has room for them.
+    /// Queues entries together and in order, waiting until enough budget is free.
     pub async fn push_all(&self, entries: Vec<Entry>) -> Vec<Ticket> {
         let mut reserved = self.reserve(entries.iter().map(cost).sum()).await;
         let since = Instant::now();
@@ -229,7 +230,7 @@ impl Queue {
         state.stream
     }
 
-    /// Ends the requests of the current stream, unless the server has opened it.
+    /// Closes the request side of the current stream, unless the server has already opened the stream.
     pub fn give_up(&self) {
         let mut state = self.state.lock();
         if state.phase != Phase::Idle {
@@ -241,7 +242,7 @@ impl Queue {
         wake(taker);
     }
 
-    /// The server accepts entries on the current stream.
+    /// Records that the server accepts entries on the current stream.
     pub fn open(&self, entry_bytes_max: u64, inflight_bytes_max: u64) {
         let mut state = self.state.lock();
         let returned = std::mem::take(&mut state.returned);
@@ -415,7 +416,8 @@ impl Queue {
         self.answer(rejected(waiting.entries, why));
     }
 
-    /// Ends the appender between two streams: rejects what waits with `why`, and then all new entries.
+    /// Ends the appender between two streams: rejects the waiting entries with `why`, and rejects all later entries
+    /// too.
     pub fn end(&self, why: Refusal) {
         let mut state = self.state.lock();
         let answers = state.end(why);
@@ -442,7 +444,7 @@ pub(super) enum Wanted {
     Nothing,
 }
 
-/// Entries that were not committed as far as is known, and what to tell their callers.
+/// Entries that are not known to be committed, each with the error for its caller.
 type Answers = Vec<(Pending, AppendError)>;
 
 /// Entries that were not sent yet, and their cost.
@@ -514,8 +516,8 @@ impl State {
                 continue;
             }
             if first.entry.payload.len() > entry_bytes_max {
-                // It must not be sent: the server would end the stream with a protocol violation, and the
-                // outcome of everything else in flight would be unknown.
+                // An oversized entry must not be sent, because the server would end the stream with a protocol
+                // violation, and the outcome of all other entries in flight would be unknown.
                 if !entries.is_empty() {
                     break;
                 }
@@ -666,8 +668,8 @@ fn unknown(entries: Vec<Pending>, why: String) -> Answers {
     entries.into_iter().map(|p| (p, AppendError::Unknown(why.clone()))).collect()
 }
 
-/// Whether a rejection applies to this entry too. The server rejects an entry together with all that follow
-/// it, whatever they are.
+/// Whether the reason for rejecting the first entry also applies to a later entry. The server rejects an entry together
+/// with all entries that follow it, even if they would be acceptable.
 fn concerns(reason: Reason, first_is_urgent: bool, is_urgent: bool) -> bool {
     match reason {
         Reason::TooLarge | Reason::BadChecksum => false,

@@ -16,9 +16,9 @@ use super::queue::{End, Next, Queue, Requests};
 use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
 
-/// How long a stream may still answer after the client has decided to leave it. Its answers are usually in
-/// flight already, because a leader that gives up leadership says so before any other node knows the next
-/// leader.
+/// How long the client still waits for answers on a stream that it has decided to leave. The answers are usually in
+/// flight already, because a leader that gives up leadership reports that on its streams before any other node knows
+/// the next leader.
 const LEAVING: Duration = Duration::from_millis(300);
 
 /// An append stream that the server has opened.
@@ -30,8 +30,8 @@ pub(super) struct AppendStream {
     term: u64,
 }
 
-/// A stream whose opening has begun. Dropping it ends the requests unless the stream was opened, so that no
-/// server is left with a silent stream.
+/// Guards a stream while it is being opened. Dropping the guard closes the request side unless the server has opened
+/// the stream, so that no server is left with an abandoned stream.
 struct OpeningGuard<'a>(&'a Queue);
 
 impl Drop for OpeningGuard<'_> {
@@ -89,7 +89,7 @@ impl AppendStream {
         match &end {
             End::Refused(refusal) => {
                 metrics.rejected.increment(unanswered);
-                // Any other refusal concerns the entry, and the node goes on leading.
+                // Any other refusal concerns the entry, so the node is still the leader.
                 if refusal.reason.is_of_the_node() {
                     self.leader.refused(&self.address, refusal);
                 }
@@ -130,7 +130,7 @@ impl AppendStream {
                         Some(refusal) => End::Refused(refusal),
                         None => End::Lost(format!("{} ended the append stream", self.address)),
                     },
-                    // Even a refusal here does not tell which entries the node accepted before.
+                    // Even if the status carries a refusal, it does not show which entries the node had accepted.
                     Err(status) => {
                         let (address, why) = (&self.address, status.message());
                         return End::Lost(format!("the append stream to {address} broke: {why}"));

@@ -33,12 +33,12 @@ pub enum TailFrom {
     Node(String),
 }
 
-/// A node that sends nothing for this long, although others are known to have more, is replaced.
+/// The reader fails over if its node sends nothing for this long although the journal is known to have more entries.
 const STALLED: Duration = Duration::from_secs(1);
-/// Upper bound of that time, which grows when no node is faster.
+/// Upper bound of the stall timeout, which doubles each time a node stalls.
 const STALLED_MAX: Duration = Duration::from_secs(30);
 
-/// Opens a tail. Returns once a node serves it, or with a refusal that will not pass.
+/// Opens a tail. Returns once a node serves it. Fails on a permanent refusal, or after `leader_timeout`.
 pub(super) async fn tail(leader: Arc<Leader>, prefer: TailFrom, from: Position) -> Result<TailStream, Error> {
     let mut tail = RemoteTail {
         leader,
@@ -94,13 +94,13 @@ struct Source {
     address: String,
     replies: Streaming<wire::TailReply>,
     last_reply: Instant,
-    /// The highest tail known when the node had been silent for a while, or `NONE`.
+    /// The highest tail that was known when the node's current silence last reached the stall timeout, or `NONE`.
     known_in_silence: Position,
     /// If the reader prefers the leader: the newest term when this node was chosen.
     term: Option<u64>,
-    /// The search for the leader, to switch to it.
+    /// A running search for the leader, so that the reader can switch to the leader once it is found.
     search: Option<BoxFuture<'static, String>>,
-    /// The node that failed before this one. The reader does not return to it until this one has served.
+    /// The previous node, which failed. The reader does not return to it before the current node has sent a reply.
     left: Option<String>,
 }
 
@@ -148,8 +148,9 @@ impl RemoteTail {
                 Event::End(error) => return self.end(error),
                 Event::NewLeader => self.source = None,
                 Event::Broken(broken) => {
-                    // It may be a memory error of this node. Only when a second node sends an invalid run too
-                    // is the journal itself reported as broken, and the second node may be down now.
+                    // The cause may be a memory error on this node. So the journal itself is reported as broken only
+                    // when a second node also sends an invalid run. That may take several attempts, because the other
+                    // nodes may be down now.
                     let address = source.address.clone();
                     let is_alone = self.leader.nodes.addresses().iter().all(|other| *other == address);
                     if is_alone || self.sent_broken.as_ref().is_some_and(|first| *first != address) {

@@ -21,11 +21,12 @@ pub struct Clients {
     pub ca: PathBuf,
     /// Revocation lists of those authorities: several in PEM, or one in DER.
     pub revoked: Option<PathBuf>,
-    /// Alternative names (DNS names and IP addresses), of which the certificate must have one. Empty: any will do.
+    /// Subject alternative names (DNS names and IP addresses). The certificate must have one of them, unless the list
+    /// is empty.
     pub names: Vec<ServerName<'static>>,
-    /// Common names, of which the certificate must have one. Empty: any will do.
+    /// Common names. The certificate must have one of them, unless the list is empty.
     pub common_names: Vec<String>,
-    /// Refuse certificates that only clients may use, by their extended key usage.
+    /// Refuse certificates whose extended key usage does not allow server authentication.
     pub servers_only: bool,
 }
 
@@ -65,7 +66,7 @@ pub fn common_name(der: &[u8]) -> Option<String> {
     name.as_str().ok().map(str::to_owned)
 }
 
-/// Whether a server may use a certificate: its extended key usage names servers, or it has none.
+/// Whether a server may use a certificate: its extended key usage is absent or includes server authentication.
 fn is_for_servers(der: &[u8]) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else { return false };
     certificate.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
@@ -80,8 +81,8 @@ fn read_revoked(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>
     Ok(if lists.is_empty() { vec![bytes.into()] } else { lists })
 }
 
-/// Admits clients that another verifier admits, if their certificate has one of the names of each list that is not empty
-/// and servers may use it where that is demanded.
+/// Wraps a verifier and adds two checks. The certificate must have a name from each non-empty list, and with
+/// `servers_only` it must also be valid for server authentication.
 #[derive(Debug)]
 struct NameVerifier {
     verifier: Arc<dyn ClientCertVerifier>,

@@ -1,5 +1,5 @@
-//! Logs connections that failed their TLS handshake, with address and reason, at a limited rate (rate limit): a client
-//! that is misconfigured tries again for ever.
+//! Logs connections that failed their TLS handshake, with address and reason. The log has a rate limit, because a
+//! misconfigured client retries forever.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 /// Interval in which an address is logged once at most.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Addresses that are logged in one interval. More would let a scan of the network fill the log.
+/// Maximum number of addresses logged in one interval, so that a network scan cannot fill the log.
 const ADDRESSES_MAX: usize = 32;
 
 /// One instance per process, because all listeners write to the same log.
@@ -26,7 +26,7 @@ struct Recent {
 }
 
 impl Recent {
-    /// Whether to log a failure of this address. If so, returns how many were not logged before it.
+    /// Whether to log a failure of this address. If so, returns the number of failures suppressed since the last line.
     fn admit(&mut self, address: Option<IpAddr>, now: Instant) -> Option<u64> {
         if self.since.is_none_or(|since| now.duration_since(since) >= INTERVAL) {
             self.since = Some(now);

@@ -1,4 +1,4 @@
-//! Appends: the outcome is reported truly, whatever happens to the leader and the connection.
+//! Appends: the outcome is reported correctly, whatever happens to the leader and the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,8 +70,8 @@ async fn a_silent_leader_is_left_within_three_seconds() {
     assert_unknown(&sent);
     world.elect(Some(2));
     journal.append(entry("after")).await.unwrap();
-    // The keep-alive interval (0.5 s) and timeout (1 s), then one attempt at a node that does not answer (1
-    // s).
+    // The gap consists of the keep-alive interval (0.5 s), the keep-alive timeout (1 s), and one attempt at a node that
+    // does not answer (1 s).
     let gap = begun.elapsed();
     assert!(gap < Duration::from_millis(2900), "{gap:?}");
     assert_eq!(world.texts(), ["before", "after"]);
@@ -82,7 +82,7 @@ async fn a_newer_term_ends_streams_to_the_old_leader() {
     let world = World::new(3);
     let journal = Arc::new(world.journal());
     journal.append(entry("before")).await.unwrap();
-    // The old leader still believes to lead, and answers no appends.
+    // The old leader still believes that it leads, and answers no appends.
     world.on_append(0, [OnAppend::Hang]);
     world.script(0, |script| script.deposed = Some(1));
     let sent = tokio::spawn({
@@ -121,7 +121,7 @@ async fn a_stream_that_fails_to_open_ends_on_both_sides() {
     world.elect(Some(1));
     let journal = world.journal_with(with_leader_timeout(Duration::from_millis(300)));
     journal.check_tail().await.unwrap();
-    // There is no leader, except a node that believes to lead an old term.
+    // There is no leader, but one node believes that it still leads an old term.
     world.script(0, |script| script.deposed = Some(1));
     world.elect(None);
     journal.append(entry("late")).await.unwrap_err();
@@ -145,7 +145,7 @@ async fn the_search_for_a_leader_ends_with_the_last_caller() {
 async fn stale_leader_hints_do_not_prevent_appends() {
     let world = World::new(3);
     world.elect(Some(2));
-    // Both other nodes give wrong hints: one names the other, and that one an address that does not exist.
+    // Both followers give wrong hints: the first names the second, and the second names an address that does not exist.
     world.script(0, |script| script.hint = Some(world.address(1)));
     world.script(1, |script| script.hint = Some("gone:1".into()));
     let journal = world.journal();
@@ -222,7 +222,8 @@ async fn lack_of_room_rejects_ordinary_entries_only() {
     assert_eq!(world.texts(), ["before", "urgent 0", "urgent 1", "urgent 2"]);
 }
 
-/// A search asks all nodes, and reads wait for it. On a full disk there would be one for every refused entry.
+/// A leader search asks all nodes, and reads wait for it. On a full disk, every refused entry would otherwise start a
+/// search.
 #[tokio::test]
 async fn a_leader_that_refuses_an_entry_is_not_searched_again() {
     let world = World::new(3);
@@ -317,7 +318,7 @@ async fn messages_and_unanswered_bytes_are_bounded() {
     journal.append(large).await.unwrap();
     assert_eq!(read(&world.counts(0).largest_message), 2 << 20);
 
-    // The node reads on without answering, so the client must hold back.
+    // The node keeps reading but delays its answers, so the client must limit the bytes in flight.
     world.on_append(0, (0..200).map(|_| OnAppend::Delay(Duration::from_millis(1))));
     join_all((0..100).map(|_| journal.append(Entry::new(payload.clone())))).await;
     assert!(read(&world.counts(0).most_unanswered) <= 2 << 20);

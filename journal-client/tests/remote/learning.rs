@@ -1,4 +1,4 @@
-//! What a client that runs for weeks must learn while its streams are undisturbed.
+//! A client that runs for weeks must learn of membership changes even while its streams are never interrupted.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -239,7 +239,7 @@ async fn flow_control_bounds_the_bytes_sent_to_a_slow_reader() {
     tail.next().await.unwrap().unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     let sent = read(&world.counts(0).tail_bytes);
-    // The flow-control window, and the runs that both ends are processing.
+    // The limit is the flow-control window plus the runs that both ends are processing.
     assert!(sent <= (2 << 20) + (4 << 20), "{sent} bytes to a reader that consumes nothing");
     let mut count = 4;
     while count < 64 {

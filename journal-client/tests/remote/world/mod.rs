@@ -69,11 +69,11 @@ enum Network {
 /// Deviations of one node from normal behaviour.
 #[derive(Default)]
 pub struct Script {
-    /// For the next messages with entries, in order.
+    /// Behaviour for the next messages with entries, in order.
     pub appends: VecDeque<OnAppend>,
     /// Names this address as the leader.
     pub hint: Option<String>,
-    /// Believes to lead this term, whatever the other nodes know.
+    /// Believes that it leads this term, whatever the other nodes know.
     pub deposed: Option<u64>,
     /// Is a candidate in this term and gets no votes.
     pub candidate: Option<u64>,
