@@ -1,7 +1,7 @@
-//! A journal as it was at an earlier position, with a future of its own.
+//! A journal as it was at an earlier position, continued by a separate journal in memory.
 //!
-//! An adapter on such a journal serves the cluster as it was. What its clients write goes to this process's memory only,
-//! because an API server cannot start without writing.
+//! An adapter on such a journal serves the cluster as it was then. Writes are accepted, because an API server cannot
+//! start without writing, but they are kept only in this process's memory.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::journal::{read_only, up_to};
 
 pub struct AsOf {
     past: Arc<dyn Journal>,
-    /// The past ends below this position.
+    /// Positions below this are read from `past`, all others from `future`.
     until: Position,
     future: MemoryJournal,
 }

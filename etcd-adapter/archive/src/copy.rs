@@ -1,9 +1,9 @@
-//! Copies a journal and its checkpoints to an archive, for as long as it runs.
+//! Continuously copies a journal and its checkpoints to an archive.
 //!
-//! It keeps no state of its own: after an interruption it lists the archive, and goes on where that ends. If the
-//! journal was trimmed beyond that point meanwhile, the archive has a gap, and the next checkpoint that is copied leads
-//! beyond it. The journal keeps the entries after the older of its two checkpoints, so a gap needs an outage of two
-//! intervals.
+//! The copier keeps no state of its own: after an interruption it lists the archive and continues where the archive
+//! ends. If the journal was trimmed beyond that point meanwhile, the archive has a gap, and restores are possible again
+//! from the next checkpoint that is copied. The journal keeps the entries after the older of its two checkpoints, so a
+//! gap needs an outage of two checkpoint intervals.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use crate::metrics::{Metrics, now_ms};
 use crate::moment::{Moment, last_part};
 use crate::store::{Archive, Timeline};
 
-/// Payload bytes at which a part is written.
+/// A part is written as soon as its payloads reach this many bytes.
 const PART_BYTES: usize = 48 << 20;
-/// Interval between two looks at the journal's checkpoints.
+/// Interval between two checks for a new checkpoint.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ pub type Open = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<dyn Journal>, Erro
 pub struct Copier {
     pub open: Open,
     pub archive: Archive,
-    /// Longest time for which an entry waits until it is archived, while the archive answers.
+    /// Longest time that an entry waits to be archived, provided that the archive is reachable.
     pub every: Duration,
     /// Time between two archived checkpoints. A restore replays what was written since the last one.
     pub checkpoint_every: Duration,
@@ -99,7 +99,8 @@ impl Copier {
             }
             let time_ms = self.write(&directory, take(&mut part)).await?;
             if time_ms > 0 {
-                // Also if it is earlier, because the clock of the leader before may have been fast.
+                // Store the time even if it is earlier than the last one, because the previous leader's clock may have
+                // been fast.
                 self.metrics.last_entry.store(time_ms / 1000, Ordering::Relaxed);
             }
             (part_bytes, due) = (0, None);
@@ -117,7 +118,8 @@ impl Copier {
         let journal = (self.open)().await.context("cannot open the journal")?;
         let timeline = Timeline::of(&journal.describe().await?);
         let (contents, start) = (self.archive.contents(timeline).await?, journal.check_tail().await?.start);
-        // A checkpoint before a gap does not lead to what is archived from now on, so another one is due at once.
+        // A replay from a checkpoint before a gap cannot reach the entries archived from now on. In that case another
+        // checkpoint is due at once.
         let leads =
             |it: &Registered| contents.end_from(it.position.next()) >= contents.end().unwrap_or(start).max(start);
         let mut last = contents.checkpoints.last().copied().filter(leads);
@@ -130,7 +132,7 @@ impl Copier {
             let is_due = |newest: &Registered| {
                 last.is_none_or(|last| {
                     newest.position > last.position
-                        // Two clocks may have written these times.
+                        // Use the absolute difference, because the two times may come from different clocks.
                         && (new_gaps > gaps || newest.registered_ms.abs_diff(last.registered_ms) >= every)
                 })
             };
@@ -166,13 +168,13 @@ impl Copier {
     }
 }
 
-/// Deletes what no moment needs that is to be kept.
+/// Deletes the objects that are not needed to restore any moment within `keep`.
 async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> anyhow::Result<()> {
     let contents = archive.contents(timeline).await?;
-    // The earlier of two clocks decides, because one that is fast must not delete what is to be kept.
+    // Use the earlier of the journal's time and the local time, so that one fast clock cannot cause early deletion.
     let newest_ms = contents.timed_parts().next_back().map_or(0, |part| part.time_ms);
     let oldest = Moment::Time(newest_ms.min(now_ms()).saturating_sub(keep.as_millis() as u64));
-    // The time of a checkpoint does not decide, because it comes from a single clock.
+    // Decide by the times of the parts, because the time of a checkpoint comes from a single clock, which may be wrong.
     let Some(needed) = last_part(&contents, oldest)? else { return Ok(()) };
     let Some(base) = contents.checkpoints.iter().rfind(|it| it.position < needed) else { return Ok(()) };
     let deleted = archive.delete_before(timeline, base.position).await?;
@@ -194,7 +196,7 @@ mod tests {
     use crate::moment::end_in_archive;
     use crate::moment::tests::written;
 
-    /// The journal has an entry for each of 40 days' hours. Its clock is decades behind that of this machine.
+    /// The journal has one entry per hour for 40 days. Its clock is decades behind the local clock.
     #[tokio::test]
     async fn only_what_older_moments_need_is_deleted() {
         const HOUR_MS: u64 = 3_600_000;
@@ -215,7 +217,8 @@ mod tests {
             assert_eq!(end.until, Position(hour + 1));
             assert!(contents.bases_before(end.until).next().is_some(), "hour {hour} cannot be restored");
         }
-        // Hour 624 is the oldest. The last part that ends before it begins at 611, with a checkpoint before that at 606.
+        // Hour 624 is the oldest one to keep. The last part that ends before it begins at 611, and the last checkpoint
+        // before that part is at 606.
         assert_eq!((contents.checkpoints[0].position, contents.parts[0].from), (Position(606), Position(601)));
     }
 }

@@ -1,4 +1,4 @@
-//! An archived timeline as a journal that takes no entries.
+//! An archived timeline as a read-only journal.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,9 +26,10 @@ pub struct ArchivedJournal {
 }
 
 impl ArchivedJournal {
-    /// What a replay of a timeline up to `until` needs: the checkpoints before that, and all entries after the oldest of
-    /// them. The replay begins with the newest one that is not damaged. The second value describes the journal with all
-    /// its checkpoints, to compare a replay with them.
+    /// Opens a timeline for a replay up to `until`. The journal has the checkpoints from which a replay can reach
+    /// `until`, and all entries after the oldest of them. The replay begins with the newest checkpoint that is not
+    /// damaged. The second return value describes the journal with all its checkpoints, so that the replay can be
+    /// compared with them.
     pub async fn open(
         archive: &Archive,
         timeline: Timeline,
@@ -41,7 +42,7 @@ impl ArchivedJournal {
         ArchivedJournal::after(archive, timeline, oldest..until, until).await
     }
 
-    /// The same with the checkpoints in a range. That begins with one of
+    /// Like `open`, but with only the checkpoints in `bases`. The range must start at a position from
     /// [`Contents::bases_before`](crate::store::Contents::bases_before).
     pub async fn after(
         archive: &Archive,
@@ -87,11 +88,11 @@ pub(crate) fn read_only() -> Refusal {
     Refusal::new(Reason::Forbidden, "the past cannot be changed")
 }
 
-/// Ends a tail below a position.
+/// Cuts a tail stream off before the position `until`.
 pub(crate) fn up_to(tail: TailStream, until: Position) -> TailStream {
     let cut = move |ended: &mut bool, run: Result<Run, TailError>| {
         run.map(|mut run| {
-            // The run that reaches the end is the last one, because a running journal continues after it.
+            // End the stream after the run that reaches `until`, because a running journal would send more runs.
             *ended = run.to >= until;
             run.entries.retain(|entry| entry.position < until);
             (run.to, run.watermark) = (run.to.min(until), run.watermark.min(until));
@@ -112,7 +113,7 @@ impl Journal for ArchivedJournal {
     }
 
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
-        // Nothing follows, and a tail never ends.
+        // After the last entry the stream stays pending, because a tail stream never ends.
         Ok(up_to(self.archive.runs(self.entries.clone(), from), self.description.tail).chain(stream::pending()).boxed())
     }
 
@@ -139,7 +140,7 @@ impl Journal for ArchivedJournal {
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
         let entries = self.archive.checkpoint(self.timeline, Position(id.0));
-        // Its pieces have positions of their own, and a reader knows their end.
+        // The pieces have their own positions. The tail is left unbounded, because the reader knows where they end.
         let description = Description { start: Position(1), tail: Position(u64::MAX), ..self.description.clone() };
         Arc::new(ArchivedJournal { entries, description, ..self.clone() })
     }

@@ -1,12 +1,13 @@
 //! The archive: continuous copies of a journal and its checkpoints in object storage or a directory, from which any
-//! moment can be brought back (point-in-time recovery).
+//! moment can be restored (point-in-time recovery).
 //!
-//! [`copy`] follows a journal and writes objects, which [`store`] lays out. [`journal`] reads them as a journal again, so
-//! everything that begins with a journal also begins with an archive: a restore, an adapter, a verification. [`as_of`]
-//! ends a journal at an earlier position and gives it another future, in memory. It works on archives and on running
-//! journals alike.
+//! [`copy`] follows a journal and writes objects in the layout that [`store`] defines. [`journal`] reads them as a
+//! journal again, so everything that can start from a journal can also start from an archive: a restore, an adapter, a
+//! verification. [`as_of`] cuts a journal off at an earlier position and keeps new entries in memory. It works on
+//! archives and on running journals alike.
 //!
-//! Imports go one way: `main → copy → moment → store`, and `main → restore → journal → store`.
+//! Modules depend on each other in one direction only: `main → copy → moment → store`, and
+//! `main → restore → journal → store`.
 
 pub mod as_of;
 pub mod copy;

@@ -1,4 +1,4 @@
-//! The program `etcd-archive`: archives the journal below a cluster's adapters, and brings back any archived moment.
+//! The program `etcd-archive`: archives the journal that a cluster's adapters use, and restores any archived moment.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -258,8 +258,8 @@ async fn archive(run: Run, journal: JournalConfig) -> anyhow::Result<()> {
         if verify_every.is_zero() {
             return;
         }
-        // The first trial does not wait for the interval, because the archiver may be restarted more often. After the
-        // timeout, the trial reports why nothing can be restored.
+        // Run the first trial as soon as the archive can be restored, because the archiver may be restarted more often
+        // than `verify_every`. If the wait times out, the trial reports why nothing can be restored.
         let _ = timeout(verify_every, until_restorable(&archive, every)).await;
         loop {
             let verified = async {
@@ -283,7 +283,7 @@ async fn archive(run: Run, journal: JournalConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the archive has all that a replay up to its end needs. `every` is the time between two of its parts.
+/// Waits until the archive can be replayed up to its end. `every` is the interval at which parts are written.
 async fn until_restorable(archive: &Archive, every: Duration) {
     loop {
         sleep(every.max(LIST_EVERY_MIN)).await;
@@ -295,7 +295,7 @@ async fn until_restorable(archive: &Archive, every: Duration) {
     }
 }
 
-/// The timeline that a command is about, and what the archive has of it.
+/// Chooses the timeline with this name, or by default the one written last. Returns it with its archived contents.
 async fn choose(archive: &Archive, name: Option<&str>) -> anyhow::Result<(Timeline, Contents)> {
     let mut chosen: Option<(Timeline, Contents)> = None;
     let written = |contents: &Contents| contents.timed_parts().next_back().map(|part| part.time_ms);

@@ -1,4 +1,4 @@
-//! What the archiver shows to Prometheus.
+//! The archiver's Prometheus metrics.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ impl Metrics {
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            // For example, too many files are open.
+            // `accept` can fail temporarily, for example when too many files are open.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };

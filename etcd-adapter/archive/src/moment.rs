@@ -1,9 +1,10 @@
-//! From a moment to a position. Entries carry the time at which a leader admitted them, by that leader's clock.
+//! Maps a moment to a position. Entries carry the time at which a leader admitted them, by that leader's clock.
 //!
-//! Clocks may be wrong in both directions. One entry stamped by a fast clock must not end later restores too early, and
-//! one stamped by a slow clock must not bring back later writes. So a moment ends at the position that the fewest
-//! entries contradict: those before it with later timestamps, and those after it with earlier ones. Wrong clocks are
-//! outvoted. They shift only moments close to their entries, by at most twice their number.
+//! Clocks may be wrong in both directions. An entry stamped by a fast clock must not make restores of later moments
+//! stop too early, and an entry stamped by a slow clock must not pull later writes into a restore. So a moment ends at
+//! the position that the fewest entries contradict. An entry contradicts a position if it lies before the position but
+//! is stamped after the moment, or the reverse. Wrong timestamps are thus outvoted: they shift only nearby moments, by
+//! at most twice the number of wrongly stamped entries.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,17 +17,18 @@ use proto::Position;
 
 use crate::store::{Archive, Contents};
 
-/// Number of parts that are read to find the end of a moment: the last one that is earlier as a whole, and the parts
-/// after it. These may belong to the moment, too, because a part is as late as its latest entry. Two archivers write
-/// twice as many.
+/// Number of parts that are read to find the end of a moment: the last part that lies entirely before the moment, and
+/// the parts after it. Those later parts may also hold entries of the moment, because a part carries the time of its
+/// latest entry. The number allows for two archivers, which write twice as many parts.
 const PARTS_READ: usize = 10;
-/// Number of positions that are read to find the last entry before a position. Few of them hold no entry.
+/// Number of positions that are read to find the last entry before a position. This is enough, because few positions
+/// are empty.
 const POSITIONS_READ: u64 = 100;
 /// The last time that `humantime` can format, in milliseconds since 1970: the end of the year 9999.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// What a restore ends at.
+/// The point at which a restore ends.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Moment {
     Newest,
@@ -92,7 +94,8 @@ pub fn time(time_ms: u64) -> String {
 pub struct End {
     /// The first position that is left out.
     pub until: Position,
-    /// When the last entry before it was admitted, in milliseconds since 1970. `None`: no entry is close.
+    /// When the last entry before `until` was admitted, in milliseconds since 1970. `None` if no entry was found
+    /// nearby.
     pub time_ms: Option<u64>,
 }
 
@@ -112,16 +115,17 @@ struct Search {
     /// Entries from here on are left out in any case.
     end: Position,
     next: Position,
-    /// Number of entries so far that belong to the moment, minus that of the later ones.
+    /// Number of entries so far that are stamped at or before the moment, minus the number of those stamped later.
     balance: i64,
-    /// The highest balance so far. The moment ends there, because the fewest entries contradict that.
+    /// The highest balance so far. The moment ends where the balance is highest, because the fewest entries contradict
+    /// that position.
     highest: i64,
     /// Position and time of the entry with the highest balance.
     last: Option<(Position, u64)>,
 }
 
 impl Search {
-    /// `end` is the end of what there is.
+    /// `end` is the position after the last available entry.
     fn new(moment: Moment, end: Position) -> anyhow::Result<Search> {
         let (time_ms, end) = match moment {
             Moment::Newest => (None, end),
@@ -150,7 +154,7 @@ impl Search {
         run.entries.iter().for_each(|entry| self.add(entry.position, entry.time_ms));
     }
 
-    /// `None`: all entries are later.
+    /// Where the moment ends. `None` if all entries are later than the moment.
     fn found(&self) -> Option<End> {
         let until = match self.time_ms {
             Some(_) => self.last?.0.next(),
@@ -160,14 +164,15 @@ impl Search {
     }
 }
 
-/// Where the last part begins that was written completely by a moment, according to most parts.
+/// The first position of the last part that lies entirely at or before `moment`. Parts with wrong times are outvoted,
+/// as entries are.
 pub fn last_part(contents: &Contents, moment: Moment) -> anyhow::Result<Option<Position>> {
     let mut search = Search::new(moment, contents.end().unwrap_or_default())?;
     contents.timed_parts().for_each(|part| search.add(part.from, part.time_ms));
     Ok(search.last.map(|(from, _)| from))
 }
 
-/// The end of what an archive has up to a moment.
+/// Finds where a moment ends in an archive.
 pub async fn end_in_archive(archive: &Archive, contents: &Contents, moment: Moment) -> anyhow::Result<End> {
     let mut search = Search::new(moment, contents.end().context("the archive is empty")?)?;
     let close = last_part(contents, moment)?.unwrap_or_default()..search.end;
@@ -177,13 +182,13 @@ pub async fn end_in_archive(archive: &Archive, contents: &Contents, moment: Mome
     search.found().with_context(|| format!("the archive begins after {moment}"))
 }
 
-/// The end of what a running journal had at a moment.
+/// Finds where a moment ends in a running journal.
 pub async fn end_in_journal(journal: &dyn Journal, moment: Moment) -> anyhow::Result<End> {
     let Tail { start, tail, .. } = journal.check_tail().await?;
     let mut search = Search::new(moment, tail)?;
     let mut next = match moment {
         Moment::Time(_) => start,
-        // Only the time of the last entry is missing.
+        // The end position is known, so read only enough to find the time of the last entry.
         Moment::Newest | Moment::Position(_) => start.max(Position(search.end.0.saturating_sub(POSITIONS_READ))),
     };
     let mut runs = journal.tail(next).await?;
@@ -220,7 +225,7 @@ pub mod tests {
         (journal, archive, contents)
     }
 
-    /// Five entries have the time of a clock that was fast, and five that of one that was slow.
+    /// Five entries are stamped by a fast clock, and five by a slow clock.
     #[tokio::test]
     async fn a_wrong_clock_moves_only_moments_close_to_its_entries() {
         const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
@@ -242,7 +247,7 @@ pub mod tests {
         }
         assert!(end_in_journal(&journal, Moment::Time(right(0))).await.is_err());
         assert!(end_in_archive(&archive, &contents, Moment::Time(right(0))).await.is_err());
-        // What lies before the part may be deleted.
+        // Retention may delete the parts before this one.
         assert_eq!(last_part(&contents, Moment::Time(right(505))).unwrap(), Some(Position(491)));
     }
 

@@ -1,5 +1,6 @@
-//! Restores a moment: replays a journal, as an adapter does when it starts, and compares the result with what the journal's
-//! adapters reported at the time. [`verify`] does the same for a trial, to prove that an archive is good.
+//! Restores a moment: replays a journal, as an adapter does when it starts, and compares the result with what the
+//! journal's adapters reported at the time. [`verify`] does the same as a trial restore, to prove that an archive is
+//! usable.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,17 +16,17 @@ use proto::Position;
 use crate::journal::ArchivedJournal;
 use crate::store::{Archive, Timeline};
 
-/// The state at the end of a journal. `history` has the checkpoints that the replay is compared with where it passes them.
-/// The values are written to a directory below `work` meanwhile.
+/// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, its
+/// state is compared with that checkpoint. During the replay, values are stored in a directory below `work`.
 pub async fn restore(journal: Arc<dyn Journal>, history: &Description, work: &Path) -> anyhow::Result<Content> {
     let mut config = ephemeral([])?;
-    // No client sends requests, so entries of any size will do.
+    // No client sends requests, so the journal's entry size limit need not fit any request.
     config.limits.request_bytes = 0;
     Content::replay(&config, &env(work), journal, history).await
 }
 
-/// Restores the newest state from the last but one checkpoint, so that the newest checkpoint is compared, too. Returns the
-/// positions between which the archive was replayed.
+/// Restores the newest state from the second-newest checkpoint, so that the replay is also compared with the newest
+/// checkpoint. Returns the positions between which the archive was replayed.
 pub async fn verify(archive: &Archive, timeline: Timeline, work: &Path) -> anyhow::Result<(Position, Position)> {
     let contents = archive.contents(timeline).await?;
     let end = contents.end().context("the archive is empty")?;
@@ -39,11 +40,11 @@ pub async fn verify(archive: &Archive, timeline: Timeline, work: &Path) -> anyho
 /// The configuration of an adapter without a journal of its own.
 pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> anyhow::Result<Config> {
     let args = ["etcd-adapter", "--ephemeral"].map(String::from).into_iter().chain(flags);
-    // Its checkpoints would have no place.
+    // Disable checkpoints, because this adapter has nowhere to store them.
     Ok(Config { checkpoint_tail_bytes: None, ..Config::load(args, Default::default())? })
 }
 
-/// Keeps the store in a directory.
+/// The environment of an adapter that keeps its store in a directory below `work`.
 pub fn env(work: &Path) -> Env {
     Env { data_directory: Some(Arc::new(Directory::below(work))), ..Env::default() }
 }

@@ -8,12 +8,12 @@
 //!     checkpoints/POSITION/registered          its record, as JSON; written last
 //! ```
 //!
-//! A part (`FROM-TO-TIME`) holds runs as the journal's nodes send them (`TailRun`, each after its length), compressed
-//! with zstd and its checksum. Numbers in names have 20 digits, so listings are in order, and a moment is found without
-//! opening objects.
+//! A part (`FROM-TO-TIME`) holds runs as the journal's nodes send them (length-prefixed `TailRun` messages), compressed
+//! with zstd, with zstd's checksum enabled. Numbers in names have 20 digits, so listings are in order, and a moment is
+//! found without opening objects.
 //!
-//! Objects are written once and never changed. Two programs that archive the same journal write the same entries, perhaps
-//! in other parts, and readers accept parts that overlap.
+//! Objects are written once and never changed. Two programs that archive the same journal write the same entries, but
+//! may split them into different parts, so readers accept parts that overlap.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -37,14 +37,14 @@ use url::Url;
 
 const FORMAT: u32 = 1;
 const COMPRESSION_LEVEL: i32 = 3;
-/// Maximum size of a part before compression, when it is read. The copier writes parts of a fifth of that.
+/// Limit on the decompressed size of a part that is read, in bytes. The copier's parts are about a fifth of this size.
 const PART_BYTES_MAX: u64 = 256 << 20;
-/// Parts that are read ahead of the one that is used.
+/// Number of parts that are prefetched while one is being consumed.
 const READ_AHEAD: usize = 2;
-/// Records of checkpoints that are read at a time.
+/// Number of checkpoint records that are read concurrently.
 const RECORDS_AT_ONCE: usize = 16;
 
-/// A lineage and a generation of a journal. A restored journal has another timeline than the one that it came from.
+/// A lineage and a generation of a journal. A restored journal has a different timeline from its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timeline {
     pub lineage: Lineage,
@@ -112,7 +112,7 @@ impl Part {
     }
 }
 
-/// A place for archives of journals.
+/// A location in an object store or a directory that holds archived journals.
 #[derive(Clone)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
@@ -130,9 +130,10 @@ impl Archive {
         )
     }
 
-    /// The same with these variables.
+    /// Like `open`, but with these variables instead of the process's environment.
     pub fn open_with(place: &str, variables: impl IntoIterator<Item = (String, String)>) -> anyhow::Result<Archive> {
-        // The only provider that is compiled in. It is set already if another archive was opened before.
+        // `ring` is the only crypto provider that is compiled in. The call fails harmlessly if an earlier `open` has
+        // installed it already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let url = match Url::parse(place) {
             Ok(url) => url,
@@ -144,7 +145,7 @@ impl Archive {
         let opened = object_store::parse_url_opts(&url, variables);
         let (store, root) = opened.with_context(|| format!("cannot open the archive {place}"))?;
         let store: Arc<dyn ObjectStore> = match url.scheme() {
-            // No part is written twice, so a directory must keep it through a power failure.
+            // Enable fsync, because no part is written a second time, so each must survive a power failure.
             "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
             _ => store.into(),
         };
@@ -197,7 +198,7 @@ impl Archive {
         Ok(record)
     }
 
-    /// Begins the timeline of a journal, or changes nothing if it was begun.
+    /// Creates the timeline of a journal. Idempotent.
     pub async fn begin(&self, journal: &Description) -> anyhow::Result<Timeline> {
         let timeline = Timeline::of(journal);
         let (name, entry_bytes_max) = (journal.name.clone(), journal.entry_bytes_max);
@@ -216,11 +217,11 @@ impl Archive {
             match self.store.get(&directory.clone().join("registered")).await {
                 Ok(record) => {
                     let read = read_record(position, &record.bytes().await?);
-                    // The other checkpoints are enough.
+                    // Skip a damaged record, because a restore can use the other checkpoints.
                     let read = read.inspect_err(|why| tracing::error!("{directory}/registered is damaged: {why}"));
                     anyhow::Ok(read.ok())
                 }
-                // It is still written, or was given up.
+                // The checkpoint is still being copied, or its copy was abandoned.
                 Err(object_store::Error::NotFound { .. }) => Ok(None),
                 Err(error) => Err(error).with_context(|| format!("cannot read {directory} from the archive")),
             }
@@ -247,7 +248,7 @@ impl Archive {
         Ok(parts)
     }
 
-    /// Writes a part. The runs follow each other.
+    /// Writes a part. The runs must be consecutive.
     pub async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<Part> {
         let (from, to) = (runs.first().map(|run| run.from), runs.last().map(|run| run.to));
         let (from, to) = from.zip(to).context("a part has at least one run")?;
@@ -278,7 +279,8 @@ impl Archive {
         Ok(runs)
     }
 
-    /// Streams what a directory has from a position on. Ends after the last part. A damaged part is a gap.
+    /// Streams the runs in a directory, starting at `from`. Ends after the last part. A damaged part is reported as a
+    /// gap.
     pub fn runs(&self, directory: Path, from: Position) -> TailStream {
         let archive = self.clone();
         let opened = async move {
@@ -295,7 +297,7 @@ impl Archive {
         stream::once(opened).try_flatten().boxed()
     }
 
-    /// Deletes what only moments before the checkpoint at `position` need.
+    /// Deletes the objects that are needed only for moments before the checkpoint at `position`.
     pub async fn delete_before(&self, timeline: Timeline, position: Position) -> anyhow::Result<usize> {
         let parts = self.parts(&self.entries(timeline)).await?;
         let old = parts.into_iter().filter(|part| part.to <= position).map(|part| part.path);
@@ -315,7 +317,7 @@ impl Archive {
     }
 }
 
-/// Compresses a part. The checksum covers what those of the entries leave out, such as their times.
+/// Compresses a part. zstd's checksum covers the fields that the entries' own checksums do not, such as their times.
 fn compress(plain: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
     encoder.include_checksum(true)?;
@@ -331,7 +333,7 @@ fn unavailable(error: anyhow::Error) -> TailError {
     Error::Unavailable(format!("{error:#}")).into()
 }
 
-/// Why a part was not read. A reader tries again if the store did not answer, but nothing mends a damaged part.
+/// Classifies a failure to read a part. A store error is retryable, but a damaged part is a permanent gap.
 fn read_error(part: &Part, error: anyhow::Error) -> TailError {
     if error.is::<object_store::Error>() {
         return unavailable(error);
@@ -376,17 +378,17 @@ impl PartReader {
     }
 }
 
-/// Moments that an archive can restore, without a gap between them.
+/// A gap-free range of moments that an archive can restore.
 #[derive(Debug, PartialEq)]
 pub struct Stretch {
     pub from_ms: u64,
     pub to_ms: u64,
     pub checkpoints: usize,
-    /// Without its checkpoints.
+    /// Size of the archived entries, not counting checkpoints.
     pub bytes: u64,
 }
 
-/// What an archive has of a timeline.
+/// The archived checkpoints and parts of a timeline.
 #[derive(Debug)]
 pub struct Contents {
     /// In the order of their positions.
@@ -396,14 +398,14 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// The end of what follows a position without a gap.
+    /// The position up to which the archive continues from `from` without a gap.
     pub fn end_from(&self, from: Position) -> Position {
         let follow = |next: Position, part: &Part| if part.from <= next { next.max(part.to) } else { next };
         self.parts.iter().fold(from, follow)
     }
 
-    /// Positions after which a replay can begin: those of the checkpoints, and [`Position::NONE`] if the first entry is
-    /// there.
+    /// Positions after which a replay can begin: those of the checkpoints, and [`Position::NONE`] if the archive has
+    /// the journal's first entry.
     fn bases(&self) -> impl DoubleEndedIterator<Item = Position> {
         let is_whole = self.parts.first().is_some_and(|part| part.from <= Position(1));
         is_whole
@@ -422,8 +424,8 @@ impl Contents {
         self.parts.iter().map(|part| part.to).max()
     }
 
-    /// The parts that have entries, because the others have no time. The last one was written last, although a clock that
-    /// was fast may have given an earlier one a later time.
+    /// The parts that have entries, and therefore a time. The last of them is the newest, even if a fast clock gave an
+    /// earlier part a later time.
     pub fn timed_parts(&self) -> impl DoubleEndedIterator<Item = &Part> {
         self.parts.iter().filter(|part| part.time_ms > 0)
     }

@@ -1,4 +1,4 @@
-//! Archives of a journal in memory, whose clock the tests set, below an adapter that writes real checkpoints.
+//! Tests archives of an in-memory journal. The tests set the journal's clock, and an adapter writes real checkpoints.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
@@ -35,8 +35,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 const REQUEST_BYTES_MAX: &str = "--max-request-bytes=500000";
 
-/// A place for an archive. It is in memory, because the archiver syncs each part, and on a slow disk the journal would be
-/// trimmed meanwhile.
+/// A directory for an archive. It is in memory, because the archiver syncs each part, and on a slow disk the journal
+/// would be trimmed before the archiver catches up.
 fn place() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap()
 }
@@ -47,7 +47,7 @@ struct World {
     /// The journal's clock, in milliseconds since 1970.
     clock: Arc<AtomicU64>,
     adapter: Adapter,
-    /// Those of all archivers.
+    /// The metrics that all archivers share.
     metrics: Arc<Metrics>,
     _dir: TempDir,
 }
@@ -68,7 +68,7 @@ impl World {
         World { journal, clock, adapter, metrics: Arc::default(), _dir: dir }
     }
 
-    /// Puts a key a millisecond later by the journal's clock. Returns that time and the revision.
+    /// Advances the journal's clock by a millisecond and puts a key. Returns the new time and the revision.
     async fn put(&self, value: usize) -> (u64, i64) {
         let now = self.clock.fetch_add(1, Ordering::Relaxed) + 1;
         put(&self.adapter, value).await;
@@ -80,7 +80,7 @@ impl World {
         self.archive_with(archive, Duration::from_millis(1), None)
     }
 
-    /// The same with this time between two archived checkpoints, and with this time that moments are kept.
+    /// Like `archive`, but with the given checkpoint interval and retention time.
     fn archive_with(&self, archive: &Archive, checkpoint_every: Duration, keep: Option<Duration>) -> JoinHandle<()> {
         let journal = self.journal.clone();
         let open: Open = Arc::new(move || {
@@ -111,7 +111,7 @@ async fn get(adapter: &Adapter) -> usize {
     value.split(' ').next().unwrap().parse().unwrap()
 }
 
-/// Waits until the archive has what it should.
+/// Waits until the archive's contents satisfy `has`.
 async fn until(archive: &Archive, timeline: Timeline, has: impl Fn(&Contents) -> bool) -> Contents {
     let waiting = async {
         loop {
@@ -132,8 +132,8 @@ async fn restored(archive: &Archive, timeline: Timeline, time_ms: u64) -> anyhow
     Ok(restore(Arc::new(journal), &history, work.path()).await?.state().revision())
 }
 
-/// Writes, archives, and restores moments before, between and after the archived checkpoints. Then most of them are
-/// deleted.
+/// Writes and archives entries, then restores moments before, between and after the archived checkpoints. Finally, most
+/// of the checkpoints are deleted.
 async fn any_moment_is_restored(archive: &Archive) {
     let world = World::begin().await;
     let copying = world.archive(archive);
@@ -143,7 +143,7 @@ async fn any_moment_is_restored(archive: &Archive) {
         puts.push(world.put(value).await);
     }
     until(archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
-    // The next checkpoint is due when more was written than the last one holds, and that may hold all so far.
+    // The next checkpoint is due after more data than the last one holds, and the last one may hold all data so far.
     for value in 300..1000 {
         puts.push(world.put(value).await);
     }
@@ -276,7 +276,7 @@ async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
     copying.abort();
     let trimmed = async {
         loop {
-            // A write that has begun still ends.
+            // A write that the archiver had begun may still complete.
             let archived = archive.contents(timeline).await.unwrap().end().unwrap();
             if world.journal.check_tail().await.unwrap().start > archived {
                 return archived;
@@ -307,7 +307,7 @@ fn files(dir: &Path) -> Vec<std::path::PathBuf> {
 fn damage(archive: &Path, directory: &str) {
     let is_part = |path: &Path| !path.ends_with("registered") && path.iter().any(|name| name == directory);
     for part in files(archive).into_iter().filter(|path| is_part(path)) {
-        // A write that has begun still ends, and then its temporary file is gone.
+        // A write in progress may still complete, which removes its temporary file.
         let Ok(mut bytes) = std::fs::read(&part) else { continue };
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
@@ -366,7 +366,7 @@ async fn a_trial_restore_to_another_hash_fails() {
     );
 }
 
-/// Also without an archive, as far back as the running journal goes.
+/// An earlier moment can also be served without an archive, as far back as the running journal reaches.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_earlier_moment_is_served_without_a_change_to_the_cluster() {
     let (world, mut puts) = (World::begin().await, Vec::new());
