@@ -1,4 +1,4 @@
-//! The names in an etcd database, and the messages that only etcd's files have.
+//! The bucket and key names in an etcd database, and the protobuf messages that occur only in etcd's files.
 
 use prost::Message;
 use proto::authpb::{Permission, UserAddOptions};
@@ -14,7 +14,7 @@ pub const AUTH: &[u8] = b"auth";
 pub const AUTH_USERS: &[u8] = b"authUsers";
 pub const AUTH_ROLES: &[u8] = b"authRoles";
 
-/// Keys of `meta`. The two compaction revisions are stored as the key of a version is.
+/// Keys of `meta`. The two compaction revisions are encoded like the keys of the `key` bucket.
 pub const CONF_STATE: &[u8] = b"confState";
 pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";

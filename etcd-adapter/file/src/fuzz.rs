@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::{Reader, Tail, Unreadable, wal};
 
-/// Reads any bytes as each kind of file, and as a request in a log, which a checksum would protect there. Returns how
-/// reading them as a database ended.
+/// Reads arbitrary bytes as each kind of file. Also decodes them directly as a request, because inside a log the
+/// checksum would reject them first. Returns the outcome of reading them as a database.
 pub fn read(bytes: &[u8]) -> &'static str {
     let _ = log(bytes);
     let _ = wal::command(Bytes::copy_from_slice(bytes));

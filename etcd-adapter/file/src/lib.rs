@@ -1,11 +1,11 @@
 //! etcd's files: the database that each member keeps and that `etcdctl snapshot save` writes, and the member's log.
 //!
-//! [`Writer`] writes a state as such a database, which `etcdutl` accepts and a real etcd continues from. [`Reader`]
-//! reads one, and [`Tail`] reads the part of a stopped member's log that its database lacks. What they yield is in the
-//! terms of `etcd-state`, so that it can be made the state of a journal.
+//! [`Writer`] writes a state as such a database, which `etcdutl` accepts and a real etcd can start from. [`Reader`]
+//! reads a database, and [`Tail`] reads the part of a stopped member's log that its database lacks. Both yield the
+//! types of `etcd-state`, so that the result can be imported into a journal.
 //!
-//! A file may come from anywhere, so no number in it is trusted, and a reader needs little memory whatever the file
-//! says. What cannot be translated exactly is refused.
+//! A file may come from anywhere, so no number in it is trusted, and a reader needs little memory whatever sizes the
+//! file claims. Content that cannot be translated exactly is refused.
 
 mod bolt;
 mod buckets;
@@ -42,7 +42,7 @@ pub enum Unreadable {
     Malformed(&'static str),
     #[error("etcd {0} has written it, which this program does not know: upgrade it")]
     Newer(String),
-    /// Whether such requests had an effect depends on permissions at that moment.
+    /// The log has requests whose effect depends on the permissions at the time etcd applied them.
     #[error(
         "its log has requests that only etcd can apply, because authentication is enabled, or users or roles changed \
          last: start that etcd again, and import a snapshot of it"

@@ -1,10 +1,12 @@
 //! Reads an etcd database: a file that `etcdctl snapshot save` wrote, or the `member/snap/db` of a stopped member.
 //!
-//! Two things are not taken as they stand there:
+//! Two things in the file need interpretation:
 //!
-//! - Compactions are done in the background. The one that is *scheduled* counts, not the one that is finished, because
-//!   clients were refused everything below it already. `etcdutl snapshot restore --bump-revision` relies on that, too.
-//! - That command raises the revision by a version without a key. It is taken for a revision in which nothing changed.
+//! - etcd compacts in the background. The reader uses the *scheduled* compaction, not the finished one, because etcd
+//!   already refuses reads below the scheduled revision. `etcdutl snapshot restore --bump-revision` relies on that,
+//!   too.
+//! - That command raises the revision by writing a version without a key. The reader treats this version as a revision
+//!   in which nothing changed.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -24,19 +26,19 @@ use crate::{Unreadable, exactly};
 
 /// The newest minor release of etcd 3 whose files are known.
 const MINOR_MAX: u64 = 7;
-/// Rows, and bytes, of one piece.
+/// Limits on the rows and bytes that one call of `rows` returns.
 const PIECE_ROWS: usize = 4096;
 const PIECE_BYTES: usize = 4 << 20;
-/// Length of the pieces that are hashed.
+/// Size of the buffer for hashing the file, in bytes.
 const HASHED_BYTES: usize = 1 << 20;
 
 /// A database that is being read.
 pub struct Reader<F> {
-    /// What the state has beside its rows.
+    /// All of the state except its rows.
     pub imported: Imported,
     /// The last entry of the member's log that is in the database.
     pub(crate) index: u64,
-    /// The members whose votes counted at that entry. `None` if the file does not say so.
+    /// The voting members as of that entry. `None` if the file does not record them.
     pub(crate) voters: Option<BTreeSet<u64>>,
     database: Database<F>,
     rows: Cursor,
@@ -93,8 +95,8 @@ impl<F: Read + Seek> Reader<F> {
         Ok(Reader { imported, index, voters, database, rows, last: At::default() })
     }
 
-    /// The next rows, in the order of their places, among them some that the last compaction has superseded. Empty after
-    /// the last one.
+    /// The next rows, in the order of their places. They may include rows that the last compaction has superseded.
+    /// Empty at the end of the database.
     pub fn rows(&mut self) -> Result<Vec<Row>, Unreadable> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while rows.len() < PIECE_ROWS
@@ -108,7 +110,7 @@ impl<F: Read + Seek> Reader<F> {
             }
             self.last = at;
             if item.value.is_empty() && at.main <= self.imported.compact_revision {
-                // Only a revision, without a change.
+                // This version only raises the revision; it changes no key.
                 continue;
             }
             rows.push(row(at, is_tombstone, item.value).ok_or(Unreadable::Malformed("version"))?);
@@ -128,7 +130,7 @@ fn get<F: Read + Seek>(database: &mut Database<F>, bucket: &[u8], key: &[u8]) ->
     Ok(None)
 }
 
-/// Everything in a bucket, as `read` understands it.
+/// All items of a bucket, each decoded by `read`.
 fn all<F: Read + Seek, T>(
     database: &mut Database<F>,
     bucket: &[u8],
@@ -180,7 +182,7 @@ fn check_version(version: &[u8]) -> Result<(), Unreadable> {
     }
 }
 
-/// Reads the key of a version, and whether that is a tombstone.
+/// Decodes the key of a version into its place and its tombstone flag.
 fn place(key: &[u8]) -> Option<(At, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
@@ -228,7 +230,7 @@ fn alarm(key: Bytes) -> Option<Alarm> {
     Some(Alarm { kind, member })
 }
 
-/// The voters of a configuration, unless it is half-way between two.
+/// The voters of a Raft configuration. `None` during a joint consensus.
 fn voters(conf_state: &[u8]) -> Option<BTreeSet<u64>> {
     let state: serde_json::Value = serde_json::from_slice(conf_state).ok()?;
     let voters = state.get("voters")?.as_array()?.iter().map(serde_json::Value::as_u64).collect();

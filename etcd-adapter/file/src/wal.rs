@@ -1,16 +1,17 @@
-//! Reads from a stopped member's log (`member/wal`) what its database lacks: etcd writes the database only every 100 ms,
-//! and less often if its operator wants that.
+//! Reads the entries that a stopped member has in its log (`member/wal`) but not yet in its database. etcd commits the
+//! database only every 100 ms, or less often if so configured.
 //!
 //! ```text
 //! segment = records, then zeros
 //! record  = length:7, 0x80 | length of the padding:1, the protobuf message `walpb.Record`, padding
 //! ```
 //!
-//! Each record has the CRC-32C of the data of all records up to it, across segments. A crash may tear the last record:
-//! that one was never synced, so it counts as not written.
+//! Each record has the CRC-32C of the data of all records up to it, across segments. A crash may tear the last record.
+//! A torn record was never synced, so it counts as not written.
 //!
-//! An entry counts once the log says that it was committed, because until then another leader may replace it. What
-//! follows the last such note of a member is certain only if it was the only voter, because its log alone decided then.
+//! An entry counts only once the log records it as committed, because until then another leader may replace it. Entries
+//! after the last recorded commit index count only if the member was the only voter, because then its log alone decided
+//! what is committed.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -26,12 +27,12 @@ use proto::etcd::*;
 
 use crate::{Reader, Unreadable, exactly};
 
-/// The most bytes of entries that wait for their commitment. etcd has up to 512 messages of 1 MiB under way.
+/// Limit on buffered entries that are not committed yet, in bytes. etcd has up to 512 messages of 1 MiB in flight.
 const WAITING_BYTES_MAX: usize = 1 << 30;
-/// Disks write whole sectors, so in a torn record one of them is still zero.
+/// Disks write whole sectors, so a torn record has a sector that is still all zeros.
 const SECTOR_BYTES: usize = 512;
 
-/// etcd raises shorter TTLs when it applies the grant. This is its least one, in seconds, with the default timeouts.
+/// etcd's minimum lease TTL with the default timeouts, in seconds. etcd raises shorter TTLs when it applies the grant.
 const TTL_MIN: i64 = 2;
 
 /// Kinds of records.
@@ -81,19 +82,19 @@ struct ConfChange {
     member: u64,
 }
 
-/// The commands that follow a member's database in its log. Entries without an effect on the data are passed over.
+/// The commands that follow a member's database in its log. Entries without an effect on the data are skipped.
 pub struct Tail<R> {
     segments: VecDeque<Segment<R>>,
     crc: u32,
-    /// The last entry that was passed on, or is in the database.
+    /// Index of the last entry that was consumed, or that is in the database.
     last: u64,
-    /// Entries after it.
+    /// The entries after `last` that have been read from the log.
     waiting: VecDeque<Entry>,
     waiting_bytes: usize,
     committed: u64,
     voters: Option<BTreeSet<u64>>,
-    /// Whether authentication is enabled. Then any command is an error, because etcd checks permissions when it applies
-    /// an entry, and the log does not say whether it refused this one.
+    /// Whether authentication is enabled. If so, any command is an error, because etcd checks permissions when it
+    /// applies an entry, and the log does not record whether etcd refused the entry.
     has_auth: bool,
 }
 
@@ -117,7 +118,7 @@ impl Tail<BufReader<File>> {
         if names.is_empty() {
             return Err(Unreadable::NoLog);
         }
-        // Names begin with a running number of fixed length.
+        // Sorting by name gives log order, because names begin with a fixed-width sequence number.
         names.sort();
         let from = names.iter().rposition(|(_, first)| *first <= database.index.saturating_add(1)).unwrap_or(0);
         let segment = |(name, _): (String, u64)| -> io::Result<_> {
@@ -161,7 +162,8 @@ impl<R: Read> Tail<R> {
             }
             match self.record()? {
                 Some(record) => self.take(record)?,
-                // The member was sent a newer database and stopped before it used that.
+                // The member received a newer database from its leader, but stopped before it switched to that
+                // database.
                 None if self.committed >= self.end() => {
                     return Err(Unreadable::Gap { from: self.end(), to: self.committed });
                 }
@@ -171,8 +173,8 @@ impl<R: Read> Tail<R> {
         }
     }
 
-    /// How many entries are left that may or may not have been committed. Call it after the last command. Another member
-    /// may know.
+    /// Number of remaining entries that may or may not have been committed. Call it after the last command. Another
+    /// member's log may show their outcome.
     pub fn undecided(&self) -> usize {
         self.waiting.len()
     }
@@ -202,7 +204,7 @@ impl<R: Read> Tail<R> {
         match record.kind {
             kind::ENTRY => {
                 let entry = Entry::decode(record.data).map_err(|_| Unreadable::Malformed("log entry"))?;
-                // An entry replaces what a former leader wrote at its index and after it.
+                // An entry replaces the entries that a former leader wrote at the same index and after it.
                 while let Some(old) = self.waiting.pop_back_if(|old| old.index >= entry.index) {
                     self.waiting_bytes -= old.data.len();
                 }
@@ -275,7 +277,7 @@ impl<R: Read> Segment<R> {
         let padding = if head >> 63 == 1 { head >> 56 & 7 } else { 0 };
         let length = head & (u64::MAX >> 8);
         if length + padding > left - 8 {
-            // Lengths lie within a sector, and segments are preallocated, so this is not what a crash leaves.
+            // A crash cannot cause this, because a length field never spans sectors and segments are preallocated.
             return Ok(NextRecord::Bad { why: "a record is longer than the file", is_torn: false });
         }
         let mut bytes = vec![0; (length + padding) as usize];
@@ -303,7 +305,8 @@ fn is_torn(record: &[u8], offset: u64) -> bool {
     sectors.any(|sector| !sector.is_empty() && sector.iter().all(|byte| *byte == 0))
 }
 
-/// The command of a request in the log (`InternalRaftRequest`). `None` if it changes no data, but members or versions.
+/// The command of a request in the log (`InternalRaftRequest`). `None` if the request changes no data, for example if
+/// it concerns only members or cluster versions.
 pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
     let mut fields = FieldReader::new(request);
     let mut command = None;
@@ -311,13 +314,14 @@ pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
         let malformed = |_| Unreadable::Malformed("request in its log");
         let tag = fields.uint().map_err(malformed)?;
         if tag & 7 == 0 {
-            // The number of the request.
+            // The request's id, which is not needed.
             fields.uint().map_err(malformed)?;
             continue;
         }
         let body = fields.bytes().map_err(malformed)?;
         match tag >> 3 {
-            // Until 3.6, requests of the API v2 tell of members. Either this field has one, or the entry is one.
+            // Until 3.6, etcd records member information as v2 API requests. Either this field holds a v2 request, or
+            // the whole entry is a v2 request.
             2 => return Ok(None),
             4 => command = Some(Command::Put(convert::put(request_of(body)?))),
             5 => command = Some(Command::DeleteRange(convert::delete_range(request_of(body)?))),
@@ -336,7 +340,7 @@ pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
             }
             10 => command = alarm(request_of(body)?),
             1000 | 1011 | 1100 | 1101 | 1103..=1105 | 1200 | 1201 | 1203 | 1204 => return Err(Unreadable::AuthInLog),
-            // Ranges, remaining TTLs, the header, logins, reads of users and roles, versions of the cluster.
+            // Ignored: ranges, remaining TTLs, the header, logins, reads of users and roles, and cluster versions.
             3 | 11 | 100 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1300..=1302 | 9900 => {}
             unknown => return Err(Unreadable::UnknownRequest(unknown)),
         }

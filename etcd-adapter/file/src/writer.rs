@@ -15,7 +15,7 @@ use crate::buckets::*;
 /// An etcd database that is being written.
 pub struct Writer {
     rows: Tree,
-    /// What follows the rows.
+    /// The pages that follow the rows in the file.
     end: Vec<u8>,
     bytes: u64,
     hash: Context,
@@ -24,9 +24,9 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes the beginning of the file to `out`. Of `state`, only what it has beside its keys is used. `lengths` are
-    /// those of its versions ([`etcd_row::length`]) in their order. `version` is the release of etcd that the file looks
-    /// like, as in `3.7.0`.
+    /// Writes the beginning of the file to `out`. The keys in `state` are not used. `lengths` are the lengths of the
+    /// rows that will follow ([`etcd_row::length`]), in order. `version` is the etcd release that the file claims to
+    /// come from, such as `3.7.0`.
     pub fn new(
         state: &State,
         term: u64,
@@ -80,7 +80,7 @@ impl Writer {
     }
 }
 
-/// All buckets but that of the versions.
+/// All buckets except `key`, which holds the rows.
 fn others(state: &State, term: u64, version: &str) -> [(&'static [u8], Items); 9] {
     let item = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
     let alarm = |alarm: etcd_state::mvcc::Alarm| {

@@ -1,5 +1,5 @@
-//! Reads buckets page by page. Pages have no checksum, so nothing in them is trusted: each offset is checked, and a
-//! cursor visits no more pages than the file has, which ends it in a damaged tree that leads in a circle.
+//! Reads buckets page by page. Pages have no checksum, so nothing in them is trusted. Each offset is checked, and a
+//! cursor visits no more pages than the file has, so it terminates even if a damaged tree has a cycle.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -8,12 +8,12 @@ use bytes::Bytes;
 use super::{BRANCH, ELEMENT, HEADER, IS_BUCKET, LEAF, META, Meta, u32_at, u64_at};
 use crate::Unreadable;
 
-/// The page sizes that occur, in bytes. It is that of the memory of the machine that created the file.
+/// The valid page sizes, in bytes. bbolt uses the memory page size of the machine that created the file.
 const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=1 << 16;
-/// The longest page with the further pages that it takes, in bytes. bbolt puts up to four values into one page, whatever
-/// their length, so this allows for requests of 256 MiB.
+/// Maximum length of a page including its overflow pages, in bytes. bbolt puts up to four values into one page,
+/// whatever their length, so this allows for requests of 256 MiB.
 const RUN_BYTES_MAX: u64 = 1 << 30;
-/// The most levels of a tree. With two children for each page, more than a disk can hold.
+/// Maximum depth of a tree. Even with only two children per page, a tree this deep would not fit on any disk.
 const DEPTH_MAX: usize = 50;
 
 pub struct Database<F> {
@@ -31,9 +31,9 @@ pub struct Item {
     is_bucket: bool,
 }
 
-/// A position in a bucket. It reads on where it stands, from the database that it belongs to.
+/// A position in a bucket. It must be used with the database that it came from.
 pub struct Cursor {
-    /// The pages from the root to the present one, each with the number of its next element.
+    /// The pages from the root to the current page, each with the index of its next element.
     path: Vec<(Page, usize)>,
     /// How many more pages may be visited.
     left: u64,
@@ -82,7 +82,7 @@ impl<F: Read + Seek> Database<F> {
         Ok(Database { file, page_bytes, pages: meta.pages, root: meta.root })
     }
 
-    /// The first item of a bucket. `None` if there is no such bucket.
+    /// A cursor at the first item of a bucket. `None` if there is no such bucket.
     pub fn bucket(&mut self, name: &[u8]) -> Result<Option<Cursor>, Unreadable> {
         let mut buckets = self.cursor(self.root)?;
         while let Some(item) = buckets.next(self)? {
@@ -138,7 +138,7 @@ impl Page {
         Ok(Page { bytes, count, is_leaf: kind == LEAF })
     }
 
-    /// The part of the page at an offset from one of its elements.
+    /// The `length` bytes of the page that start `offset` bytes after the start of an element.
     fn slice(&self, element: usize, offset: u32, length: u32) -> Option<Bytes> {
         let from = HEADER + ELEMENT * element + offset as usize;
         let to = from + length as usize;
@@ -174,7 +174,7 @@ impl Cursor {
         Ok(None)
     }
 
-    /// The last item, if nothing was read yet.
+    /// The last item of the bucket. Call it only on a cursor that has not been advanced.
     pub fn last<F: Read + Seek>(mut self, database: &mut Database<F>) -> Result<Option<Item>, Unreadable> {
         while let Some((page, next)) = self.path.last_mut()
             && page.count > 0
@@ -189,7 +189,7 @@ impl Cursor {
         Ok(None)
     }
 
-    /// Goes down to a child of the present page.
+    /// Descends to a child of the current page.
     fn enter<F: Read + Seek>(&mut self, element: usize, database: &mut Database<F>) -> Result<(), Unreadable> {
         let child =
             self.path.last().and_then(|(page, _)| page.child(element)).ok_or(Unreadable::Malformed("branch"))?;

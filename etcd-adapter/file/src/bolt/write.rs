@@ -1,7 +1,8 @@
 //! Writes buckets in one pass, bottom-up, with memory for one page of each level of the tree.
 //!
-//! The lengths of all items must be known before ([`Layout`]), because the file begins with the number of the last
-//! page. Two rules are not in the format, but bbolt panics or damages the file when it changes a tree without them:
+//! The lengths of all items must be known in advance ([`Layout`]), because the file begins with the number of the last
+//! page. Two rules are not part of the format, but bbolt panics or damages the file when it changes a tree that breaks
+//! them:
 //!
 //! - A branch page has at least two children.
 //! - A child's key in its branch page is exactly the first key of the child, not just a lower bound.
@@ -9,9 +10,9 @@
 use super::{BRANCH, ELEMENT, FREELIST, HEADER, IS_BUCKET, LEAF, META_PAGE, Meta};
 
 pub const PAGE_BYTES: usize = 4096;
-/// Number of the page that holds the list of free pages. There are none.
+/// Number of the freelist page. The freelist is always empty.
 const FREELIST_AT: u64 = 2;
-/// The most children of a branch page: as many as fit into it with the keys of etcd's versions, which have 18 bytes.
+/// Maximum number of children of a branch page: as many as fit into one page with etcd's 18-byte revision keys.
 const FANOUT: u64 = 120;
 /// Up to this length, a bucket is stored inside the root bucket, as bbolt does it.
 const INLINE_MAX: usize = PAGE_BYTES / 4;
@@ -20,14 +21,14 @@ const INLINE_MAX: usize = PAGE_BYTES / 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Layout {
     leaves: u64,
-    /// Pages that all leaves but the last one take.
+    /// Number of pages used by all leaves except the last.
     pages: u64,
     /// Length of the last leaf.
     bytes: usize,
 }
 
 impl Layout {
-    /// The layout for items whose keys and values have these lengths together.
+    /// The layout for items of these lengths. Each length is that of a key plus its value.
     pub fn of(lengths: impl Iterator<Item = usize>) -> Layout {
         let mut layout = Layout::default();
         for length in lengths {
@@ -52,17 +53,18 @@ impl Layout {
         begins
     }
 
-    /// The number of pages, if no branch page takes more than one.
+    /// The total number of pages, assuming that no branch page overflows.
     pub fn pages(&self) -> u64 {
         self.pages + pages(self.bytes) + levels(self.leaves).map(|(_, pages)| pages).sum::<u64>()
     }
 
-    /// The number of the root page, if the first one is `first`. It is the last page, or the only leaf.
+    /// The number of the root page, for a bucket that starts at page `first`. The root is the last page, or the only
+    /// leaf.
     fn root(&self, first: u64) -> u64 {
         if self.leaves > 1 { first + self.pages() - 1 } else { first }
     }
 
-    /// What the root bucket says of this one, which is written from page `first` on.
+    /// This bucket's value in the root bucket, given that its pages start at `first`.
     pub fn bucket(&self, first: u64) -> Vec<u8> {
         match self.leaves {
             0 => inline(&mut Page::default()),
@@ -71,7 +73,7 @@ impl Layout {
     }
 }
 
-/// The levels of branch pages above the given number of leaves, from the lowest: the number of children, and of pages.
+/// The levels of branch pages above `leaves` leaves, lowest first. Yields each level's number of children and of pages.
 fn levels(leaves: u64) -> impl Iterator<Item = (u64, u64)> {
     let mut children = leaves;
     std::iter::from_fn(move || {
@@ -103,10 +105,10 @@ pub struct Tree {
 
 /// One level of branch pages.
 struct Branch {
-    /// The children and the pages of the whole level.
+    /// Total number of children and of pages in this level.
     children: u64,
     pages: u64,
-    /// Those that were added and written so far.
+    /// Number of children added, and of pages written, so far.
     added: u64,
     written: u64,
     page: Page,
@@ -136,7 +138,7 @@ impl Tree {
             let (key, number) = child;
             level.page.push(&key, &[], number);
             level.added += 1;
-            // Pages get equal parts of the children, so that none has a single one.
+            // Spread the children evenly over the pages, so that no page has only one child.
             if level.added < (level.written + 1) * level.children / level.pages {
                 return;
             }
@@ -153,7 +155,7 @@ impl Tree {
     }
 }
 
-/// A page in the making.
+/// A page that is being built.
 #[derive(Default)]
 struct Page {
     elements: Vec<Element>,
@@ -221,7 +223,7 @@ fn inline(page: &mut Page) -> Vec<u8> {
 /// Keys with their values, in the order of the keys.
 pub type Items = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Writes a bucket from page `next` on. Returns what the root bucket says of it.
+/// Writes a bucket, starting at page `next`. Returns its value in the root bucket.
 pub fn bucket(items: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
     let lengths = items.iter().map(|(key, value)| ELEMENT + key.len() + value.len());
     if HEADER + lengths.sum::<usize>() > INLINE_MAX {
@@ -267,7 +269,8 @@ mod tests {
     use super::super::Database;
     use super::*;
 
-    /// Items with values of these lengths, as a bucket that is written in one pass beside one that is in memory.
+    /// Creates items with values of these lengths, and a file that holds them twice: in a bucket written in one pass,
+    /// and in a bucket built in memory.
     fn written(lengths: &[usize]) -> (Items, Vec<u8>) {
         let item = |(n, length): (usize, &usize)| (n.to_be_bytes().to_vec(), vec![n as u8; *length]);
         let items: Items = lengths.iter().enumerate().map(item).collect();
