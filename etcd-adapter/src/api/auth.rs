@@ -19,8 +19,8 @@ use etcd_state::mvcc::{self, AuthRefusal};
 /// The role that permits everything, and the range that etcd shows as its permission.
 const ROOT: &str = "root";
 const EVERYTHING: (&[u8], &[u8]) = (b"", b"\0");
-/// Bytes of users, roles and logins above which no user or role can be added or changed. Limited, because they are in no
-/// quota, each adapter has them in memory, and a change of one user is written with all others.
+/// Total size of users, roles and logins, in bytes, above which no user or role can be added or changed. The limit
+/// exists because no quota covers them, each adapter keeps them in memory, and a change to one user rewrites all users.
 const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Clone)]
@@ -55,7 +55,7 @@ impl AuthService {
         Ok(())
     }
 
-    /// Reads users and roles, as everything that was acknowledged before has left them.
+    /// Performs a linearizable read of users and roles.
     async fn read<T>(
         &self,
         client: &Credentials,
@@ -67,8 +67,8 @@ impl AuthService {
         read.map_err(|refusal| status_of_refusal(refusal.into()))
     }
 
-    /// Compares the password, and makes a token. If users or roles change meanwhile, it begins again, because the
-    /// password may be another one.
+    /// Verifies the password and issues a token. Retries if users or roles change meanwhile, because the password may
+    /// have changed, too.
     async fn log_in(&self, name: &str, password: &str) -> Result<String, Status> {
         let shared = &self.0;
         loop {
@@ -92,7 +92,8 @@ fn permission(permission: authpb::Permission) -> Result<Permission, Status> {
     convert::permission_of(permission).ok_or_else(|| status::INVALID_AUTH_MANAGEMENT.into())
 }
 
-/// Implements the service: first the methods that are written out, then those that only propose a command.
+/// Implements the service. The input lists the hand-written methods first, then the methods that only propose a
+/// command.
 macro_rules! service {
     ({ $($written:tt)* }
      $($method:ident($request:ident { $($field:ident),* }) -> $answer:ident = $command:expr;)*) => {
@@ -111,7 +112,7 @@ macro_rules! service {
 
 service! {
     {
-        /// As in etcd, a client may ask this without having logged in, but not with a wrong token.
+        /// As in etcd, a client may call this method without a token, but an invalid token is refused.
         async fn auth_status(
             &self,
             request: Request<AuthStatusRequest>,
@@ -121,8 +122,8 @@ service! {
             Ok(Response::new(AuthStatusResponse { header: self.header(), enabled, auth_revision }))
         }
 
-        /// A client that is configured with a user name calls this before each of its streams. It continues without a
-        /// token only after the error which says that authentication is not enabled.
+        /// A client that is configured with a user name calls this method before it opens each stream. The client
+        /// continues without a token only if the error is "authentication is not enabled".
         async fn authenticate(
             &self,
             request: Request<AuthenticateRequest>,
@@ -137,7 +138,7 @@ service! {
         async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Result<Response<AuthUserAddResponse>, Status> {
             let client = Credentials::of(&request);
             let AuthUserAddRequest { name, password, options, .. } = request.into_inner();
-            // Before the hash, which is expensive.
+            // Check the permission first, because hashing the password is expensive.
             self.0.check_root(&client).await?;
             let password = if options.is_some_and(|options| options.no_password) { None } else { Some(self.0.passwords.hash(password).await?) };
             self.change(&client, AuthCommand::UserAdd { name, password }).await?;

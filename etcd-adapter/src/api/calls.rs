@@ -1,4 +1,4 @@
-//! How many calls began and how they ended, by method, under the names that etcd's dashboards know.
+//! Metrics of gRPC calls: started and handled calls by method, under the names that etcd's dashboards use.
 
 use std::fmt::Write;
 use std::future::Future;
@@ -107,14 +107,15 @@ struct Counts {
 /// The counters of all methods.
 pub struct Calls {
     counts: Vec<Counts>,
-    /// How long calls of each method took, if `--metrics=extensive` asks for that.
+    /// Call durations by method, if `--metrics=extensive` is set.
     times: Option<Vec<Histogram>>,
     pub clients: Clients,
 }
 
-/// Client versions that are counted separately. It is limited because clients can send any text as their version.
+/// Maximum number of client versions that are counted separately. Limited because clients can send any text as their
+/// version.
 const VERSIONS_MAX: usize = 32;
-/// The index for clients that send no version, an invalid one, or one more than `VERSIONS_MAX`.
+/// The index for clients that send no version, an invalid version, or a new version after `VERSIONS_MAX` is reached.
 const NO_VERSION: usize = 0;
 
 /// Calls by client version, in the order in which the versions first appeared. No version is ever removed.
@@ -144,7 +145,8 @@ impl Clients {
         let readable = |byte: &u8| byte.is_ascii_alphanumeric() || b".-+_".contains(byte);
         let version = version.filter(|version| version.len() <= 64 && version.iter().all(readable));
         let Some(version) = version.and_then(|version| std::str::from_utf8(version).ok()) else { return NO_VERSION };
-        // Another thread may fill the free place with another version first. Then the next place is tried.
+        // Another thread may fill the free slot with another version first. The search then continues with the next
+        // slot.
         let place = self.0.iter().position(|client| client.get_or_init(|| Client::new(version)).version == version);
         place.unwrap_or(NO_VERSION)
     }
@@ -167,7 +169,7 @@ impl Clients {
 }
 
 impl Calls {
-    /// `timed` also measures how long calls take.
+    /// If `timed` is set, call durations are measured, too.
     pub fn new(timed: bool) -> Calls {
         let times = timed.then(|| METHODS.iter().map(|_| Histogram::new(metrics::CALLS)).collect());
         let clients = Clients(std::array::from_fn(|_| OnceLock::new()));
@@ -185,7 +187,7 @@ impl Calls {
         }
     }
 
-    /// Counts the start of a call. `timeout` is the client's. A path that is no known method is not counted.
+    /// Counts the start of a call. `timeout` is the client's timeout. Calls to unknown methods are not counted.
     pub fn started(self: &Arc<Self>, path: &str, timeout: Option<Duration>) -> RunningCall {
         self.begun(method(path), timeout)
     }
@@ -198,8 +200,8 @@ impl Calls {
         RunningCall { calls: self.clone(), method, code: None, began: Instant::now(), timeout }
     }
 
-    /// Writes the counters in Prometheus's format. Methods without calls are included, and all codes of each, because
-    /// rates need their zeros.
+    /// Writes the counters in Prometheus's format. Every method and every code is included even if its count is 0,
+    /// because Prometheus needs the initial zero to compute a rate.
     pub fn render(&self, page: &mut String) {
         let labels = |method: usize| {
             let (path, kind) = METHODS[method];
@@ -261,7 +263,7 @@ pub fn timeout(value: &[u8]) -> Option<Duration> {
     Some(unit * amount)
 }
 
-/// A call that has started. It counts as handled when this is dropped.
+/// A call that has started. The call counts as handled when this value is dropped.
 pub struct RunningCall {
     calls: Arc<Calls>,
     method: Option<usize>,
@@ -271,8 +273,8 @@ pub struct RunningCall {
 }
 
 impl RunningCall {
-    /// The code of a call that the client no longer waits for. Nine tenths of the timeout already count as the
-    /// deadline, because the client's clock started earlier than this one.
+    /// The status code for a call that the client has abandoned. The deadline counts as exceeded after nine tenths of
+    /// the timeout, because the client started its timer before the server did.
     fn abandoned(&self) -> usize {
         match self.timeout {
             Some(timeout) if self.began.elapsed() >= timeout * 9 / 10 => DEADLINE_EXCEEDED,

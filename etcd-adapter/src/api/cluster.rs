@@ -1,5 +1,5 @@
-//! etcd's Cluster service, the membership API: members are the adapters that have run, and those that an operator
-//! announced.
+//! etcd's Cluster service, the membership API. The members are the adapters that have run at some time, plus those that
+//! an operator has added.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use etcd_state::mvcc::{Answer, Member as StateMember};
 
 /// Maximum age of a learner's last status report for a promotion. A learner sends one every second.
 const LIVE_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum lag of a learner for a promotion: the positions between its last status report and the applied position in
-/// that report. It is not 0, because some entries are in progress at any moment.
+/// Maximum lag of a learner for a promotion: the distance between the position of its last status report and the
+/// applied position in that report. The limit is not 0, because some entries are in flight at any moment.
 const BEHIND_MAX: u64 = 1000;
 
-/// Reasons why a learner was not promoted, as the metrics count them: the errors that clients get, or `other`.
+/// The metric labels for refused promotions: the error texts that clients get, or `other`.
 pub const NOT_PROMOTED: [&str; 4] =
     [status::LEARNER_NOT_READY.1, status::MEMBER_NOT_LEARNER.1, status::MEMBER_NOT_FOUND.1, "other"];
 
@@ -61,8 +61,8 @@ impl ClusterService {
         Some(self.0.header(0))
     }
 
-    /// Whether this member is the last running adapter that is no learner, so that no adapter could serve clients
-    /// without it.
+    /// Whether this member is the last running adapter that is not a learner. Without it, no adapter could serve
+    /// clients.
     fn is_the_last(&self, id: u64) -> bool {
         let runs = |member: &StateMember| !member.learner && member.producer.is_some();
         self.0.view.with_state(|state| {
@@ -70,8 +70,9 @@ impl ClusterService {
         })
     }
 
-    /// etcd's rule for a new voting member: with it, a majority of the voters must have started; a second member may
-    /// always join the first. Adapters do not vote, but the rule prevents a long list of members that never start.
+    /// etcd's rule for adding a voter: a majority of the voters, counting the new one, must have started, except that a
+    /// second member may always join the first. Adapters do not vote, but the rule prevents a long list of members that
+    /// never start.
     fn may_add_a_voter(&self) -> bool {
         self.0.view.with_state(|state| {
             let voters = || state.members().filter(|member| !member.learner);
@@ -80,8 +81,8 @@ impl ClusterService {
         })
     }
 
-    /// Whether a learner is running and has applied nearly all entries, according to its status reports. True for
-    /// anything but a learner, because apply refuses that itself.
+    /// Whether a learner is running and has applied nearly all entries, according to its status reports. True if the id
+    /// is not a learner's, because apply refuses such a promotion itself.
     fn may_be_promoted(&self, id: u64) -> bool {
         let status_report = self.0.view.with_state(|state| {
             let member = state.member(id).filter(|member| member.learner)?;

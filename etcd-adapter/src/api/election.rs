@@ -1,5 +1,5 @@
-//! etcd's Election service, leader election for clients: candidates queue as keys under the election's name, the key
-//! that was created first leads, and its value is what the leader proclaims.
+//! etcd's Election service: leader election for clients. Candidates queue as keys under the election's name. The key
+//! that was created first is the leader, and its value is the leader's proclamation.
 
 use std::sync::Arc;
 
@@ -71,10 +71,10 @@ impl ElectionService {
         let keys = Keys::of_request(prefix.clone().into(), end_of(&prefix)).expect("what a prefix begins is a range");
         session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
         let mut leader: Option<KeyValue> = None;
-        // Events up to this revision are already part of what was read.
+        // The last read already reflects the events up to this revision.
         let mut seen = 0;
         loop {
-            // The session was opened before this read, so any later event wakes it.
+            // The watch session was opened before this read, so any later event wakes the session.
             if leader.is_none() {
                 let (header, now) = self.current(client, &prefix).await?;
                 seen = header.as_ref().map_or(seen, |header| header.revision);
@@ -134,7 +134,7 @@ impl Election for ElectionService {
         }
         let contender = Contender::new(shared.clone(), key);
         let waited = wait_for_earlier(shared, &client, &drain, &prefix, own.create_revision).await;
-        // The key also stays if the wait failed, as with etcd, because the client finds it when it retries.
+        // As in etcd, keep the key even if the wait failed, because the client reuses the key when it retries.
         contender.keep();
         waited?;
         Ok(Response::new(CampaignResponse { header: response.header, leader: Some(leader) }))

@@ -1,5 +1,5 @@
-//! gRPC's rules for the headers of a call. A call that breaks them gets the answer of etcd's server: an HTTP status,
-//! and a matching gRPC status.
+//! Validates the headers of a gRPC call. An invalid call gets the same response as from etcd: an HTTP status and a
+//! matching gRPC status.
 
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use tonic::Status;
@@ -12,7 +12,7 @@ pub fn is_grpc(content_type: &[u8]) -> bool {
     content_type.strip_prefix(b"application/grpc").is_some_and(|rest| matches!(rest, [] | [b'+' | b';', ..]))
 }
 
-/// The answer to a call with headers that break a rule.
+/// The error response for a call with invalid headers. `None` if the headers are valid.
 pub fn refusal<B>(request: &Request<B>) -> Option<Response<Body>> {
     let (code, status) = check(request.method(), request.headers()).err()?;
     let mut response = status.into_http();

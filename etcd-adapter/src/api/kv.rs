@@ -25,7 +25,7 @@ use crate::replica::watch::Keys;
 use etcd_state::command::{self, Caller, Command, Op, SortOrder, SortTarget, Txn};
 use etcd_state::mvcc::{Answer, OpAnswer, OpResult, Revision, TxnAnswer};
 
-/// Keys in the first piece of a streamed range. Later pieces grow towards a full message.
+/// Number of keys in the first piece of a streamed range. Later pieces grow until they fill a message.
 const STREAM_KEYS: i64 = 10;
 
 #[derive(Clone)]
@@ -36,7 +36,7 @@ impl From<ReadError> for Status {
         match error {
             ReadError::Refused(refusal) => super::status_of_refusal(refusal),
             ReadError::Late => status::TIMEOUT.into(),
-            // No definite result, because the request may have taken effect, and this process is about to exit.
+            // Report an unknown outcome, because the request may have taken effect, and this process is about to exit.
             error @ (ReadError::Store(_) | ReadError::Lost(_)) => {
                 tracing::error!("the store cannot be read: {error}");
                 Status::unavailable("the store cannot be read: this adapter ends")
@@ -45,15 +45,15 @@ impl From<ReadError> for Status {
     }
 }
 
-/// The keys that a cache watches whose consistent list waits after this read. Before such a list, a Kubernetes API
-/// server reads the name of the folder, where no key ever is, with a limit of 1. The name ends with a slash or, before
-/// 1.37, without one.
+/// Detects the read that a Kubernetes API server sends before it serves a consistent list from its watch cache, and
+/// returns the keys that this cache watches. That read has a limit of 1 and asks for the name of the folder, which is
+/// never a key. The name ends with a slash since Kubernetes 1.37, and without one in earlier versions.
 fn listed(range: &command::Range, page: &Page) -> Option<Keys> {
     if !range.range_end.is_empty() || range.limit != 1 || range.revision != 0 || !page.kvs.is_empty() {
         return None;
     }
     let folder = range.key.strip_suffix(b"/").unwrap_or(&range.key);
-    // A zero is what follows a slash.
+    // `0` is the byte after `/` in ASCII.
     let [start, end] = [b'/', b'0'].map(|last| Bytes::from([folder, &[last]].concat()));
     Keys::of_request(start, end)
 }
@@ -220,7 +220,7 @@ impl Shared {
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Status> {
         let CompactionRequest { revision, .. } = request;
-        // Before the command's own check, because an alarm would come first there.
+        // Check the permission here, because the command's own check would report an alarm before a missing permission.
         self.check_root(client).await?;
         match answer_of(self.propose_as(client, Command::Compact { revision }).await?)? {
             (revision, Answer::Compact) => Ok(CompactionResponse { header: Some(self.header(revision)) }),
@@ -228,8 +228,8 @@ impl Shared {
         }
     }
 
-    /// Begins the response to a command that was applied. If there is no memory for it in time, the client gets a
-    /// timeout, which leaves the outcome open.
+    /// Starts building the response to an applied command. If the wait for memory times out, the client gets a timeout
+    /// error, which means that the outcome is unknown.
     fn done(&self) -> Attempt {
         self.attempt(self.memory.answers.claim(), status::TIMEOUT)
     }
@@ -261,8 +261,8 @@ impl Shared {
         self.txn_body(revision, answer, claim).boxed()
     }
 
-    /// The response of one operation in a Txn. As in etcd, its header has only a revision, and the header of a nested
-    /// Txn not even that.
+    /// The response of one operation in a Txn. As in etcd, its header contains only a revision, and the header of a
+    /// nested Txn is empty.
     async fn op_response(
         &self,
         revision: Revision,
@@ -306,7 +306,7 @@ fn is_read_only(txn: &Txn) -> bool {
 }
 
 /// Whether a Txn may read stale data, because all its ranges are serializable. A Txn that only compares is
-/// linearizable, because no range in it says otherwise.
+/// linearizable, because it has no range that asks for a serializable read.
 fn is_serializable(request: &TxnRequest) -> bool {
     use proto::etcd::request_op::Request;
     let mut ops = request.success.iter().chain(&request.failure).peekable();
@@ -384,8 +384,8 @@ impl Kv for KvService {
 /// A piece of a streamed range, and the memory that it holds until it is sent.
 type Piece = (RangeStreamResponse, Option<ResponseMemory>);
 
-/// The stream of pieces to the client. It takes the next piece once the previous one is sent, or nearly, which is the
-/// backpressure for the reader.
+/// The stream of pieces to the client. It accepts the next piece only when the previous one is completely or nearly
+/// sent, which applies backpressure to the task that reads the range.
 pub struct Pieces {
     pieces: mpsc::Receiver<Result<Piece, Status>>,
     held: Option<ResponseMemory>,
@@ -406,7 +406,7 @@ impl Stream for Pieces {
     }
 }
 
-/// Streams a range piece by piece. All pieces are of one revision.
+/// Streams a range piece by piece. All pieces are read at the same revision.
 async fn stream_range(
     shared: &Shared,
     caller: &Caller,

@@ -9,13 +9,13 @@ use super::{Shared, status};
 
 /// Election timeouts without an answer from a journal leader after which the leader counts as lost.
 const LEADER_LOST_AFTER: u32 = 3;
-/// Interval of the checks whether the journal has a leader.
+/// Interval between checks for a journal leader.
 const LEADER_EVERY: Duration = Duration::from_millis(500);
 /// Consecutive checks without a leader after which streams that require a leader end.
 const LEADER_LOOKS: u32 = 5;
 
 impl Shared {
-    /// Whether this adapter does the work that exactly one adapter of the cluster does.
+    /// Whether this adapter is the leader of the adapters, which does the work that exactly one adapter must do.
     pub fn leads(&self) -> bool {
         self.view.with_state(|state| Some(&state.leader()) == self.member_id.get())
     }
@@ -33,14 +33,15 @@ impl Shared {
     }
 
     /// Returns once the journal has had no leader for several checks in a row. Streams that require a leader end then.
-    /// One check is not enough, because a process that was paused has no recent answer, and is about to get one.
+    /// One check is not enough, because a process that has just resumed from a pause has no recent answer from the
+    /// journal yet.
     pub(super) async fn leader_lost(&self) {
         let mut looks = tokio::time::interval(LEADER_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut in_vain = 0;
         while in_vain < LEADER_LOOKS {
             looks.tick().await;
-            // Clients that were sent to another adapter end for that reason, and at a time of their own.
+            // During a failover, the drain ends the streams instead, each at its own time.
             in_vain = if self.has_leader() || self.proposer.is_away() { 0 } else { in_vain + 1 };
         }
     }

@@ -21,17 +21,17 @@ use etcd_state::mvcc::{Answer, AuthRefusal, Key, State};
 
 /// etcd's longest TTL, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
-/// Keep-alives per stream that are in progress, or whose responses the client has not taken. Gives the client
-/// backpressure.
+/// Maximum number of keep-alives per stream that are in progress or whose responses the client has not read. The limit
+/// applies backpressure to the client.
 const RENEWALS_MAX: usize = 256;
-/// Interval of the checks whether a command that apply is half-way through is finished.
+/// Polling interval while waiting for apply to finish a half-applied command.
 const HALF_WAY_EVERY: Duration = Duration::from_millis(20);
-/// Leases that are read, or whose keys are checked, while apply waits.
+/// Maximum number of leases that are read, or whose keys are checked, in one step. Apply is blocked during a step.
 const LEASES_AT_ONCE: usize = 1000;
-/// Memory that a lease takes in the list of all leases, in bytes: its end and its ID while they are sorted, and the ID
-/// again in the message and as it is sent.
+/// Memory per lease in the list of all leases, in bytes. It covers the expiry time and the ID during sorting, and the
+/// copies of the ID in the message and in its encoding.
 const LEASE_BYTES: usize = 64;
-/// Memory that a key of a lease takes in a response, in bytes, beside the bytes of the key itself.
+/// Memory overhead per key of a lease in a response, in bytes, in addition to the key itself.
 const KEY_BYTES: usize = 64;
 
 #[derive(Clone)]
@@ -142,7 +142,7 @@ impl Shared {
         Some(Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys }))
     }
 
-    /// Lists all leases, those that end first at the front.
+    /// Lists all leases, ordered by expiry time, earliest first.
     pub async fn all_leases(&self, client: &Credentials) -> Result<BuiltResponse<LeaseLeasesResponse>, Status> {
         self.check_known(client).await?;
         if self.view.has_auth() {
@@ -160,8 +160,9 @@ impl Shared {
         }
     }
 
-    /// When each lease ends, on this adapter's lease clock. Copied in steps, because apply waits for the clock meanwhile.
-    /// If the claim is refused, the leases are only counted.
+    /// The expiry time of each lease, on this adapter's lease clock. Copied in steps, because the copy holds the
+    /// clock's lock, which apply needs. If the memory claim is refused, this only adds up the memory that the list
+    /// needs.
     async fn ends_of_leases(&self, claim: &mut Claim) -> Vec<(Duration, i64)> {
         let (mut ends, mut next) = (Vec::new(), Some(i64::MIN));
         while let Some(from) = next {
@@ -198,9 +199,9 @@ impl Shared {
 type Answers = mpsc::Sender<Result<LeaseKeepAliveResponse, Status>>;
 type Place = mpsc::OwnedPermit<Result<LeaseKeepAliveResponse, Status>>;
 
-/// Renews one lease. It reserves the place for the response before it proposes, so that no renewal in progress waits
-/// for a client that takes no responses. The channel has as many places as there are renewals at once, so no renewal
-/// waits for a place that a later one holds.
+/// Renews one lease. Reserves a channel slot for the response before proposing, so that a renewal in progress never
+/// waits for a client that has stopped reading. The channel has one slot per concurrent renewal, so a renewal never
+/// waits for a slot that a later renewal holds.
 async fn renew(
     shared: Arc<Shared>,
     client: Credentials,
@@ -258,8 +259,8 @@ impl Lease for LeaseService {
                 biased;
                 () = answers.closed() => Ok(()),
                 () = drain.stream_ends() => Err(status::STOPPED.into()),
-                // Also ends the stream of a client that sends nothing, because it would believe that its lease is
-                // alive.
+                // End the stream even if the client sends nothing, because the client would otherwise assume that its
+                // lease is alive.
                 () = shared.leader_lost(), if leader_required => Err(shared.no_leader()),
                 served = serve => served,
             };

@@ -16,12 +16,12 @@ use crate::auth::Credentials;
 #[derive(Clone)]
 pub struct LockService(pub Arc<Shared>);
 
-/// Deletes a contender's key if the caller disconnects before it holds the lock. The delete is sent soon or dropped,
-/// because the client may retry with the same lease, also through another adapter, and then owns the key that exists by
-/// that time: a late delete would release a lock that is held. A key that is left behind ends with its lease.
+/// Deletes a contender's key if the caller disconnects before it holds the lock. The delete is either sent promptly or
+/// dropped, because a late delete could release a held lock: the client may retry with the same lease, possibly through
+/// another adapter, and then owns the same key. A key that is left behind expires with its lease.
 ///
-/// The adapter deletes the key by itself, without the client's permissions: the client could write the key when it was
-/// created.
+/// The adapter deletes the key on its own behalf, without checking the client's permissions, because the client was
+/// permitted to write the key when it was created.
 pub struct Contender {
     shared: Arc<Shared>,
     key: Option<Bytes>,

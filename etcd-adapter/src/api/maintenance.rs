@@ -1,4 +1,4 @@
-//! etcd's Maintenance service: alarms, status, hashes, snapshots and moves of the leader.
+//! etcd's Maintenance service: alarms, status, hashes, snapshots and leadership transfers.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::replica::view::ReadError;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::{Alarm, Answer, At, HashKv, KvHash, Revision, State};
 
-/// Rows, and their bytes, that are hashed before the task yields.
+/// Maximum number of rows, and of bytes, that are hashed before the task yields.
 const HASH_ROWS: usize = 1000;
 const HASH_BYTES: usize = 4 << 20;
 
@@ -34,7 +34,7 @@ impl MaintenanceService {
     async fn hash_kv(&self, requested: Revision) -> Result<KvHash, Status> {
         let view = &self.0.view;
         loop {
-            // Read the compacted revision first: then the current revision cannot be below it.
+            // Read the compacted revision first, so that the current revision cannot be below it.
             let compacted = view.compact_revision();
             let current = view.revision();
             let revision = if requested == 0 { current } else { requested };
@@ -59,7 +59,7 @@ impl MaintenanceService {
                 from = At { main: last.main, sub: last.sub + 1 };
                 tokio::task::yield_now().await;
             }
-            // If a compaction ran meanwhile, other rows count, and the hash must be computed again.
+            // A concurrent compaction changes which rows the hash covers, so the hash must then be computed again.
             if view.compact_revision() == compacted {
                 return Ok(hash.finish());
             }

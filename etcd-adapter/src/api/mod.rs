@@ -1,5 +1,5 @@
-//! etcd's gRPC services. They translate requests into commands and reads, and results back into etcd's messages. What a
-//! request means is decided in the replicated state, not here.
+//! etcd's gRPC services. They translate requests into commands and reads, and results back into etcd's messages. The
+//! semantics of requests are implemented in the replicated state, not here.
 //!
 //! Wire types stay within this module. Errors get etcd's codes and messages in one place, [`status`].
 
@@ -64,10 +64,11 @@ pub use unary::Unary;
 
 /// Bytes that a gRPC message may have on top of the largest request.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-/// Bytes up to which the request of a read is not counted, so that few reads contend for the counter.
+/// Size in bytes up to which a read request is not charged to the memory budget, so that few reads contend for the
+/// budget's counter.
 const SHORT_REQUEST_BYTES: usize = 1 << 10;
 
-/// What all services of an adapter share.
+/// The state that all services of an adapter share.
 pub struct Shared {
     pub(crate) config: Config,
     pub(crate) cluster_id: u64,
@@ -102,7 +103,7 @@ impl Shared {
         }
     }
 
-    /// The term of the adapters' leader, as etcd counts terms: its first leader has term 2.
+    /// The term of the adapters' leader, numbered as in etcd, where the first leader has term 2.
     pub fn raft_term(&self) -> u64 {
         1 + self.view.term()
     }
@@ -139,7 +140,7 @@ impl Shared {
         Ok(reply)
     }
 
-    /// Proposes a client's command that needs no further checks than those of permissions.
+    /// Proposes a client's command that needs only a permission check.
     pub async fn propose_as(&self, client: &Credentials, command: Command) -> Result<Reply, Status> {
         let caller = self.may_propose(client, &command).await?;
         self.submit(command, Some(caller)).await
@@ -175,8 +176,8 @@ impl Shared {
         })
     }
 
-    /// Counts the memory of a read's request, until the result is dropped. A read may wait for long, for the journal or for
-    /// memory for its response. Short requests are not counted.
+    /// Charges a read request to the memory budget until the result is dropped, because a read may wait a long time for
+    /// the journal or for answer memory. Short requests are not charged.
     fn count_request(&self, bytes: usize) -> Result<Option<PoolShare>, Status> {
         let memory = &self.memory.connections;
         let is_long = bytes > SHORT_REQUEST_BYTES;
@@ -186,14 +187,14 @@ impl Shared {
         Ok(is_long.then(|| memory.count(bytes)))
     }
 
-    /// Begins a response. `otherwise` is the error if there is no memory for the response in time.
+    /// Starts building a response. `otherwise` is the error to return if the wait for memory times out.
     fn attempt(&self, claim: Claim, otherwise: status::Known) -> Attempt {
         Attempt { claim, otherwise, timeout: self.config.limits.request_timeout(), until: None }
     }
 }
 
-/// Builds a response within the memory budget. If there is no memory for it, the partial response is dropped, and the
-/// caller builds it again once there is.
+/// Builds a response within the memory budget. If the budget is exhausted, the partial response is dropped, and the
+/// caller builds it again once memory is available.
 struct Attempt {
     claim: Claim,
     otherwise: status::Known,
@@ -203,14 +204,14 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// The claim for a response that is built from the beginning.
+    /// Resets the claim and returns it, for building the response from scratch.
     fn claim(&mut self) -> &mut Claim {
         self.claim.restart();
         &mut self.claim
     }
 
-    /// Takes the built response. `None`: memory was short, is available now, and the caller must build the response
-    /// again.
+    /// Completes the response. Returns `None` if the claim was refused: this call has then waited for the memory, and
+    /// the caller must build the response again.
     async fn finish<T>(&mut self, message: T) -> Result<Option<BuiltResponse<T>>, Status> {
         if !self.claim.is_refused() {
             let claim = std::mem::replace(&mut self.claim, Claim::unbounded());
@@ -220,21 +221,21 @@ impl Attempt {
         let until = *self.until.get_or_insert_with(|| Instant::now() + self.timeout);
         self.claim.wait(until).await.map_err(|no_memory| match no_memory {
             NoMemory::Timeout => Status::from(self.otherwise),
-            // The claim counts twice the length, because a response takes that much while it is built.
+            // The claim is twice the length, because a response needs that much memory while it is built.
             NoMemory::TooLarge { bytes, bytes_max } => status::answer_too_large(bytes / 2, bytes_max / 2),
         })?;
         Ok(None)
     }
 }
 
-/// A response message with its claim to the memory that it takes.
+/// A response message, with the claim on the memory that it uses.
 pub struct BuiltResponse<T> {
     pub message: T,
     claim: Claim,
 }
 
 impl<T> BuiltResponse<T> {
-    /// A message too short to be counted.
+    /// A message that is too short to be charged to the memory budget.
     fn free(message: T) -> BuiltResponse<T> {
         BuiltResponse { message, claim: Claim::unbounded() }
     }

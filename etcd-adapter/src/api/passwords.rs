@@ -48,7 +48,7 @@ impl Passwords {
         self.compute(move || bcrypt::verify(password, &hash.0).ok()).await.unwrap_or(false)
     }
 
-    /// Computes a hash. `None` if it fails or the process ends.
+    /// Computes a hash. `None` if hashing fails or the process is exiting.
     async fn compute<T: Send + 'static>(&self, hash: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
         let permit = self.permits.clone().acquire_owned().await.ok()?;
         // Move the permit into the closure, because the computation continues even if the client disconnects.

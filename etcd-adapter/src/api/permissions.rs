@@ -1,8 +1,8 @@
-//! Who calls, and whether the call is permitted.
+//! Authorization: identifies the caller and checks its permissions.
 //!
-//! A client is identified anew for each request, at the present revision of users and roles. Writes are checked when they
-//! are applied. They are checked here, too, so that a client without permission cannot fill the journal. Reads are
-//! checked here alone: before the read, and by [`Shared::check_unchanged`] after it.
+//! A client is identified again for each request, at the current auth revision. Writes are checked when they are
+//! applied. They are checked here, too, so that a client without permission cannot fill the journal. Reads are checked
+//! only here: before the read, and by [`Shared::check_unchanged`] after it.
 
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{Refusal, State};
@@ -29,8 +29,8 @@ impl Shared {
         })
     }
 
-    /// Identifies the client, and checks a permission that the replicated state decides. Pass the caller to
-    /// [`Shared::check_unchanged`] if the call reads something after this.
+    /// Identifies the client, and checks a permission against the replicated state. If the call reads data afterwards,
+    /// pass the returned caller to [`Shared::check_unchanged`].
     pub async fn permitted<E: Into<Refusal>>(
         &self,
         client: &Credentials,
@@ -43,8 +43,8 @@ impl Shared {
         Ok(caller)
     }
 
-    /// The same, for calls that are decided by the journal. What permits the call may be there already, and not be
-    /// applied here yet, so a refusal counts only after everything that was acknowledged is applied.
+    /// Like `permitted`, for calls that go through the journal. The entry that grants the permission may be committed
+    /// but not yet applied here, so a refusal is final only after this adapter has applied all acknowledged entries.
     async fn permitted_by_now<E: Into<Refusal>>(
         &self,
         client: &Credentials,
@@ -59,7 +59,7 @@ impl Shared {
         }
     }
 
-    /// Refuses a client that has not said who it is.
+    /// Refuses an unauthenticated client.
     pub async fn check_known(&self, client: &Credentials) -> Result<(), Status> {
         self.permitted(client, |state, caller| state.auth().check_known(caller)).await.map(drop)
     }
@@ -69,15 +69,15 @@ impl Shared {
         self.permitted_by_now(client, |state, caller| state.auth().check_root(caller)).await.map(drop)
     }
 
-    /// Checks after a read that users and roles have not changed since it began. Otherwise the client might see what was
-    /// written after it lost its permission.
+    /// Checks after a read that users and roles have not changed since the read began. Otherwise the client might see
+    /// data that was written after it lost its permission.
     pub fn check_unchanged(&self, caller: &Caller) -> Result<(), Status> {
         let is_same = || self.view.with_state(|state| state.auth().revision()) == caller.revision;
         if caller.revision == 0 || is_same() { Ok(()) } else { Err(status::OLD_AUTH_REVISION.into()) }
     }
 
-    /// Refuses a command that apply would refuse, because of an alarm or for lack of permission. Returns the caller to
-    /// propose it for.
+    /// Refuses a command that apply would refuse, because of an alarm or for lack of permission. Returns the caller on
+    /// whose behalf the command is to be proposed.
     pub(super) async fn may_propose(&self, client: &Credentials, command: &Command) -> Result<Caller, Status> {
         self.permitted_by_now(client, |state, caller| state.check_command(Some(caller), command)).await
     }

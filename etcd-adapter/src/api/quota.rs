@@ -9,8 +9,8 @@ use etcd_state::mvcc::Alarm;
 
 impl Shared {
     /// Refuses writes over the quota. The first refused write raises the NOSPACE alarm, unless compacted revisions are
-    /// still being deleted: that shortage ends by itself and concerns this adapter only, while the alarm stops the
-    /// writes of all adapters until an operator disarms it.
+    /// still being deleted. Such a shortage is temporary and affects only this adapter, whereas the alarm stops writes
+    /// on all adapters until an operator disarms it.
     pub(super) fn check_quota(&self, command: &Command) -> Result<(), Status> {
         let cost = command::quota_cost(command);
         if cost == 0 {
@@ -35,8 +35,8 @@ impl Shared {
         self.store_space.as_ref().is_some_and(StoreSpace::is_tight)
     }
 
-    /// The alarm NOSPACE of this member while the journal refuses its writes for lack of space. It ends by itself, so it is
-    /// no part of the replicated state.
+    /// This member's NOSPACE alarm while the journal refuses its writes for lack of space. This alarm clears
+    /// automatically, so it is not part of the replicated state.
     pub fn journal_alarm(&self) -> Option<Alarm> {
         let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
         let member = self.member_id.get().copied().unwrap_or_default();

@@ -9,15 +9,16 @@ use super::Shared;
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Time that apply may be behind the journal before this adapter is not ready.
 const BEHIND_MAX: Duration = Duration::from_secs(5);
-/// Time that apply may wait for entries although the journal is known to have some. After it, apply counts as stuck.
+/// Time that apply may wait for entries that the journal is known to have, before apply counts as stuck.
 const STALLED: Duration = Duration::from_secs(10);
 /// Time that apply may spend inside one entry without finishing a key before it counts as stuck. Far above [`STALLED`],
-/// because a decision over millions of keys is one step, and a restarted process would have to repeat it.
+/// because evaluating a command over millions of keys is a single step, and a restarted process would have to repeat
+/// it.
 const HUNG: Duration = Duration::from_secs(300);
 
 impl Shared {
-    /// Readiness: whether this adapter serves clients as well as any other. A learner may be ready although it refuses
-    /// most calls, because its clients are not sent to another adapter, and its errors tell them why.
+    /// Readiness: whether this adapter can serve clients as well as any other adapter. A learner can be ready although
+    /// it refuses most calls, so that its clients stay here and get errors that explain the refusal.
     pub fn is_ready(&self) -> bool {
         let apply_status = *self.apply_status.lock();
         self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < SILENCE_MAX)
@@ -27,8 +28,8 @@ impl Shared {
             && self.view.broken().is_none()
     }
 
-    /// Whether apply does not keep up with the journal. Time inside an entry that takes long does not count, because
-    /// every other adapter is inside the same entry.
+    /// Whether apply lags behind the journal. Time inside a long entry does not count, because every other adapter has
+    /// to apply the same entry.
     pub fn is_behind(&self) -> bool {
         self.reads.behind_for().is_some_and(|behind| behind.saturating_sub(self.inside_for()) >= BEHIND_MAX)
     }

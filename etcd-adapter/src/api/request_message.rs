@@ -1,5 +1,5 @@
-//! The message of a call that has one request. Finds one that is too long, missing or incomplete before tonic does,
-//! because the codes and texts of tonic's errors are not etcd's.
+//! Validates the message of a call with a single request. Detects a message that is too long, missing or incomplete
+//! before tonic does, because tonic's error codes and texts differ from etcd's.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -12,11 +12,11 @@ use tonic::{Code, Status};
 use super::status::request_too_large;
 use crate::http2::frame::{GRPC_PREFIX_BYTES, number};
 
-/// A request body that ends with etcd's error if its message is wrong.
+/// A request body that ends with etcd's error if its message is invalid.
 pub struct RequestMessage {
     body: Body,
     bytes_max: usize,
-    /// The prefix of the message, as far as it has arrived.
+    /// The bytes of the message's length prefix that have arrived so far.
     prefix: Vec<u8>,
     received: usize,
 }
@@ -50,7 +50,7 @@ impl http_body::Body for RequestMessage {
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let frame = match ready!(Pin::new(&mut this.body).poll_frame(context)) {
-            // The client has gone. For tonic, too, that is the end of the body.
+            // The client has disconnected. Treat that as the end of the body, as tonic does.
             Some(Err(status)) if status.code() == Code::Cancelled => None,
             frame => frame.transpose()?,
         };

@@ -1,4 +1,4 @@
-//! The way of a call to its service: checks what the headers ask for, counts the call, and enforces its deadline.
+//! Routes a call to its service: validates the headers, counts the call, and enforces its deadline.
 
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ impl Services {
     }
 }
 
-/// Whether a path belongs to one of the services, be the method known or not.
+/// Whether a path belongs to one of the services, even if the method is unknown.
 pub fn is_of_service(path: &str) -> bool {
     KNOWN_SERVICES.contains(&path.trim_start_matches('/').split('/').next().unwrap_or_default())
 }
@@ -152,8 +152,8 @@ const KNOWN_SERVICES: [&str; 9] = [
 ];
 
 /// Gives an error of the Lock and Election services the code that etcd gives it. etcd implements both services through
-/// an internal client, whose errors have lost their codes. A call here consists of several requests, of which some may
-/// have taken effect, so the marker that lets clients repeat the whole call is removed.
+/// an internal client, which drops the codes of errors. Also removes the marker that lets clients retry the call,
+/// because a call to these services consists of several requests, and some of them may have taken effect.
 fn as_of_a_client(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().remove::<Status>();
     let headers = response.headers_mut();
@@ -163,7 +163,7 @@ fn as_of_a_client(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// Methods that a learner answers. Of ranges only the serializable ones: [`Shared::range`] refuses the others.
+/// Methods that a learner serves. It serves only serializable ranges: [`Shared::range`] refuses linearizable ones.
 const FOR_LEARNERS: [&str; 3] =
     ["/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
 
@@ -176,7 +176,7 @@ fn check_learner(path: &str, shared: &Shared) -> Result<(), Status> {
     }
 }
 
-/// Checks the metadata of a call: the client's API version, and the leader that the client may require.
+/// Checks the metadata of a call: the client's API version, and that there is a leader if the client requires one.
 fn check_metadata(headers: &HeaderMap, shared: &Shared) -> Result<(), Status> {
     if headers.get("client-api-version").is_some_and(|version| version.to_str().is_err()) {
         return Err(status::INVALID_CLIENT_API_VERSION.into());

@@ -35,7 +35,7 @@ pub fn prefix_of(name: &Bytes) -> Vec<u8> {
 }
 
 /// A contender's own key. Clients compute the same name, so the format must match Go's, which writes a negative lease
-/// with a minus.
+/// ID with a minus sign.
 pub fn key_of(name: &Bytes, lease: i64) -> Bytes {
     let mut key = prefix_of(name);
     let sign = if lease < 0 { "-" } else { "" };
@@ -106,8 +106,8 @@ pub async fn contend(
     Ok((response, new, own))
 }
 
-/// Waits until no key under the prefix is left that was created before `revision`. Like etcd, it goes on waiting even
-/// if the key that was created at `revision` is itself gone.
+/// Waits until all keys under the prefix that were created before `revision` are deleted. Like etcd, it keeps waiting
+/// even if the key that was created at `revision` has itself been deleted.
 pub async fn wait_for_earlier(
     shared: &Arc<Shared>,
     client: &Credentials,

@@ -1,12 +1,12 @@
-//! The Snapshot RPC: sends the whole state as an etcd database, in the messages in which etcd sends its own.
+//! The Snapshot RPC: streams the whole state as an etcd database, split into messages as etcd splits it.
 //!
-//! The file is written while it is sent, from a snapshot of the store, so there is no second copy of the data. The
-//! memory for that is claimed once and charged to the client's connection. A client that reads slowly loses it when
-//! others need the memory, and loses the store's snapshot when the store needs the space, so no write waits for a
+//! The file is generated from a snapshot of the store while it is sent, so there is no second copy of the data. The
+//! memory for this is claimed once and charged to the client's connection. A slow client loses its stream when other
+//! clients need the memory, or when the store needs the disk space that the snapshot pins. So no write waits for a
 //! client.
 //!
-//! Like etcd's, this is the state of one member, which may be behind. It is sent without a leader, too, because a backup
-//! may be needed most then.
+//! As in etcd, a snapshot is the state of one member, which may be behind. It is sent even if there is no leader,
+//! because a backup may be needed most at such a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +31,10 @@ use etcd_state::mvcc::{MetaKey, Restore};
 
 /// Bytes of the file in one message, as in etcd.
 const BLOB_BYTES: u64 = 32 << 10;
-/// Pieces of the store in memory: one as rows, one as pages of the file, and one that is being sent.
+/// Number of store pieces in memory at once: one as rows, one as pages of the file, and one that is being sent.
 const PIECES: usize = 3;
-/// Time without reading after which a client loses its snapshot, because that keeps the store from dropping old rows.
+/// Time after which a client that has stopped reading loses its snapshot, because an open snapshot keeps the store from
+/// dropping old rows.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Message = Result<SnapshotResponse, Status>;
@@ -68,7 +69,7 @@ async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<M
     .await?;
     let bytes = file.bytes;
     let mut left = bytes;
-    // From here on, the client must read if others wait for memory.
+    // From here on, the client must keep reading while other clients wait for memory.
     let _held = claim.finish(usize::MAX);
     loop {
         let mut written = Bytes::from(std::mem::take(&mut file.written));
@@ -94,7 +95,8 @@ async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<M
     Ok(())
 }
 
-/// Cuts the next message off what is written, if that is enough for one. `left` is what was not sent of the file.
+/// Splits the next message off `written`, if that holds enough bytes. `left` is the number of bytes of the file that
+/// have not been sent.
 fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse> {
     // The SHA-256 follows the file in a message of its own.
     let length = if *left > 0 { BLOB_BYTES.min(*left) as usize } else { written.len() };
@@ -106,7 +108,7 @@ fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse>
     Some(SnapshotResponse { header: None, remaining_bytes: *left, blob, version })
 }
 
-/// Claims the memory that sending a snapshot takes.
+/// Claims the memory that is needed to send a snapshot.
 async fn claim(shared: &Shared, sending: &Arc<Sending>) -> Result<Claim, Status> {
     let versions = shared.view.with_state(|state| state.index().versions()) as usize;
     let piece = PIECE_BYTES + shared.message_bytes_max();
@@ -119,7 +121,7 @@ async fn claim(shared: &Shared, sending: &Arc<Sending>) -> Result<Claim, Status>
     }
 }
 
-/// Runs work that blocks, on a thread for such work.
+/// Runs blocking work on a separate thread.
 async fn apart<T: Send + 'static>(
     shared: &Shared,
     work: impl FnOnce() -> Result<T, Closed> + Send + 'static,
@@ -143,7 +145,7 @@ fn status_of(shared: &Shared, closed: Closed) -> Status {
 /// A file that is being written.
 struct File {
     snapshot: Snapshot,
-    /// Gone once the file is whole.
+    /// `None` once the file is complete.
     writer: Option<Writer>,
     bytes: u64,
     /// Bytes of the file that are written and not sent yet.
@@ -157,7 +159,7 @@ impl File {
             // The store has a record of its own, which is not part of the state.
             let Ok(key) = MetaKey::from_bytes(&key) else { continue };
             match key {
-                // All kinds have a name here, so that a new one is not left out of backups unnoticed.
+                // Every kind is listed explicitly, so that a new kind cannot be left out of backups unnoticed.
                 MetaKey::Scalars
                 | MetaKey::Lease(_)
                 | MetaKey::Producer(_)
@@ -166,7 +168,7 @@ impl File {
                 | MetaKey::Auth => {
                     restore.record(key, record).map_err(StoreError::from)?;
                 }
-                // Logins end with the cluster that gave them.
+                // Logins are not backed up, because they are valid only in the cluster that issued them.
                 MetaKey::Token(_) => {}
             }
         }

@@ -92,16 +92,16 @@ known! {
 /// Not in [`ALL`], because etcd has no budget for the ranges of a Txn, and its client does not know the text.
 pub const TOO_MANY_KEYS: Known = Known(Code::InvalidArgument, "etcdserver: too many keys in the ranges of txn request");
 
-/// The call did nothing, and another adapter can answer it. The client sees a refused stream, and therefore retries by
-/// itself.
+/// The call had no effect, and another adapter can serve it. The client sees a refused stream, and therefore retries
+/// automatically.
 pub fn elsewhere() -> Status {
     let mut status = Status::from(STOPPED);
     status.set_source(Arc::new(Untouched));
     status
 }
 
-/// This adapter cannot take a renewal now. etcd never says so, and its client gives the lease up after any error that
-/// is not `Unavailable`, or whose text it knows.
+/// This adapter cannot accept a lease renewal now. etcd has no such error. The code and the text are chosen because
+/// etcd's client abandons the lease after any error that is not `Unavailable`, or whose text it recognizes.
 pub fn too_many_renewals() -> Status {
     Status::unavailable("etcdserver: too many renewals wait")
 }

@@ -1,8 +1,8 @@
-//! Tokens that clients get for their password.
+//! Tokens that clients get in exchange for their password.
 //!
-//! Simple tokens are random texts. They are valid on every adapter, because the journal tells all adapters of each login,
-//! and they live as long as they are used. The adapter that sees a token used writes that down, but not each time:
-//! see [`RENEWED_AFTER`]. ADR 24 says why.
+//! Simple tokens are random strings. They are valid on every adapter, because each login is replicated through the
+//! journal, and they stay valid as long as they are used. An adapter that sees a token in use proposes a renewal, but
+//! not on every use: see [`RENEWED_AFTER`]. ADR 24 gives the reasons.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use super::{Shared, answer_of};
 use crate::config;
 use crate::replica::env::{Random, WallClock};
 
-/// A login is renewed once this part of its time to live has passed since the last renewal. It is valid for as much
-/// longer, so that no token ends earlier than its time to live after its last use.
+/// Divisor of the TTL: a login is renewed once `TTL / RENEWED_AFTER` has passed since its last renewal. Its validity is
+/// extended by the same amount, so that every token stays valid for a full TTL after its last use.
 const RENEWED_AFTER: u32 = 4;
-/// A renewal that takes no effect is proposed again after this time.
+/// A renewal that has not taken effect is proposed again after this time.
 const RENEW_AGAIN: Duration = Duration::from_secs(5);
 /// Length of a token's random part, and its letters, as in etcd.
 const LENGTH: usize = 16;
@@ -31,7 +31,7 @@ pub struct Tokens {
     kind: config::Tokens,
     random: Random,
     clock: WallClock,
-    /// When renewals were proposed, by the digest of the token and the end that they put off.
+    /// When each renewal was proposed, by the token's digest and the expiry time that the renewal extends.
     renewing: Mutex<BTreeMap<(u128, u64), Instant>>,
 }
 
@@ -40,7 +40,7 @@ impl Tokens {
         Tokens { kind, random, clock, renewing: Mutex::default() }
     }
 
-    /// Makes a token for a user whose password fitted at this revision of users and roles. `None` if they have changed
+    /// Issues a token for a user whose password matched at this auth revision. `None` if users or roles have changed
     /// since.
     pub async fn issue(&self, shared: &Shared, user: &str, revision: u64) -> Result<Option<String>, Status> {
         let now = self.clock.now_ms();
@@ -60,11 +60,11 @@ impl Tokens {
             return Ok(None);
         }
         answer_of(reply)?;
-        // The login is applied here. An adapter that has applied less may not know it yet.
+        // The token includes the applied position, because an adapter that has applied less may not know the login yet.
         Ok(Some(format!("{letters}.{}", shared.view.applied())))
     }
 
-    /// The client to whom a token belongs. `None` if it is not valid (any more).
+    /// The caller that a token belongs to. `None` if the token is invalid or has expired.
     pub async fn caller(&self, shared: &Shared, token: &str) -> Result<Option<Caller>, Status> {
         let ttl = match &self.kind {
             config::Tokens::Signed(jwt) => return Ok(jwt.check(token, self.clock.now_ms() / 1000)),
@@ -93,7 +93,7 @@ impl Tokens {
         Ok(Some(caller))
     }
 
-    /// Whether the same renewal was not proposed lately.
+    /// Records a renewal. Returns false if the same renewal was proposed recently.
     fn is_first(&self, renewal: (u128, u64)) -> bool {
         let (mut renewing, now) = (self.renewing.lock(), Instant::now());
         renewing.retain(|_, proposed| now - *proposed < RENEW_AGAIN);
@@ -105,7 +105,7 @@ impl Tokens {
     }
 }
 
-/// The end of a login that is made or renewed now.
+/// The expiry time of a login that is created or renewed now.
 fn until(now: u64, ttl: Duration) -> u64 {
     now + (ttl + ttl / RENEWED_AFTER).as_millis() as u64
 }

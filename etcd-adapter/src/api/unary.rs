@@ -1,8 +1,7 @@
-//! Fast path for unary calls of KV and Lease, which are most of all calls. It goes from the bytes of the request to
-//! those of the response without a task, a body or a map of headers.
+//! Fast path for the unary calls of KV and Lease, which make up most calls. It turns the request bytes into the
+//! response bytes without creating a task, a body or a header map.
 //!
-//! Semantics, metrics and errors are the same as in [`Services::call`]. A call with anything unusual about it takes
-//! that path instead.
+//! Semantics, metrics and errors are the same as in [`Services::call`]. Any unusual call is handled there instead.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use super::{BuiltResponse, Services, Shared, calls, headers, status};
 use crate::auth::{Credentials, token_of};
 use crate::http2::{self, Fields};
 
-/// Longest token that is handled here, in bytes, because the memory of tokens is not counted.
+/// Longest token that the fast path handles, in bytes. Limited because tokens are not charged to the memory budget.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
 
 /// A unary call, as parsed from its headers.
@@ -66,8 +65,8 @@ fn method(path: &str) -> Option<Method> {
 }
 
 impl Services {
-    /// The unary call that these headers begin. `None` if the method is not handled here, or anything about the call is
-    /// unusual.
+    /// Parses the headers of a unary call. `None` if the fast path does not handle the method, or if the call is
+    /// unusual in any way.
     pub fn unary(&self, fields: &Fields) -> Option<Unary> {
         let (mut found, mut is_grpc, mut leader_required, mut version) = (None, false, false, None);
         let (mut timeout, mut token) = (None, None);
@@ -162,7 +161,7 @@ where
     })
 }
 
-/// Enforces the client's deadline, and does not begin a call whose deadline has passed. A write that is cut off may
+/// Enforces the client's deadline, and does not start a call whose deadline has passed. A write that times out may
 /// still take effect.
 async fn within<T>(deadline: Option<Instant>, running: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     match deadline {

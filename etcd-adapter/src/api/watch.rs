@@ -1,10 +1,12 @@
-//! etcd's Watch service: one task for each stream, between the client's requests and the session's queue.
+//! etcd's Watch service. Each stream has one task, which handles the client's requests and sends the contents of the
+//! session's queue.
 //!
-//! Responses are composed as in etcd. An event that is sent as it happens comes in a response of its revision. Events
-//! that a watcher missed come with up to 1,000 revisions in one response. No revision is split. Only a response in
-//! fragments may have any length, and its fragments are sent back to back.
+//! Events are grouped into responses as in etcd. Live events get one response per revision. Events that a watcher has
+//! missed are sent with up to 1,000 revisions per response. A revision is never split across responses. Only a
+//! fragmented response has no length limit, and its fragments are sent back to back.
 //!
-//! Backpressure: a client that takes no responses gets no further ones, and loses its stream if others need the memory.
+//! Backpressure: a client that stops reading gets no further responses, and loses its stream if other watches need the
+//! memory.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -36,23 +38,23 @@ use crate::replica::watch::{CreateResult, Event, Frame, Item, Keys, Session, Wat
 use etcd_state::command::Caller;
 use etcd_state::mvcc::{Revision, State};
 
-/// Responses that may be queued before the client takes the first of them.
+/// Maximum number of queued responses that the client has not read.
 const OUTBOUND_MAX: usize = 16;
-/// Bytes of the queued responses. A longer response is sent only when the queue is empty.
+/// Maximum total size of the queued responses, in bytes. A longer response is sent only when the queue is empty.
 const OUTBOUND_BYTES_MAX: usize = 4 << 20;
-/// Revisions in one response, as in etcd.
+/// Maximum number of revisions in one response, as in etcd.
 const REVISIONS_MAX: usize = 1000;
-/// Bytes after which a response without fragments gets no further revision, because many clients accept no message
-/// above 4 MiB.
+/// Size in bytes after which no further revision is added to an unfragmented response, because many clients reject
+/// messages above 4 MiB.
 const EVENTS_BYTES_MAX: usize = 512 << 10;
-/// Revisions of one watcher that may wait for the stream and still get a response each. A stream for which more are
-/// waiting does not keep up, and sends them together, because a response costs more than an event.
+/// Maximum number of pending revisions of one watcher that still get a response each. If more are pending, the stream
+/// is falling behind and batches them, because a response costs more than an event.
 const LIVE_MAX: usize = 4;
-/// Requests that are handled in a row before events are sent again.
+/// Maximum number of requests that are handled in a row before events are sent again.
 const REQUESTS_MAX: usize = 64;
-/// Bytes of memory that a watcher takes beside its keys.
+/// Memory overhead of a watcher in bytes, in addition to its keys.
 const WATCHER_BYTES: usize = 512;
-/// Bytes that the watchers of a stream may take however little memory is free.
+/// Memory in bytes that the watchers of a stream may always use, even if the budget is exhausted.
 const FEW_WATCHERS_BYTES: usize = 4 << 10;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -113,7 +115,7 @@ impl tonic::server::StreamingService<WatchRequest> for Open {
 }
 
 /// A queued response, with its permit for the queue's bytes and its share of the memory budget. Both are held until the
-/// client takes it.
+/// client reads the response.
 type QueuedResponse = (Result<Frame, Status>, OwnedSemaphorePermit, PoolShare);
 
 /// The bounded queue of responses to the client.
@@ -136,7 +138,7 @@ impl Outbound {
         (Outbound { queue, room, memory, sending, queued: Arc::default() }, responses.boxed())
     }
 
-    /// Queues a response. Waits until there is room for it.
+    /// Queues a response. Waits until the queue has space for it.
     async fn send(&self, response: Result<Frame, Status>) -> Result<(), End> {
         let bytes = response.as_ref().map_or(0, |frame| frame.encoded_len()).min(OUTBOUND_BYTES_MAX);
         let bytes = u32::try_from(bytes).expect("capped");
@@ -147,14 +149,14 @@ impl Outbound {
         Ok(())
     }
 
-    /// Returns once the client has taken no byte for [`READ_TIMEOUT`] although responses are queued, while there is no
-    /// memory for other watches. The stream must end then, even if nothing more is to be sent, because the memory that
-    /// it holds would keep all other watches behind. Its client can resume the watch at the same revision.
+    /// Returns once the client has read nothing for [`READ_TIMEOUT`] although responses are queued, and other watches
+    /// are out of memory. The stream must then end, even if it has nothing more to send, because the memory that it
+    /// holds would stall all other watches. The client can resume the watch at the same revision.
     async fn stuck(&self) {
         let is_waiting = || self.queue.capacity() < OUTBOUND_MAX;
         loop {
             self.queued.notified().await;
-            // A busy stream checks once in this time, and an idle one never.
+            // A busy stream checks once per `READ_TIMEOUT`. An idle stream never checks.
             loop {
                 let (taken, waited) = (self.sending.taken(), is_waiting());
                 tokio::time::sleep(READ_TIMEOUT).await;
@@ -169,7 +171,7 @@ impl Outbound {
         }
     }
 
-    /// Returns once the client is gone.
+    /// Returns once the client has disconnected.
     async fn closed(&self) {
         self.queue.closed().await;
     }
@@ -180,7 +182,7 @@ struct Local {
     progress: bool,
     /// An event was sent since the last tick.
     sent: bool,
-    /// Bytes that it takes of [`Stream::watchers_memory`].
+    /// Bytes that this watcher is charged in [`Stream::watchers_memory`].
     bytes: usize,
 }
 
@@ -189,7 +191,7 @@ struct Stream {
     session: Session,
     outbound: Outbound,
     watchers: BTreeMap<i64, Local>,
-    /// Memory of its watchers, counted with all other watchers, and once more with the events.
+    /// Memory of this stream's watchers. It is charged to two pools: that of all watchers, and that of the events.
     watchers_memory: [PoolShare; 2],
     /// Progress requests without an answer yet. One check of the watchers answers them all.
     progress_requests: usize,
@@ -197,7 +199,8 @@ struct Stream {
     drain: Drain,
     client: Credentials,
     events_sent: usize,
-    /// The client has a part of a large revision. Requests wait for the rest, because their answers have to.
+    /// The client has received only part of a large revision. Requests wait until the rest is sent, because their
+    /// responses must not come between the fragments.
     unfinished: bool,
 }
 
@@ -236,7 +239,8 @@ impl Stream {
         let mut open = true;
         let mut in_a_row = 0;
         loop {
-            // Timers come first because they are rare: requests and events may arrive without a pause and starve them.
+            // Timers come first, because a constant flow of requests and events could starve them. They fire rarely, so
+            // they starve nothing themselves.
             let served = tokio::select! {
                 biased;
                 () = &mut stream_ends => return End::Failed(status::STOPPED.into()),
@@ -312,7 +316,8 @@ impl Stream {
         }
         match self.may_watch(&request).await {
             Ok(()) => {}
-            // It could not be found out. The client comes back with a new stream, and would not after a refusal.
+            // The permission could not be checked. Fail the stream, because the client then retries with a new stream,
+            // whereas it would not retry a refused watch.
             Err(status) if status.code() == Code::Unavailable => return Err(End::Failed(status)),
             Err(status) => {
                 let (code, text) = (status.code(), status.message());
@@ -351,15 +356,15 @@ impl Stream {
         Ok(())
     }
 
-    /// Checks that the client may read what it wants to watch.
+    /// Checks that the client may read the keys that it wants to watch.
     async fn may_watch(&self, request: &WatchCreateRequest) -> Result<(), Status> {
-        // An empty key stands for the first one.
+        // An empty key stands for the lowest possible key.
         let key = if request.key.is_empty() { &[0] } else { &request.key[..] };
         let check = |state: &State, caller: &Caller| state.auth().check_read(caller, key, &request.range_end);
         self.shared.permitted(&self.client, check).await.map(drop)
     }
 
-    /// Sends what is queued.
+    /// Sends the items that are queued in the session.
     async fn pump(&mut self) -> Result<(), End> {
         let (began, sent) = (Instant::now(), self.events_sent);
         let pumped = self.pump_unmeasured().await;
@@ -441,7 +446,7 @@ impl Stream {
         self.session.progress_of(quiet);
     }
 
-    /// Sends events that were handed out as they happened.
+    /// Sends live events, which were dispatched as they were applied.
     async fn send_live(&mut self, watcher: i64, options: &WatchOptions, events: &[Arc<Event>]) -> Result<(), End> {
         let revisions = || events.chunk_by(|one, other| one.row.at.main == other.row.at.main);
         if revisions().nth(LIVE_MAX).is_some() {
@@ -453,10 +458,11 @@ impl Stream {
         Ok(())
     }
 
-    /// Sends events in as few responses as possible. No more is encoded before the queue has room, which is the
-    /// backpressure for slow clients. `current` is the revision for the headers, if it is not that of the last event.
-    /// `unfinished` means that further fragments of the last response follow, even if the watcher did not ask for
-    /// fragments: etcd's clients join them anyway, and such a response is too large to be held in memory.
+    /// Sends events in as few responses as possible. Encoding pauses while the queue is full, which applies
+    /// backpressure for slow clients. `current` is the revision for the headers, if it differs from that of the last
+    /// event. `unfinished` means that further fragments of the last response follow. Such a response is fragmented even
+    /// if the watcher did not ask for fragments, because it is too large to hold in memory, and etcd's clients join
+    /// fragments anyway.
     async fn send_events(
         &mut self,
         watcher: i64,
@@ -490,7 +496,7 @@ impl Stream {
         self.send_written(watcher, response, current, unfinished).await
     }
 
-    /// Sends a response. `more` means that the next one is a further fragment of it.
+    /// Sends a response. `more` means that another fragment of the same response follows.
     async fn send_written(
         &mut self,
         watch_id: i64,
@@ -537,10 +543,10 @@ async fn events(session: &Session, their_turn: bool) {
     }
 }
 
-/// Events that were handed out as they happened, by watcher, until they are sent.
+/// Live events that have not been sent yet, by watcher.
 type Live = BTreeMap<i64, (Arc<WatchOptions>, Vec<Arc<Event>>)>;
 
-/// The events of one response, or of the present fragment of it.
+/// The events of one response, or of its current fragment.
 #[derive(Default)]
 struct EncodedEvents {
     events: Vec<Bytes>,
@@ -604,10 +610,10 @@ mod tests {
         let (outbound, mut responses) = Outbound::new(Pool::new(0), sending.clone());
         let send = || outbound.send(Ok(Frame { events: vec![vec![0; 9].into()], ..Default::default() }));
         let mut stuck = pin!(outbound.stuck());
-        // A client that takes every response may stay silent for any time.
+        // A client that has read every response may stay idle indefinitely.
         assert!(send().await.is_ok() && responses.next().await.is_some());
         assert!(timeout(10 * READ_TIMEOUT, &mut stuck).await.is_err());
-        // A slow client keeps its stream while it takes something.
+        // A slow client keeps its stream as long as it reads some bytes.
         assert!(send().await.is_ok());
         for _ in 0..10 {
             assert!(timeout(READ_TIMEOUT / 2, &mut stuck).await.is_err());
