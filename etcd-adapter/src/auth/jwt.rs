@@ -1,7 +1,7 @@
-//! Signed tokens (JSON Web Tokens, RFC 7519) as etcd makes them: they name the user, and the revision of users and roles
-//! at which it logged in. Every adapter with the same keys accepts them, and so does etcd.
+//! Signed tokens (JSON Web Tokens, RFC 7519) in etcd's format. A token contains the user and the auth revision at the
+//! time of the login. Every adapter with the same keys accepts it, and so does etcd.
 //!
-//! Keys are read and used by the library that also does TLS, so all keys that make a certificate can sign tokens.
+//! The TLS library loads and uses the keys, so any key that works for a certificate can also sign tokens.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// How tokens are signed, as `--auth-token` says it.
+/// The signing options from `--auth-token`.
 #[derive(Debug, Default)]
 pub struct Options {
     /// The name of the algorithm: `RS256`, for instance.
@@ -30,7 +30,7 @@ pub struct Options {
     pub ttl: Duration,
 }
 
-/// Makes and checks tokens.
+/// Issues and verifies tokens.
 pub struct Jwt {
     method: String,
     key: Key,
@@ -42,7 +42,7 @@ enum Key {
     Pair {
         scheme: SignatureScheme,
         public: Vec<u8>,
-        /// `None` if there is only the public key. Then tokens can be checked, and not made.
+        /// `None` if there is only the public key. Tokens can then be verified, but not issued.
         signer: Option<Box<dyn Signer>>,
     },
 }
@@ -104,7 +104,7 @@ impl Jwt {
         Ok(Jwt { method, key: Key::Pair { scheme, public, signer: Some(signer) }, ttl })
     }
 
-    /// Makes a token. `now` is in seconds since 1970.
+    /// Issues a token. `now` is in seconds since 1970.
     pub fn issue(&self, user: &str, revision: u64, now: u64) -> Result<String, VerifyOnly> {
         let claims = json!({ "exp": now.saturating_add(self.ttl.as_secs()), "revision": revision, "username": user });
         let header = json!({ "alg": self.method, "typ": "JWT" });
@@ -123,7 +123,7 @@ impl Jwt {
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
-    /// Reads a token. `None` if its signature is wrong, or its time is not now.
+    /// Verifies a token. `None` if its signature is invalid, or if `now` is outside its validity period.
     pub fn check(&self, token: &str, now: u64) -> Option<Caller> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
@@ -168,8 +168,8 @@ fn bare_key(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
     Ok(parsed.map_err(|error| format!("pub-key: {error}"))?.1.subject_public_key.data.to_vec())
 }
 
-/// Bytes of each of the two numbers that are an elliptic curve's signature. Tokens have them side by side, and the
-/// library wants them in ASN.1.
+/// Length in bytes of each of the two integers in an ECDSA signature. Tokens concatenate the integers, whereas the
+/// library expects them in ASN.1.
 fn half(scheme: SignatureScheme) -> Option<usize> {
     match scheme {
         SignatureScheme::ECDSA_NISTP256_SHA256 => Some(32),
@@ -238,7 +238,7 @@ mod tests {
         for method in ["HS256", "RS256", "PS512", "ES256", "ES384", "EdDSA"] {
             let jwt = Jwt::load(options(method, &dir)).unwrap();
             let other = Jwt::load(options("ES256", &dir)).unwrap();
-            // Of elliptic curves' signatures, one in a hundred has a number with leading zeros.
+            // About one ECDSA signature in a hundred contains an integer with leading zeros.
             for revision in 0..if method.starts_with("ES") { 300 } else { 1 } {
                 let token = jwt.issue("alice", revision, NOW).unwrap();
                 assert_eq!(jwt.check(&token, NOW), Some(Caller { revision, ..alice.clone() }), "{token}");

@@ -1,5 +1,5 @@
-//! How clients prove who they are: by a token that they get for their password, or by the certificate of their
-//! connection. What they may do is decided in the replicated state.
+//! Authentication: a client proves its identity with a token that it gets for its password, or with the certificate of
+//! its connection. Permissions are checked in the replicated state.
 
 pub mod jwt;
 
@@ -9,35 +9,35 @@ use http::HeaderMap;
 use journal_client::tls::common_name;
 use rustls::ServerConnection;
 
-/// The headers that may have a token, in the order in which they count.
+/// The headers that may contain a token, in order of precedence.
 const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 /// A header that etcd's JSON gateway adds. The certificate on such a connection is the gateway's, and not the client's.
 const GATEWAY_HEADER: &str = "grpcgateway-accept";
 
-/// The common name of the certificate of a connection's client, if the client has proven to own one. Empty if the
+/// The common name in the client's certificate, if the client has presented a verified certificate. Empty if the
 /// certificate has no common name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommonName(pub Option<Arc<str>>);
 
 impl CommonName {
-    /// Reads it from a connection whose handshake is complete, and has verified the certificate.
+    /// Reads the common name from a connection whose handshake is complete and has verified the certificate.
     pub fn of(connection: &ServerConnection) -> CommonName {
         let certificate = connection.peer_certificates().and_then(|chain| chain.first());
         CommonName(certificate.map(|der| common_name(der).unwrap_or_default().into()))
     }
 }
 
-/// What a client shows with a call.
+/// The credentials that a client presents with a call.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     pub token: Option<Arc<str>>,
     pub common_name: CommonName,
-    /// Where its connection comes from. Only for metrics. `None` for a unix socket.
+    /// The remote address of the connection. Only for metrics. `None` for a unix socket.
     pub address: Option<Arc<str>>,
 }
 
 impl Credentials {
-    /// From the headers of a call, and what is known of its connection.
+    /// Combines the headers of a call with the credentials of its connection.
     pub fn new(headers: &HeaderMap, connection: Credentials) -> Credentials {
         let token = TOKEN_HEADERS.iter().find_map(|name| headers.get(*name)).map(|value| token_of(value.as_bytes()));
         let Credentials { common_name, address, .. } = connection;
@@ -50,7 +50,7 @@ impl Credentials {
         Credentials::new(request.metadata().as_ref(), connection)
     }
 
-    /// What metrics call the client that is this user: the user, or the name of its certificate, or its address.
+    /// The client's name in metrics: `user` if it is not empty, else the certificate's common name, else the address.
     pub fn name<'a>(&'a self, user: &'a str) -> &'a str {
         let names = [Some(user), self.common_name.0.as_deref(), self.address.as_deref()];
         names.into_iter().flatten().find(|name| !name.is_empty()).unwrap_or("local")
