@@ -1,8 +1,7 @@
 //! The adapter process. It inherits the listening sockets from its supervisor, accepts clients when the supervisor
 //! says so, and reports its status at least every second.
 //!
-//! The link to the supervisor has a thread of its own, so that reports go out whatever the rest of the process is
-//! busy with.
+//! The link to the supervisor has its own thread, so that reports are sent even while the rest of the process is busy.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -27,18 +26,18 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Time between two checks whether the readiness has changed, which is reported at once.
+/// Interval between checks for a change in readiness. A change is reported at once.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Orders that wait to be carried out. The supervisor gives the next order only after the last one is carried out, or
-/// to stop the process.
+/// Capacity of the queue of pending orders. It can be small, because the supervisor sends an order only after the
+/// previous one has been carried out, except for the order to stop.
 const ORDERS_MAX: usize = 4;
 /// An entry that takes longer to apply is reported.
 const LONG: Duration = Duration::from_secs(1);
 
 /// Runs the adapter until the supervisor stops it.
 pub async fn run(config: Config) -> anyhow::Result<()> {
-    // The kernel kills this process when the supervisor dies, even if it hangs. If the supervisor is gone already,
-    // its end of the link is closed.
+    // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor has already
+    // died, its end of the link is closed.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     // A terminal or systemd sends signals to all processes of the group. Here they are ignored, because they are
     // meant for the supervisor.
@@ -64,7 +63,7 @@ struct Status {
 
 #[derive(Clone, Default)]
 struct State {
-    /// Orders carried out so far to accept clients or to send them away.
+    /// Number of `Accept` and `SendAway` orders carried out so far.
     orders: u64,
     accepts: bool,
     adapter: Option<Arc<Shared>>,
@@ -136,7 +135,7 @@ async fn converse(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<
         if is_news || is_due || was_ready != Some(report.ready) {
             was_ready = Some(report.ready);
             match link.send(&report) {
-                // The supervisor stands still. A later report will do.
+                // The supervisor is not reading. Drop this report, because a later one replaces it.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => result?,
             }
@@ -204,7 +203,7 @@ impl AdapterProcess {
         }
     }
 
-    /// Waits until clients could be served. Returns `None` if the supervisor stops the process before.
+    /// Waits until the adapter can serve clients. Returns `None` if the supervisor stops the process first.
     async fn begin(
         &mut self,
         starting: impl Future<Output = anyhow::Result<Adapter>>,

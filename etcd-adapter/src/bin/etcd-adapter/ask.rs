@@ -1,7 +1,7 @@
-//! `etcd-adapter hash` and `etcd-adapter usage`: what running adapters say of their state.
+//! `etcd-adapter hash` and `etcd-adapter usage`: commands that query the state of running adapters.
 //!
-//! Certificates are named as for etcdctl. With `--cacert`, all addresses are contacted over TLS. An address may also
-//! be a URL; an `https` URL is never contacted in plain text.
+//! The certificate flags are the same as etcdctl's. With `--cacert`, all addresses are contacted over TLS. An address
+//! may also be a URL; an `https` URL is never contacted in plain text.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -21,8 +21,8 @@ use crate::USAGE;
 const DEFAULT: &str = "127.0.0.1:2379";
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Prints the state hashes of adapters, one a line. At equal positions the hashes are equal. Fails if one of them does not
-/// answer.
+/// Prints the state hashes of adapters, one per line. Adapters at equal positions have equal hashes. Fails if any
+/// adapter does not respond.
 pub fn hash(args: impl Iterator<Item = String>) -> ExitCode {
     let about = "Shows where adapters are and the hash of their state: at equal positions hashes are equal";
     let addresses = Arg::new("address").value_name("HOST:PORT").num_args(0..).default_value(DEFAULT);
@@ -55,11 +55,11 @@ struct Part {
     keys: u64,
     bytes: u64,
     versions: u64,
-    /// Not counted below the second part.
+    /// `None` for prefixes deeper than two parts, because changes are not counted there.
     changes: Option<u64>,
 }
 
-/// What a client has written.
+/// The write counts of one client.
 #[derive(Deserialize)]
 struct Client {
     client: String,
@@ -67,10 +67,10 @@ struct Client {
     bytes: u64,
 }
 
-/// Time between the two samples that give the changes and writes a second.
+/// Interval between the two samples from which changes and writes per second are computed.
 const SAMPLED: Duration = Duration::from_secs(5);
 
-/// Prints what fills the store, the largest part first, and which clients write, the one with the most bytes first.
+/// Prints the store's usage by key prefix and the writes by client, each sorted by bytes, largest first.
 pub fn usage(args: impl Iterator<Item = String>) -> ExitCode {
     let command = command("etcd-adapter usage", "Shows what fills the store, by the parts of the keys, and who writes")
         .arg(Arg::new("prefix").value_name("PREFIX").default_value("/registry/").help("Ends with a `/`, or is empty"))
@@ -106,7 +106,7 @@ pub fn usage(args: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// The average over [`SAMPLED`]. A counter begins anew with each adapter process.
+/// The average rate per second over [`SAMPLED`]. Counters reset when the adapter process restarts.
 fn a_second(before: u64, now: u64) -> String {
     format!("{:.1}", now.saturating_sub(before) as f64 / SAMPLED.as_secs_f64())
 }

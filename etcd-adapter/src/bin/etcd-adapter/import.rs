@@ -1,11 +1,12 @@
-//! `etcd-adapter import` and `etcd-adapter restore`, each with `SNAPSHOT.db | DATA_DIR`: make a new journal of an etcd
-//! snapshot, or of a stopped etcd's data.
+//! `etcd-adapter import` and `etcd-adapter restore`, each with `SNAPSHOT.db | DATA_DIR`: create a new journal from an
+//! etcd snapshot, or from the data directory of a stopped etcd.
 //!
-//! An import keeps the revisions, because it continues a cluster where that ended. A restore goes back to an older state,
-//! so clients remember revisions that this state does not have: it raises the revision above them.
+//! An import keeps the revisions, because it continues a cluster from its last state. A restore goes back to an older
+//! state, so clients may remember revisions that this state does not have. A restore therefore raises the revision
+//! above those.
 //!
-//! Neither changes the source. The journal is created only after the source was read to its end, and is deleted if it
-//! cannot be filled.
+//! Neither command changes the source. The journal is created only after the whole source has been read, and is deleted
+//! if it cannot be filled.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -46,7 +47,7 @@ pub fn run(kind: Kind, args: impl Iterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
-    // Reading blocks this thread for moments, and connections need another one meanwhile.
+    // Reading the source briefly blocks this thread, so the connections need a worker thread.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let done = runtime.context("no runtime").and_then(|runtime| runtime.block_on(import(kind, &matches, journal)));
     match done {

@@ -1,8 +1,8 @@
-//! The program: reads the configuration, starts logging and a runtime, and runs one of these: a supervisor, which
-//! starts this program again as its adapter process; the adapter process; or, with `--ephemeral`, an adapter without
-//! a supervisor, because its journal is in its memory and would be lost with an adapter process. `etcd-adapter hash`
-//! and `usage` print what running adapters say of their state, and `etcd-adapter import` and `restore` make a
-//! journal of etcd's files.
+//! The entry point: reads the configuration, starts logging and a runtime, and runs in one of three roles. The
+//! supervisor starts this program again as its adapter process. The adapter process serves clients. With `--ephemeral`,
+//! an adapter runs without a supervisor, because its journal is in memory and would not survive a restart of the
+//! adapter process. The subcommands `hash` and `usage` print the state of running adapters, and `import` and `restore`
+//! create a journal from etcd's files.
 
 mod adapter_process;
 mod alone;
