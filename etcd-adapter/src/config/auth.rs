@@ -1,4 +1,4 @@
-//! How clients log in: their tokens, and what a password hash costs.
+//! Authentication settings: the kind of tokens, and the bcrypt cost.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::auth::jwt::{Jwt, Options};
 
 /// etcd's time to live of signed tokens.
 const JWT_TTL: Duration = Duration::from_secs(300);
-/// etcd's time to live of simple tokens, and its cost, which also stand for values that cannot be.
+/// etcd's defaults for the TTL of simple tokens and for the bcrypt cost. They also replace out-of-range values.
 const TTL: Duration = Duration::from_secs(300);
 const BCRYPT_COST: u32 = 10;
 
@@ -19,14 +19,14 @@ const BCRYPT_COST: u32 = 10;
 pub struct Auth {
     pub tokens: Tokens,
     pub bcrypt_cost: u32,
-    /// Whether the common name of a client's certificate is its user.
+    /// Whether the common name in a client's certificate is used as its user name.
     pub by_certificate: bool,
 }
 
-/// What clients get for their password.
+/// The kind of token that clients get for their password.
 #[derive(Debug, Clone)]
 pub enum Tokens {
-    /// Random ones, which all adapters remember until they have not been used for this time.
+    /// Random tokens. All adapters remember a token until it has been unused for `ttl`.
     Simple {
         ttl: Duration,
     },

@@ -1,11 +1,12 @@
-//! `--config-file`: etcd's configuration file, with one `name: value` a line.
+//! `--config-file`: etcd's configuration file, with one `name: value` per line.
 //!
 //! The parser reads the part of YAML that such files use: scalars, quoted or not, lists in brackets or with dashes,
 //! and one level of blocks. Anything else is reported with its line number, never guessed.
 
 use std::collections::BTreeMap;
 
-/// For each of etcd's blocks: the prefix of its flags, and the different one of `allowed-cn` and `allowed-hostname`.
+/// For each of etcd's blocks: its name, the prefix of its flags, and the separate prefix for `allowed-cn` and
+/// `allowed-hostname`.
 const BLOCKS: [(&str, &str, &str); 3] = [
     ("client-transport-security", "", "client-cert-"),
     ("peer-transport-security", "peer-", "peer-cert-"),
@@ -30,11 +31,11 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, String>, Vec<String>> {
 struct Reader {
     settings: BTreeMap<String, String>,
     problems: Vec<String>,
-    /// The last name without indentation, if no value followed it: it may be a block.
+    /// The last unindented name, if it had no value. It may begin a block.
     open: Option<String>,
-    /// The last name, if no value followed it: it may be a list with dashes.
+    /// The last name, if it had no value. A list with dashes may follow.
     bare: Option<String>,
-    /// A name and its list as far as it was read, until the line with the closing bracket.
+    /// A name and the part of its bracketed list that has been read so far. Set until the closing bracket.
     list: Option<String>,
 }
 

@@ -1,8 +1,8 @@
 //! All flags: etcd's, under etcd's names, and the adapter's own.
 //!
-//! A flag of etcd is used; or it is accepted with a warning, because it has no meaning without a Raft and a bbolt of
-//! our own; or it is refused, because it would be dangerous to pretend that it works. A flag in none of these lists
-//! is an error.
+//! Each etcd flag is in one of three lists. It is either used; or accepted with a warning, because it has no meaning
+//! for an adapter, which has neither Raft nor bbolt; or refused, because pretending that it works would be dangerous.
+//! Any other flag is an error.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -310,7 +310,7 @@ const IGNORED_YES_OR_NO: &[&str] = &[
 
 const DISCOVERED: &str = "name the journal's nodes with --journal-endpoints";
 
-/// Flags that are refused, whether they may be given without a value, and what to do instead.
+/// Refused flags: the name, whether the flag may be given without a value, and advice on what to do instead.
 const REFUSED: &[(&str, bool, &str)] = &[
     ("auto-tls", true, "make a certificate and name it with --cert-file and --key-file"),
     ("discovery", false, DISCOVERED),
@@ -440,8 +440,8 @@ impl GivenValues {
         let path = by_flag(FILE).or_else(|| environment.get(&variable(FILE)).cloned()).filter(|path| !path.is_empty());
         let file = path.map(|path| given.read_file(&path));
         for flag in FLAGS {
-            // As with etcd, a configuration file replaces flags and variables. Those about the journal count beside it
-            // unless they are in it, because files for etcd name no journal.
+            // As with etcd, a configuration file replaces flags and variables. Journal settings are the exception: they
+            // still apply unless the file sets them, because files written for etcd name no journal.
             let is_replaced = file.as_ref().is_some_and(|file| flag.heading != JOURNAL || file.contains_key(flag.name));
             if is_replaced && flag.name != FILE && by_flag(flag.name).is_some() {
                 given.ignored.push(format!("{} (the file counts)", flag.name));
@@ -500,7 +500,7 @@ impl GivenValues {
         values
     }
 
-    /// Whether this was given, and is not merely the default.
+    /// Whether this setting was given explicitly, rather than taken from the default.
     pub fn is_given(&self, name: &str) -> bool {
         self.values.get(name).is_some_and(|(_, place)| place != "the default")
     }

@@ -2,10 +2,10 @@
 
 /// Divisor: the budget is a quarter of the memory.
 const SHARE: usize = 4;
-/// The least budget in bytes, also where the size of the memory cannot be read.
+/// The minimum budget in bytes. Also used if the size of the memory cannot be read.
 const BYTES_MIN: usize = 128 << 20;
 
-/// The memory budget for what clients make the process hold, unless the operator sets one.
+/// The default budget for memory that the process holds on behalf of clients.
 pub fn for_clients() -> usize {
     let number = |path: &str| std::fs::read_to_string(path).ok()?.trim().parse::<usize>().ok();
     let machine = || {

@@ -31,17 +31,17 @@ pub const STORAGE_VERSION: &str = "3.7.0";
 
 /// The value of `quota-backend-bytes` when the flag is 0, in bytes.
 const QUOTA_DEFAULT: i64 = 2 << 30;
-/// How long an adapter may be silent in the journal before the others propose that it is gone. Tests use less.
+/// Time without an entry from an adapter after which the other adapters propose that it is gone. Tests use less.
 pub const SILENT_MAX: Duration = Duration::from_secs(30);
-/// How long what a compaction made unreadable is kept for reads that are under way. Tests use less.
+/// How long compacted rows are kept for reads that are in progress. Tests use less.
 pub const FORGET_AFTER: Duration = Duration::from_secs(10);
-/// Mean time between two looks whether a checkpoint is due. A request to the journal each time.
+/// Mean interval between checks whether a checkpoint is due. Each check sends a request to the journal.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
 /// Time without a new piece after which an unfinished checkpoint is replaced. The simulation uses less.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(60);
 /// The value of `watch-progress-notify-interval` when the flag is 0.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// gRPC's own keepalive interval and timeout. etcd leaves both in force when one of its flags is 0.
+/// gRPC's default keepalive interval and timeout. etcd uses both defaults if either of its two flags is 0.
 const KEEPALIVE: [Duration; 2] = [Duration::from_secs(2 * 3600), Duration::from_secs(20)];
 /// Bytes that an entry may need in addition to one request.
 const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
@@ -66,16 +66,15 @@ pub struct Config {
     pub limits: Limits,
     pub compaction: AutoCompaction,
     pub auto_disarm: bool,
-    /// Length of the journal after the last checkpoint, in bytes, below which only a long replay makes the next one
-    /// due. `None`: this adapter writes no checkpoints.
+    /// Number of journal bytes after the last checkpoint below which a new checkpoint is due only if the replay would
+    /// take long. `None`: this adapter writes no checkpoints.
     pub checkpoint_tail_bytes: Option<u64>,
-    /// Mean time between two looks whether a checkpoint is due. There is no flag for it.
+    /// Mean interval between checks whether a checkpoint is due. There is no flag for it.
     pub checkpoint_every: Duration,
     /// Time without a new piece after which an unfinished checkpoint is replaced. There is no flag for it.
     pub checkpoint_idle: Duration,
-    /// A position in a disputed replay, by which an operator accepts that replay although other adapters had another
-    /// state there.
-    /// there.
+    /// A position in a disputed replay. By setting it, an operator accepts that replay although other adapters had a
+    /// different state at this position.
     pub accept_replay: Option<Position>,
     pub progress_interval: Duration,
     pub prompt_progress: bool,
@@ -84,14 +83,14 @@ pub struct Config {
     pub log: Log,
     /// Requests that take at least this long are logged.
     pub slow: Duration,
-    /// How long an adapter may be silent in the journal before it is proposed gone. There is no flag, because all
-    /// adapters of a journal must use the same value.
+    /// Time without an entry from an adapter after which the other adapters propose that it is gone. There is no flag,
+    /// because all adapters of a journal must use the same value.
     pub silence: Duration,
-    /// How long what a compaction made unreadable is kept for reads that are under way. There is no flag for it.
+    /// How long compacted rows are kept for reads that are in progress. There is no flag for it.
     pub forget_after: Duration,
-    /// The highest feature level that this adapter reports to understand. There is no flag for it.
+    /// The highest feature level that this adapter reports as supported. There is no flag for it.
     pub level: u32,
-    /// Memory budget for what clients make the process hold, in bytes.
+    /// Budget for memory that the process holds on behalf of clients, in bytes.
     pub memory_bytes: usize,
     /// The socket on which the service manager waits for readiness (systemd's `NOTIFY_SOCKET`).
     pub notify_socket: Option<String>,
@@ -135,15 +134,15 @@ pub struct Journal {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transport {
-    /// Calls at a time on one connection.
+    /// Maximum number of concurrent calls on one connection.
     pub concurrent_streams: Option<u32>,
-    /// The least time between two pings of a client. A connection that keeps pinging more often is closed.
+    /// The minimum interval between a client's pings. A connection that keeps pinging more often is closed.
     pub keepalive_min_time: Duration,
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
 }
 
-/// Rules for HTTP requests that are no gRPC calls.
+/// Rules for HTTP requests other than gRPC calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Http {
     /// Whether the JSON gateway is served.
@@ -160,14 +159,14 @@ pub struct Limits {
     /// Logical bytes. `None` means no limit.
     pub quota_bytes: Option<u64>,
     pub learners: usize,
-    /// Whether a voting member is added only while enough of the present ones have started.
+    /// Whether adding a voter requires that enough of the current voters have started.
     pub strict_members: bool,
-    /// etcd's election timeout. The request timeout and the least lease TTL are derived from it.
+    /// etcd's election timeout. The request timeout and the minimum lease TTL are derived from it.
     pub election_timeout: Duration,
 }
 
 impl Limits {
-    /// The quota as etcd reports it: no limit is -1, because alerts divide by it.
+    /// The quota as etcd reports it. "No limit" is -1 rather than 0, because alerts divide by the quota.
     pub fn reported_quota(&self) -> i64 {
         self.quota_bytes.map_or(-1, |quota| quota as i64)
     }
@@ -177,7 +176,7 @@ impl Limits {
         Duration::from_secs(5) + 2 * self.election_timeout
     }
 
-    /// The least TTL of a lease, in seconds, by etcd's formula.
+    /// The minimum TTL of a lease, in seconds, by etcd's formula.
     pub fn lease_ttl_min(&self) -> i64 {
         let ticks = (3 * self.election_timeout.as_millis() as i64 + 1) / 2;
         (ticks + 999) / 1000
@@ -211,7 +210,7 @@ pub enum Output {
 pub enum LoadError {
     /// The command line asked for help, or cannot be read at all.
     Usage(clap::Error),
-    /// It asked for the version.
+    /// The command line asked for the version.
     Version,
     /// Every problem found, each saying what to change.
     Invalid(Vec<String>),
@@ -232,7 +231,7 @@ impl fmt::Display for LoadError {
 
 impl std::error::Error for LoadError {}
 
-/// The flags that say which journal, for commands that work on one.
+/// The flags that select a journal, for subcommands that operate on one.
 pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
     flags::FLAGS.iter().filter(|flag| flag.name.starts_with("journal")).map(flags::Flag::arg)
 }
@@ -256,8 +255,8 @@ impl Config {
     }
 }
 
-/// The path of the program that was started by this name. Symbolic links on the way are not resolved, because they
-/// may lead to a newer program at the next start.
+/// The path of the program that was started by this name. Symbolic links in the path are not resolved, because they may
+/// point to a newer program at the next start.
 pub fn program(name: &Path) -> io::Result<PathBuf> {
     if name.components().count() > 1 {
         return std::path::absolute(name);
@@ -270,7 +269,7 @@ pub fn program(name: &Path) -> io::Result<PathBuf> {
 fn build(mut given: GivenValues) -> Result<Config, LoadError> {
     let g = &mut given;
     let name = g.text("name").unwrap_or_default().to_owned();
-    // No adapter accepts the hello of an adapter without a name, and it would be sent again for ever.
+    // Apply refuses a `Hello` with an empty name, so the adapter would resend it forever.
     if name.is_empty() && g.is_given("name") {
         g.problems.push("name: it must not be empty".into());
     }
@@ -380,8 +379,8 @@ fn build_transport(g: &mut GivenValues) -> Transport {
         .map(|name| g.get(name, values::duration).unwrap_or_default());
     let [keepalive_interval, keepalive_timeout] =
         if keepalive.contains(&Duration::ZERO) { KEEPALIVE } else { keepalive };
-    // 0 is no limit, as with etcd. A limit that no connection can reach is none, either: stream ids have 31 bits, and
-    // clients use only the odd half.
+    // 0 means no limit, as with etcd. So does a limit that no connection can reach: stream ids have 31 bits, and
+    // clients use only the odd ones.
     let concurrent_streams = g.get("max-concurrent-streams", values::number).filter(|most| (1..1 << 30).contains(most));
     let keepalive_min_time = g.get("grpc-keepalive-min-time", values::duration).unwrap_or_default();
     Transport { concurrent_streams, keepalive_min_time, keepalive_interval, keepalive_timeout }
@@ -472,7 +471,7 @@ fn build_compaction(g: &mut GivenValues) -> AutoCompaction {
     });
     let retention = g.get("auto-compaction-retention", |text| match periodic {
         Some(false) => values::number(text).map(AutoCompaction::Revisions),
-        // A bare number is hours.
+        // A bare number means hours.
         _ => match text.parse::<u64>() {
             Ok(hours) => Ok(AutoCompaction::Periodic(Duration::from_secs(3600 * hours))),
             Err(_) => values::duration(text).map(AutoCompaction::Periodic),

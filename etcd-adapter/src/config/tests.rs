@@ -122,7 +122,7 @@ fn one_dash_equals_two_and_the_last_value_wins() {
     assert_eq!(config.name, "b");
 }
 
-/// Of 3.5.21, 3.6.5 and 3.7.3. Those that may stand without a value end in a question mark.
+/// The list has the flags of etcd 3.5.21, 3.6.5 and 3.7.3. Flags that need no value end in a question mark.
 #[test]
 fn srv_5_every_flag_of_etcd_is_known() {
     for line in include_str!("etcd-flags.txt").lines() {
@@ -210,7 +210,7 @@ fn retention_is_parsed_by_its_mode() {
     assert_eq!(revisions, AutoCompaction::Revisions(1000));
 }
 
-/// A file with all names of the sample that comes with etcd 3.7.3, and all others that its blocks can have.
+/// A file with all settings of the sample file in etcd 3.7.3, plus all other settings that its blocks allow.
 fn sample_file() -> String {
     let say = |value: &str, names: &str| names.split(' ').map(|name| format!("{name}: {value}\n")).collect::<String>();
     let block = |name: &str| {

@@ -10,8 +10,8 @@ use rustls::{ALL_VERSIONS, SupportedCipherSuite, SupportedProtocolVersion};
 use super::flags::GivenValues;
 use super::values;
 
-/// Cipher suites that etcd knows but that are too weak. They are left out, so that a configuration that names them,
-/// too, still works.
+/// Cipher suites that etcd supports but that are too weak. They are skipped rather than refused, so that a
+/// configuration that lists them among others still works.
 const WEAK: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -50,8 +50,8 @@ pub fn build(g: &mut GivenValues, needed: bool) -> Option<FrontTls> {
     }
 }
 
-/// TLS between adapters. Both sides always show a certificate, because connections to the peer listener are served as
-/// clients.
+/// TLS between adapters. Both sides always present a certificate, because connections to the peer listener are served
+/// as clients.
 pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Option<FrontTls> {
     let (names, common_names) = build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");
     g.get("peer-client-cert-auth", values::boolean);
@@ -66,14 +66,14 @@ pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Op
         }
         return None;
     };
-    // Other adapters name the user of each client that they forward. No client may do that with a certificate of the same
-    // authority.
+    // Refuse client-only certificates. A peer states the user of each client that it forwards, and a client with a
+    // certificate from the same CA must not be able to do that.
     let clients = Some(Clients { ca, revoked, names, common_names, servers_only: true });
     Some(FrontTls { identity: Identity { cert, key }, clients, options })
 }
 
-/// The alternative names and the common names of which certificates must have one. As with etcd, only one of the two
-/// lists can be given.
+/// The allowed alternative names and the allowed common names. A certificate must have one of them. As with etcd, only
+/// one of the two lists can be given.
 fn build_names(
     g: &mut GivenValues,
     names_flag: &'static str,
@@ -121,7 +121,7 @@ fn build_tls_options(g: &mut GivenValues) -> TlsOptions {
     }
     let weak = named.iter().filter_map(|named| named.as_ref().err());
     g.ignored.extend(weak.map(|name| format!("cipher-suites: {name} (too weak to be had here)")));
-    // As with etcd, the list is about TLS 1.2 only. All cipher suites of TLS 1.3 stay enabled.
+    // As with etcd, the list applies only to TLS 1.2. All cipher suites of TLS 1.3 stay enabled.
     let chosen = named.into_iter().filter_map(Result::ok).filter(|suite| suite.tls13().is_none());
     let own = TlsOptions::default().suites.into_iter().filter(|suite| suite.tls13().is_some());
     let suites: Vec<_> = own.chain(chosen).collect();
@@ -132,7 +132,7 @@ fn build_tls_options(g: &mut GivenValues) -> TlsOptions {
     TlsOptions { versions, suites }
 }
 
-/// Parses a TLS version. An empty text sets none.
+/// Parses a TLS version. `None` for an empty string.
 fn version(text: &str) -> Result<Option<&'static SupportedProtocolVersion>, String> {
     match text {
         "" => Ok(None),
@@ -145,7 +145,7 @@ fn version(text: &str) -> Result<Option<&'static SupportedProtocolVersion>, Stri
 /// The cipher suite of this name, or the name itself if the suite is too weak.
 fn suite(text: &str) -> Result<Result<SupportedCipherSuite, String>, String> {
     let all = TlsOptions::default().suites;
-    // Names that Go used before the standard settled them.
+    // Names that Go used before the suites were standardized.
     let settled = match text {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" => "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
         "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",

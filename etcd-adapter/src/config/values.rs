@@ -7,7 +7,7 @@ use std::time::Duration;
 /// An address to listen at or to connect to, in etcd's notation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Url {
-    /// As it was written.
+    /// The URL as the operator wrote it.
     pub text: String,
     pub tls: bool,
     pub place: Place,
@@ -21,14 +21,14 @@ pub enum Place {
 }
 
 impl Url {
-    /// Whether only this machine can reach it, as far as the text tells.
+    /// Whether the address is reachable only from this machine, judging by its text alone.
     pub fn is_local(&self) -> bool {
         let Place::Tcp(address) = &self.place else { return true };
         let host = address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
         host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     }
 
-    /// The addresses of this machine that it resolves to.
+    /// The socket addresses on this machine that the URL resolves to.
     pub fn sockets(&self) -> std::io::Result<Vec<SocketAddr>> {
         match &self.place {
             Place::Tcp(address) => {
