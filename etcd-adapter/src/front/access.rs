@@ -1,9 +1,10 @@
-//! etcd's rules about web browsers, for all HTTP requests that are no gRPC calls: CORS, and the check of the `Host`
-//! header.
+//! etcd's protections against web pages: CORS, and the check of the `Host` header. They apply to all HTTP requests
+//! other than gRPC calls.
 //!
-//! Both decide what a web page can do to an adapter that is reachable from the browser's machine. CORS names the
-//! origins whose pages may read responses. The check of the host stops DNS rebinding, by which a page makes the browser
-//! take an adapter for the page's own server. A client with TLS has checked the server's name itself.
+//! Both limit what a web page can do to an adapter that is reachable from the browser's machine. CORS lists the origins
+//! whose pages may read responses. The host check prevents DNS rebinding, in which a page makes the browser mistake an
+//! adapter for the page's own server. TLS requests skip the host check, because the client has verified the server's
+//! name.
 
 use http::uri::Authority;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -17,8 +18,8 @@ fn allows(list: &[String], name: &str) -> bool {
     list.is_empty() || list.iter().any(|allowed| allowed == "*" || allowed == name)
 }
 
-/// The answer to a request that must get no further: a request for a host that is not allowed, or a CORS preflight
-/// request.
+/// The immediate response to a request for a host that is not allowed, or to a CORS preflight request. `None` for all
+/// other requests.
 pub fn answer<B>(rules: &Http, request: &Request<B>, has_tls: bool) -> Option<Response<Body>> {
     let host = host(request);
     if !has_tls && !allows(&rules.hosts, &host) {
@@ -50,7 +51,7 @@ pub fn add_cors_headers(rules: &Http, origin: Option<&HeaderValue>, response: &m
     headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);
 }
 
-/// The name of the host that the client asks, without the port.
+/// The host name in the request, without the port.
 fn host<B>(request: &Request<B>) -> String {
     let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
     let authority = header.and_then(|host| host.parse().ok()).or_else(|| request.uri().authority().cloned());

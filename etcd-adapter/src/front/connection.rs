@@ -1,6 +1,6 @@
 //! One client connection, from accept to close: TLS if the listener requires it, protocol detection (HTTP/1.1 or
-//! HTTP/2), gRPC calls to the services, and all other requests to the JSON gateway and the pages. Each gRPC call carries
-//! the [`Credentials`] of its connection.
+//! HTTP/2), gRPC calls to the services, and all other requests to the JSON gateway and the pages. Each gRPC call
+//! carries the [`Credentials`] of its connection.
 
 use std::future::ready;
 use std::io;
@@ -34,9 +34,9 @@ use crate::process::tunnel;
 
 /// Time for the TLS handshake. Limits how long a client may hold a connection without completing it.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// Time for a client's first bytes.
+/// Timeout for receiving a client's first bytes.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
-/// Time for the first bytes of a client that connected just as the drain began.
+/// Timeout for receiving the first bytes of a client that connected just as the drain began.
 const PREFACE_MAX: Duration = Duration::from_secs(1);
 /// Time after the beginning of the drain at which calls that have not ended are cut off. Longer than [`SPREAD`], over
 /// which long streams are ended.
@@ -136,8 +136,8 @@ impl Front {
                 biased;
                 begun = read_preface(&mut io) => begun?,
                 () = tokio::time::sleep(BEGIN_MAX) => return Err(io::ErrorKind::TimedOut.into()),
-                // Not at once, because to a client a connection that ends without a byte has failed, and it would wait
-                // for a while before it reconnects.
+                // Wait before closing, because a client treats a connection that closes without a byte as failed, and
+                // would back off before it reconnects.
                 () = drain.left_for(PREFACE_MAX) => return Ok(()),
             };
             let leaving = drain.leaving().clone();
@@ -217,7 +217,7 @@ impl ConnectionHandler {
         if is_grpc(&request) {
             return services.call(request).await;
         }
-        // A forwarded client may have come to its own adapter with TLS.
+        // Skip the host check for a forwarded client, because it may have connected to its own adapter with TLS.
         if let Some(response) = access::answer(http, &request, tls.is_some() || standby_service.is_some()) {
             return response;
         }
@@ -272,8 +272,8 @@ async fn read_preface(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Ve
     Ok(None)
 }
 
-/// Whether the request is for the services: gRPC needs HTTP/2 and has a content type of its own. A request for a method
-/// with another content type goes there, too, so that it is refused in gRPC's words.
+/// Whether the request goes to the gRPC services: it must use HTTP/2 and gRPC's content type. A request for a service's
+/// path with another content type goes there, too, so that it is refused with a gRPC error.
 fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     request.version() == http::Version::HTTP_2

@@ -22,7 +22,7 @@ use crate::replica::progress::Progress;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{Usage, leading_parts};
 
-/// How long before the end of a certificate an operator should know.
+/// How long before a certificate expires the operator is warned.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
 /// The answers to health checks and metrics requests.
@@ -55,7 +55,7 @@ impl Health {
                 let has_alarm = |kind| shared.view.has_alarm(kind);
                 let is_full = has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() || shared.is_tight();
                 let quota = shared.config.limits.quota_bytes;
-                // Without the journal no adapter is a standby.
+                // While the journal does not answer, no standby adapter can be ready.
                 let has_journal = shared.has_leader();
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
@@ -93,8 +93,8 @@ impl HealthSource for Health {
                 Some(still) => Err(format!("{}: nothing was applied for {} s", Trouble::STALE, still.as_secs())),
                 None => Ok(()),
             },
-            // An adapter whose state the majority shares passes, because otherwise one corrupt replica would stop all
-            // of them.
+            // An adapter that agrees with the majority passes, because otherwise one corrupt replica would make all
+            // adapters fail this check.
             Check::DataCorruption => match apply_status.disagrees.filter(|_| apply_status.doubtful) {
                 Some(position) => {
                     Err(format!("{}: another adapter has another state at {position}", Trouble::DISAGREES))
@@ -191,10 +191,10 @@ impl HealthSource for Health {
             let changes = counted.iter().filter(|(counted, _)| counted.starts_with(part));
             changes.map(|(_, count)| count).sum::<u64>()
         };
-        // The line of the prefix itself is about the keys that no other line has.
+        // The entry for the prefix itself covers the keys that belong to no other entry.
         let of_others: u64 = usage.iter().filter(|usage| usage.part != prefix).map(|usage| below(&usage.part)).sum();
         let changes = |usage: &Usage| below(&usage.part) - if usage.part == prefix { of_others } else { 0 };
-        // Changes are counted by the first two parts of the keys, and further parts have no counts.
+        // Changes are counted only by the first two parts of the keys, so deeper prefixes have no counts.
         let are_counted = prefix == leading_parts(&prefix, 1);
         let part = |usage: &Usage| {
             serde_json::json!({

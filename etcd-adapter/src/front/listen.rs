@@ -5,7 +5,7 @@
 //! accepts them. A socket may have been bound by the supervisor. It then outlives this process, and clients that
 //! connect during a restart wait in its backlog.
 //!
-//! Clients get three quarters of the file descriptors (connection limit). Further ones wait in the backlog, too.
+//! Connection limit: clients may use three quarters of the file descriptors. Further clients wait in the backlog, too.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -32,19 +32,20 @@ use crate::process::liveness::Liveness;
 
 /// Accepted connections that may wait for each serving thread.
 const ASSIGNED_MAX: usize = 1024;
-/// Wait after a failed accept, because file descriptors may be short for a moment.
+/// Delay after a failed accept, because the process may be temporarily out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
 /// TCP keepalive: silence after which the kernel probes a client, and interval of the probes. A client whose host died
 /// is detected within minutes.
 const ASK_EVERY: Duration = Duration::from_secs(30);
 
-/// Attempts to bind an address that is in use, and the wait between them, because the process that listened there
-/// before may be about to exit.
+/// Number of attempts to bind an address that is in use, and the delay between them. Binding is retried because the
+/// previous process on this address may be about to exit.
 const LET_GO_TRIES: u32 = 50;
 const LET_GO_EVERY: Duration = Duration::from_millis(100);
 
-/// Number of connections that clients may have at a time, because each takes a file descriptor. The others are for the
-/// store, the journal and health checks: an adapter whose store cannot open a file has to end. etcd keeps some, too.
+/// Maximum number of concurrent client connections, each of which uses a file descriptor. The remaining descriptors are
+/// reserved for the store, the journal and health checks, because an adapter must exit if its store cannot open a file.
+/// etcd reserves some, too.
 pub fn connections_max() -> usize {
     // 1024 is what most systems allow by default.
     let files_max = rlimit::Resource::NOFILE.get_soft().unwrap_or(1024);
@@ -172,7 +173,7 @@ impl ClientListener {
 
     /// Accepts connections until the drain begins.
     pub async fn serve(self: Arc<ClientListener>, front: Front, threads: Arc<Threads>, drain: Drain) {
-        // Health checks are answered however many connections clients have.
+        // The connection limit does not apply to a listener that serves only health checks and metrics.
         let is_limited = front.services.is_some();
         loop {
             let accepted = async {
@@ -265,9 +266,9 @@ pub struct Threads {
     next: AtomicUsize,
     /// Connections that stay on this runtime.
     own: Connections,
-    /// One for each further connection that clients may have.
+    /// One permit for each additional connection that clients may open.
     permits: Arc<Semaphore>,
-    /// It was logged that clients have as many as they may.
+    /// Whether reaching the connection limit has been logged.
     is_full: AtomicBool,
     handles: parking_lot::Mutex<Vec<JoinHandle<()>>>,
     stop: CancellationToken,
@@ -340,8 +341,8 @@ impl Threads {
     }
 }
 
-/// The thread with the shortest queue; among equal ones the first from `turn` on, in a circle. So a thread that hangs
-/// gets no further clients and delays none.
+/// The thread with the shortest queue. Ties are broken round robin, starting at `turn`. So a thread that hangs gets no
+/// further clients and does not delay them.
 fn least_busy<T>(queues: &[mpsc::Sender<T>], turn: usize) -> &mpsc::Sender<T> {
     let in_turn = (0..queues.len()).map(|step| &queues[(turn + step) % queues.len()]);
     in_turn.min_by_key(|queue| queue.max_capacity() - queue.capacity()).expect("there are threads")
@@ -364,7 +365,7 @@ async fn serve_assigned(mut inbox: mpsc::Receiver<AssignedConnection>, stop: Can
     let _ = tokio::time::timeout(grace, connections.finish()).await;
 }
 
-/// Sockets that are registered with no runtime, on their way from one to another.
+/// Sockets that are deregistered from one runtime in order to move to another.
 mod std_stream {
     use std::io;
 

@@ -17,7 +17,7 @@ use crate::replica::progress::Step;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{State, Usage};
 
-/// Parts of keys that are shown, at most.
+/// Maximum number of key prefixes that are shown.
 const PARTS_MAX: usize = 200;
 
 /// etcd's feature gates and their stages. All are reported as off, because none can be chosen here.
@@ -317,8 +317,8 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
     page.counter("adapter_checkpoints_given_up_total", &progress.given_up);
 }
 
-/// Writes the metrics of stored data and of changes, grouped by the first two parts of the keys: for Kubernetes, by
-/// kind. Names of keys are not shown while authentication protects them.
+/// Writes the metrics of stored data and of changes, grouped by the first two parts of the keys (for Kubernetes, by
+/// resource kind). Writes nothing while authentication is enabled, because the labels would reveal key names.
 fn by_part(page: &mut Page, shared: &Shared) {
     if shared.view.has_auth() {
         return;
@@ -349,7 +349,7 @@ fn by_client(page: &mut Page, shared: &Shared) {
     page.labelled("counter", "adapter_client_written_bytes_total", &lines(|written| written.bytes));
 }
 
-/// The value of a label.
+/// Escapes the value of a label.
 fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }

@@ -22,7 +22,7 @@ use crate::metrics::Count;
 pub trait HealthSource: Send + Sync + 'static {
     /// Runs one check. The error says what is wrong.
     async fn check(&self, check: Check) -> Result<(), String>;
-    /// `with_users`: also those that name users, although authentication is enabled.
+    /// If `with_users` is set, metrics that contain user names are included even if authentication is enabled.
     fn metrics(&self, with_users: bool) -> String;
     /// The adapter's position and the state hash there, as JSON.
     fn hash(&self) -> String;
@@ -41,7 +41,7 @@ pub enum Check {
     DataCorruption,
     /// The store can be read.
     SerializableRead,
-    /// Apply met no entry that needs a higher feature level than this version has.
+    /// Apply has not stopped at an entry that needs a higher feature level than this version supports.
     Level,
     /// The journal answers, and apply has caught up with it.
     LinearizableRead,
@@ -83,7 +83,7 @@ const READY: &[Check] = &[
 pub struct Pages {
     source: Arc<dyn HealthSource>,
     counts: Arc<PageCounts>,
-    /// For a listener that serves nothing else, which is for monitoring.
+    /// Whether the listener serves only these pages, which means that it is meant for monitoring.
     alone: bool,
 }
 
@@ -183,7 +183,7 @@ impl Pages {
         counts.add(1);
         let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         let page = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
-        // etcd does not say that it is JSON.
+        // The body is JSON, but etcd sends it as plain text.
         respond(status, "text/plain; charset=utf-8", page.to_string())
     }
 
@@ -286,7 +286,7 @@ fn parse_query(query: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The variables that etcd publishes as a program in Go, as far as this program has them.
+/// Go's `expvar` variables, which etcd publishes. Only those that have an equivalent here are included.
 fn variables() -> String {
     let files_max = rlimit::Resource::NOFILE.get_soft().unwrap_or_default();
     // The second number of proc_pid_statm(5) is the resident memory in pages of 4 KiB.

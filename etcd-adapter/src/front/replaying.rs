@@ -1,4 +1,4 @@
-//! A connection whose first bytes were read already, to detect its protocol. They are read again before the rest.
+//! A connection whose first bytes were already read to detect its protocol. Reads return those bytes first.
 
 use std::io;
 use std::pin::Pin;

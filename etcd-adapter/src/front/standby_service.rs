@@ -16,7 +16,7 @@ use crate::process::tunnel::{Answer, Host, TunnelRequest};
 pub struct StandbyService {
     ourselves: TunnelRequest,
     shared: Arc<Shared>,
-    /// The drain state of this adapter's own clients. Forwarded clients may stay for as long as those.
+    /// The drain of this adapter's own clients. Forwarded clients are drained at the latest together with them.
     own: Arc<Mutex<Drain>>,
 }
 
