@@ -1,4 +1,4 @@
-//! The certificates that this adapter shows: to clients, to other adapters and to the journal.
+//! The certificates that this adapter presents to clients, to other adapters and to the journal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use journal_client::tls::{CertificateStatus, ShowsCertificate};
 use parking_lot::Mutex;
 
-/// Interval at which changed files are read, as on a node.
+/// Interval at which changed certificate files are reloaded. The same as on a journal node.
 const RELOAD_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -31,14 +31,14 @@ impl Certificates {
         self.0.lock().iter().filter_map(|certificate| Some((certificate.flag, certificate.status?))).collect()
     }
 
-    /// Reads changed files also while no connection is made, so that mistakes in them are logged soon, and the metrics
-    /// are right. Never returns.
+    /// Reloads changed files even while no connection is opened, so that errors in them are logged promptly and the
+    /// metrics stay current. Never returns.
     pub async fn keep_reading(&self) {
         loop {
             tokio::time::sleep(RELOAD_EVERY).await;
             let certificates = self.0.lock().clone();
             for (i, Certificate { shown, .. }) in certificates.into_iter().enumerate() {
-                // A failure is a panic, which was reported.
+                // An error means that the closure panicked, and the panic has already been reported.
                 if let Ok(status) = tokio::task::spawn_blocking(move || shown.certificate()).await {
                     self.0.lock()[i].status = status;
                 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use etcd_state::mvcc::{Applied, leading_parts};
 use parking_lot::Mutex;
 
-/// Parts with a counter of their own. All others share one.
+/// Maximum number of key prefixes with their own counter. All further prefixes share one counter.
 const PARTS_MAX: usize = 200;
 
 #[derive(Default)]

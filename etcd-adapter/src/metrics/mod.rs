@@ -46,7 +46,7 @@ const COMPACTIONS: &[f64] = &doubles::<14>(100.0);
 pub const CALLS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 /// An apply that takes longer counts as slow, as in etcd.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
-/// Entries from which on their mean time says something.
+/// Minimum number of applied entries for their mean apply time to be meaningful.
 const MEASURED_ENTRIES: u64 = 100_000;
 /// A request for the journal's tail that takes longer counts as a slow read, as in etcd.
 const SLOW_READ: Duration = Duration::from_millis(500);
@@ -118,14 +118,14 @@ impl Count {
     }
 }
 
-/// Bytes of a set of connections.
+/// Byte counters for a set of connections.
 #[derive(Default)]
 pub struct Traffic {
     pub received: Count,
     pub sent: Count,
 }
 
-/// Requests whose time is measured, in etcd's words: those that go through the log, and reads.
+/// The kinds of requests whose duration is measured, under etcd's names: proposals and reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Range,
@@ -177,7 +177,7 @@ pub struct Metrics {
     /// Changes of keys since the start.
     pub changes: Changes,
     pub writers: Writers,
-    /// From an entry's first sending until the journal says that it is durable.
+    /// Time from first sending an entry until the journal acknowledges it as durable.
     pub append: Histogram,
     /// One write batch of the local store.
     pub commit: Histogram,
@@ -185,7 +185,7 @@ pub struct Metrics {
     pub flush: Histogram,
     /// From a request for the journal's tail to its answer.
     pub round_trip: Histogram,
-    /// Applying the entries that had arrived, until their changes were visible.
+    /// Time to apply a batch of received entries and make their changes visible.
     pub apply: Histogram,
     /// Answering a range, including the confirmation that the read is linearizable, for success and failure.
     pub ranges_done: Histogram,
@@ -204,7 +204,7 @@ pub struct Metrics {
     pub compaction: Histogram,
     /// Unix time in seconds at which the last compaction ended; 0 if none has since the start.
     pub compacted_at: AtomicU64,
-    /// One round of a watch stream that sent events, for all its watchers; and the share of each event in it.
+    /// Duration of one round in which a watch stream sent events for all its watchers, and that duration per event.
     pub watch_turn: Histogram,
     pub watch_event: Histogram,
     /// Sending one response to a creation or cancellation; sending one progress notification.
@@ -307,18 +307,18 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Metrics that log requests which take at least this long.
+    /// Creates the metrics. Requests that take at least `slow` are logged.
     pub fn with_slow_from(slow: Duration) -> Metrics {
         Metrics { slow: Slow::new(slow), ..Metrics::default() }
     }
 
-    /// Entries that had arrived were applied and made visible in this time.
+    /// Records the time that it took to apply a batch of entries and make it visible.
     pub fn applied(&self, took: Duration) {
         self.apply.observe(took);
         self.slow_applies.add(u64::from(took > SLOW_APPLY));
     }
 
-    /// A request of this kind ended; `key` is the first that it named.
+    /// Records a finished request. `key` is the first key in the request.
     pub fn request(&self, kind: Kind, done: bool, took: Duration, key: &[u8]) {
         self.slow.ended(kind, done, took, key);
         let requests = &self.requests[kind as usize];
@@ -329,20 +329,20 @@ impl Metrics {
         &self.requests[kind as usize]
     }
 
-    /// One round of a watch stream sent this many events.
+    /// Records one round of a watch stream, which sent `events` events.
     pub fn watched(&self, events: usize, took: Duration) {
         self.watch_turn.observe(took);
         self.watch_event.observe(took / u32::try_from(events).unwrap_or(u32::MAX).max(1));
     }
 
-    /// A compaction has deleted everything that it made unreadable. It took this long.
+    /// Records that a compaction has finished deleting its rows, and how long it took.
     pub fn compacted(&self, took: Duration) {
         self.compaction.observe_millis(took);
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.compacted_at.store(now.as_secs(), Ordering::Relaxed);
     }
 
-    /// The journal answered a request for its tail, which confirmed this many reads.
+    /// Records a request for the journal's tail, which confirmed `readers` reads.
     pub fn observe_tail_request(&self, took: Duration, readers: usize) {
         self.round_trip.observe(took);
         self.tail_requests.add(1);
@@ -350,7 +350,7 @@ impl Metrics {
         self.slow_reads.add(u64::from(took > SLOW_READ));
     }
 
-    /// How many entries apply takes in a second, from all that it has applied. `None` if there were too few to tell.
+    /// The mean number of entries applied per second. `None` if too few entries have been applied for a reliable mean.
     pub fn entries_per_second(&self) -> Option<f64> {
         let entries = self.entries.get();
         (entries >= MEASURED_ENTRIES).then(|| entries as f64 / self.apply.sum().as_secs_f64().max(0.001))

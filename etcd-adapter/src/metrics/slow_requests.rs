@@ -1,7 +1,7 @@
-//! Slow requests, logged as etcd logs them, because operators look for that first.
+//! Logs slow requests as etcd does, because operators search the log for these lines first.
 //!
-//! The log has a rate limit of one line a second, because where one request is slow, many are. Each line counts the
-//! ones that were left out.
+//! The log has a rate limit of one line per second, because slow requests usually come in large numbers. Each line
+//! reports how many requests were not logged.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub struct Slow {
 #[derive(Default)]
 struct LogLimit {
     last: Option<Instant>,
-    /// Slow requests since then that were not logged.
+    /// Number of slow requests since the last log line.
     unlogged: u64,
 }
 
@@ -37,7 +37,7 @@ impl Slow {
         Slow { from, limit: Mutex::default() }
     }
 
-    /// A request ended; `key` is the first that it named.
+    /// Logs a finished request if it was slow. `key` is the first key in the request.
     pub fn ended(&self, kind: impl Debug, done: bool, took: Duration, key: &[u8]) {
         if took < self.from {
             return;
@@ -50,8 +50,8 @@ impl Slow {
 }
 
 impl LogLimit {
-    /// Returns `None` if the rate limit forbids a line now, or else how many requests were left out since the last
-    /// one.
+    /// Returns `None` if the rate limit forbids a line now, or else the number of requests that were skipped since the
+    /// last line.
     fn due(&mut self, now: Instant) -> Option<u64> {
         if self.last.is_some_and(|last| now - last < LOG_EVERY) {
             self.unlogged += 1;

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    /// Its connections send back what they receive.
+    /// A connector whose connections echo the bytes that they receive.
     struct Echo;
 
     #[async_trait]

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// Clients with sums of their own, and the longest name of one. All others share one, so that the memory and the number
-/// of metrics stay small.
+/// Maximum number of clients with their own counters, and the maximum length of a client's name. All further clients
+/// share one set of counters, so that memory use and the number of metrics stay small.
 const CLIENTS_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 128;
 const OTHER: &str = "other";
 
-/// What one client has written since the start.
+/// The writes of one client since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteCounts {
     pub writes: u64,
