@@ -1,8 +1,8 @@
 //! Drain: how clients leave an adapter that stops, or that sends them to another one.
 //!
-//! A client is told on its connection at once that it is to leave (GOAWAY in HTTP/2), and finishes its calls there.
-//! Streams that would never end by themselves are ended one after the other, because thousands of them that begin
-//! anew in the same moment would overload the adapter that takes them over.
+//! Each client is told at once to leave (GOAWAY in HTTP/2), and finishes its calls on the existing connection.
+//! Long-lived streams are ended one after the other, because thousands of them reconnecting at the same moment would
+//! overload the adapter that takes them over.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -25,7 +25,7 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// A drain that begins at the latest when `over` is cancelled, and then waits for nothing.
+    /// A drain that begins at the latest when `over` is cancelled. From then on, all its waits return at once.
     pub fn within(over: &CancellationToken) -> Drain {
         Drain { leaving: over.child_token(), over: over.clone(), turns: Arc::default() }
     }
@@ -51,10 +51,11 @@ impl Drain {
         self.over.run_until_cancelled(sleep(time)).await;
     }
 
-    /// Returns when a stream that does not end by itself is to be ended.
+    /// Returns when it is time to end the caller's long-lived stream.
     pub async fn stream_ends(&self) {
         self.leaving.cancelled().await;
-        // The fractional parts of multiples of the golden ratio: each one falls into a wide gap between the others.
+        // Use the fractional parts of multiples of the golden ratio, because they spread evenly for any number of
+        // streams.
         let turn = self.turns.fetch_add(1, Ordering::Relaxed).wrapping_mul(2_654_435_769);
         let share = f64::from(turn) / f64::from(u32::MAX);
         self.over.run_until_cancelled(sleep(SPREAD.mul_f64(share))).await;

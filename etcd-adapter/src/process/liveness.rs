@@ -1,8 +1,9 @@
-//! Liveness: whether the work of this process advances. The supervisor kills a process whose work does not.
+//! Liveness: whether this process makes progress. The supervisor kills a process that does not.
 //!
-//! A thread that runs a loop is alive if the loop comes round, or if a long piece of work on it says that it goes on
-//! ([`advanced`]). Apply is alive while keys of its entry get done ([`Work`]), however long that takes: a new process
-//! would only meet the same entry again. No outage of the journal stops any of this.
+//! A thread that runs a loop is alive if the loop keeps iterating, or if a long computation on the thread reports
+//! progress ([`advanced`]). Apply is alive as long as it keeps finishing keys of its entry ([`Work`]), however long the
+//! entry takes, because a new process would have to apply the same entry again. A journal outage affects none of these
+//! signals.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,13 +14,13 @@ use parking_lot::Mutex;
 use proto::Position;
 use tokio::time::Instant;
 
-/// Time between two looks at all loops, and the most between two rounds of a healthy one.
+/// Interval between checks of all loops. Also the longest interval between two iterations of a healthy loop.
 pub const EVERY: Duration = Duration::from_secs(1);
-/// Looks in a row that find a loop where it was before it counts as stuck. Looks are counted, not seconds, because
-/// after a machine stood still its loops have had no chance to move.
+/// Consecutive checks without progress after which a loop counts as stuck. Checks are counted instead of seconds,
+/// because the loops cannot run while the whole machine is paused.
 const STUCK_LOOKS: u32 = 10;
 
-/// The loops of a process, and what its apply is busy with. Cheap to clone.
+/// The watched loops of a process, and the progress of apply. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Liveness {
     loops: Arc<Mutex<Vec<WatchedTask>>>,
@@ -41,7 +42,7 @@ thread_local! {
     static HERE: RefCell<Weak<Loop>> = const { RefCell::new(Weak::new()) };
 }
 
-/// Says that a long piece of work on this thread goes on, since its loop cannot come round meanwhile.
+/// Reports progress from a long computation on this thread, which keeps the thread's loop from iterating.
 pub fn advanced() {
     if let Some(here) = HERE.with_borrow(Weak::upgrade) {
         here.moved.store(true, Ordering::Relaxed);
@@ -49,7 +50,7 @@ pub fn advanced() {
 }
 
 impl Liveness {
-    /// Adds a loop to the watched ones, for as long as the loop polls this future. `name` is for logs.
+    /// Watches the calling loop for as long as the loop polls this future. `name` is for logs.
     pub async fn watch(self, name: String) {
         let own = Arc::new(Loop { name, moved: AtomicBool::new(true) });
         self.loops.lock().push(WatchedTask { one: Arc::downgrade(&own), still: 0 });
@@ -75,11 +76,11 @@ impl Liveness {
     }
 }
 
-/// What apply is busy with. Cheap to clone.
+/// The entry that apply is working on. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Work(Arc<Mutex<Option<Progress>>>);
 
-/// How far apply is with an entry.
+/// The progress of apply within an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     pub position: Position,
@@ -91,13 +92,13 @@ pub struct Progress {
 }
 
 impl Work {
-    /// Apply begins with the entry at this position.
+    /// Records that apply has started the entry at this position.
     pub fn enter(&self, position: Position) {
         let now = Instant::now();
         *self.0.lock() = Some(Progress { position, keys: 0, since: now, advanced: now });
     }
 
-    /// This many more keys are done.
+    /// Records that `keys` more keys are done.
     pub fn advance(&self, keys: usize) {
         if let Some(progress) = &mut *self.0.lock() {
             progress.keys += keys as u64;
@@ -105,7 +106,7 @@ impl Work {
         }
     }
 
-    /// Apply waits for entries.
+    /// Records that apply is waiting for entries.
     pub fn rest(&self) {
         *self.0.lock() = None;
     }
@@ -141,7 +142,7 @@ mod tests {
         moving.abort();
     }
 
-    /// The loop cannot come round before the work is done.
+    /// The loop cannot iterate until the work is done.
     #[tokio::test(start_paused = true)]
     async fn long_work_that_reports_progress_is_alive() {
         let liveness = Liveness::default();

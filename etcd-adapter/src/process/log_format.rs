@@ -1,5 +1,5 @@
-//! Log lines as JSON with etcd's field names (`level`, `ts`, `caller`, `msg`), so that programs that read etcd's log read
-//! this one, too.
+//! Log lines as JSON with etcd's field names (`level`, `ts`, `caller`, `msg`), so that tools that parse etcd's log can
+//! parse the adapter's log, too.
 
 use std::fmt::{self, Write};
 
@@ -35,7 +35,7 @@ where
 #[derive(Default)]
 struct Fields {
     message: String,
-    /// Each begins with a comma.
+    /// The other fields as JSON, each preceded by a comma.
     others: String,
 }
 

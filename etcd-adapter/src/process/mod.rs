@@ -1,5 +1,5 @@
-//! What the process needs besides etcd's semantics. Towards clients: [`drain`], the failover [`tunnel`], and the
-//! [`served`] position. Towards the machine and its operator: [`store_space`], [`liveness`], [`supervisor_stats`],
+//! Process infrastructure that is independent of etcd's semantics. For clients: [`drain`], the failover [`tunnel`], and
+//! the [`served`] position. For the machine and its operator: [`store_space`], [`liveness`], [`supervisor_stats`],
 //! [`service_manager`], [`log_format`] and [`progress_bar`].
 
 pub mod drain;

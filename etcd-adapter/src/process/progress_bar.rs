@@ -1,4 +1,4 @@
-//! A progress bar: one line of a terminal that is drawn again and again while long work goes on.
+//! A progress bar: one terminal line that is redrawn during a long operation.
 
 use std::fmt;
 use std::io::Write;
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 /// Time between two updates.
 pub const UPDATE_EVERY: Duration = Duration::from_millis(200);
-/// Columns of the bar itself. Whole lines then fit into 80 columns, and are shorter than lines of the log, which
-/// therefore replace them completely.
+/// Width of the bar itself, in columns. It keeps the whole line within 80 columns and shorter than a log line, so a log
+/// line overwrites it completely.
 const COLUMNS: u64 = 12;
 
-/// How far a step of long work is.
+/// The progress of one step of a long operation.
 #[derive(Default)]
 pub struct ProgressLine {
     pub step: &'static str,
     pub done: u64,
-    /// 0: not known. It may be an estimate.
+    /// The total amount of work, which may be an estimate. 0 if unknown.
     pub total: u64,
     pub took: Duration,
-    /// What the rate is given in, and how much one of it is.
+    /// The name and the size of the unit in which the rate is shown.
     pub unit: (&'static str, u64),
 }
 
@@ -37,7 +37,7 @@ impl fmt::Display for ProgressLine {
     }
 }
 
-/// Writes how long a step still takes at its rate so far.
+/// Writes the remaining time of a step, estimated from its rate so far.
 pub fn write_left(f: &mut fmt::Formatter<'_>, took: f64, done: u64, left: u64) -> fmt::Result {
     if done == 0 { Ok(()) } else { write!(f, ", about {:.0} s left", took / done as f64 * left as f64) }
 }
@@ -50,9 +50,9 @@ impl<W: Write> ProgressBar<W> {
         self.write(&progress.to_string());
     }
 
-    /// Returns to the beginning of the line, so that what is written next replaces it.
+    /// Writes the line and moves the cursor back to its start, so that the next output overwrites it.
     fn write(&mut self, line: &str) {
-        // The terminal may be gone, and the work goes on.
+        // Ignore errors, because the work must continue even if the terminal is closed.
         let _ = self.0.write_all(format!("{line}\x1b[K\r").as_bytes());
     }
 }
@@ -75,7 +75,7 @@ mod tests {
         let mut progress =
             ProgressLine { step: "loading the checkpoint", done: 300_000_000, total: 900_000_000, took, unit };
         bar.draw(&progress);
-        // There may be more than was estimated.
+        // The work done may exceed the estimated total.
         progress.done = 1_000_000_000;
         bar.draw(&progress);
         bar.draw(&ProgressLine { step: "reading the store", ..ProgressLine::default() });

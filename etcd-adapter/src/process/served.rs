@@ -1,11 +1,12 @@
-//! The served position: how far into the journal clients of this adapter may have seen (a high watermark).
+//! The served position: the position up to which clients of this adapter may have seen the journal (a high watermark).
 //!
-//! It is written to a file before clients can see anything that new, and the file outlives the process. The adapter
-//! that serves these clients next, on this machine or on another, first catches up to that position. So reads never
-//! go back after a failover.
+//! The position is written to a file before clients can see the state at that position, and the file outlives the
+//! process. The adapter that serves these clients next, on this machine or on another, first catches up to that
+//! position. So reads never go back after a failover.
 //!
-//! The file has two records, because two processes write to it: the adapter process what it shows itself, and the
-//! supervisor what standby adapters show to the clients that it forwards. The higher position counts.
+//! The file has two records, because two processes write to it. The adapter process records the position that it serves
+//! itself. The supervisor records the position that standby adapters serve to forwarded clients. The served position is
+//! the higher of the two.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +17,7 @@ use proto::Position;
 
 const FILE: &str = "served-position";
 
-/// Who writes a record.
+/// The process that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writer {
     Adapter = 0,
@@ -30,7 +31,7 @@ impl Writer {
     }
 }
 
-/// One of the two records, as its only writer has it.
+/// The write handle for one of the two records. Each record has only one writer.
 pub struct ServedPosition {
     file: File,
     writer: Writer,
@@ -49,8 +50,8 @@ impl ServedPosition {
         Ok(last)
     }
 
-    /// To be called before clients can see anything below `position`. A lower position than before changes nothing:
-    /// an adapter that begins anew may serve less at first.
+    /// Must be called before clients can see the entries below `position`. A position below the recorded one is
+    /// ignored; a restarted adapter may pass one at first.
     pub fn show(&mut self, position: Position) -> io::Result<()> {
         if position > self.position {
             self.position = position;

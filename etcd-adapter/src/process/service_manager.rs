@@ -1,7 +1,7 @@
 //! Notifications to the service manager (systemd's `sd_notify`): starting, ready, stopping. A unit of `Type=notify`
 //! waits for them.
 //!
-//! Nothing here depends on their arrival. A notification that cannot be sent is logged.
+//! The adapter does not depend on their delivery. A notification that cannot be sent is logged.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub struct ServiceManager(pub Option<String>);
 
 impl ServiceManager {
-    /// Waits for a start and asks for a longer timeout meanwhile, because a start takes as long as the journal's
+    /// Awaits `start` and keeps extending the start timeout meanwhile, because a start takes as long as the journal's
     /// replay.
     pub async fn extend_timeout_during<T>(&self, start: impl Future<Output = T>) -> T {
         let mut start = pin!(start);

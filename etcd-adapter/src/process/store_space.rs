@@ -1,8 +1,8 @@
-//! Disk space of the store: when writes must stop, and how much is kept in reserve for that.
+//! Disk space of the store: when writes must stop, and how much space is kept in reserve.
 //!
-//! Replicas hold the same data, so the write that fills the disk of one fills them all. When the free space falls
-//! below a reserve, the adapter raises the NOSPACE alarm through the journal, long before it would have to stop.
-//! Deletes and compactions go on within the reserve. A ballast file is deleted whenever the store is opened, so that
+//! Replicas hold the same data, so a write that fills one replica's disk fills all their disks. When the free space
+//! falls below a reserve, the adapter raises the NOSPACE alarm through the journal, long before it would have to stop.
+//! Deletes and compactions continue within the reserve. A ballast file is deleted whenever the store is opened, so that
 //! even on a full disk the journal can be replayed up to the deletes that free space again.
 
 use std::fs;
@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The reserve, in percent of the file system, unless a compaction needs more.
 const RESERVE_PERCENT: u64 = 15;
-/// Upper limit of that percentage, in bytes, because what deletes and compactions need does not grow with the disk.
+/// Upper limit of that percentage, in bytes, because deletes and compactions need no more space on a larger disk.
 const RESERVE_MAX: u64 = 4 << 30;
-/// The ballast, in percent of the file system, and its upper limit in bytes: no more than that is ever replayed at
-/// once.
+/// The size of the ballast, in percent of the file system, and its upper limit in bytes. The limit suffices because no
+/// more than that is ever replayed at once.
 const BALLAST_PERCENT: u64 = 5;
 const BALLAST_MAX: u64 = 64 << 20;
 const BALLAST: &str = "ballast";
@@ -66,7 +66,7 @@ impl StoreSpace {
     }
 
     /// Whether the free space is below the reserve divided by `part`. Does not change [`StoreSpace::is_tight`], so that
-    /// writes go on.
+    /// writes continue.
     pub fn falls_short(&self, part: u64) -> io::Result<bool> {
         let space = (self.measure)(&self.dir)?;
         Ok(space.free < reserve(space, self.biggest_file()?) / part)
@@ -86,7 +86,7 @@ impl StoreSpace {
         let file = fs::File::create(&path)?;
         let reserved = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes.max(1));
         if let Err(error) = reserved {
-            // A file without blocks holds no space.
+            // Remove the file, because without allocated blocks it reserves no space.
             fs::remove_file(&path)?;
             return Err(error.into());
         }

@@ -5,24 +5,24 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The supervisor sends its statistics twice a second. After this long without any it does not work any more.
+/// Time without statistics after which the supervisor counts as hung. It normally sends them twice a second.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
-/// What the supervisor has done so far. One of an older release sends fewer fields.
+/// The supervisor's counters. A supervisor of an older release sends fewer fields.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct SupervisorStats {
     pub children: u64,
-    /// Adapter processes in a row that ended without getting any further in the journal.
+    /// Consecutive adapter processes that exited without advancing in the journal.
     pub at_one_place: u64,
     /// Standby adapters that are ready.
     pub standby_adapters: u64,
-    /// Clients that are forwarded to standby adapters now, and all that ever were.
+    /// Number of clients that are currently forwarded to standby adapters, and the total since the start.
     pub forwarded: u64,
     pub forwarded_total: u64,
 }
 
-/// What the supervisor sent last, and when.
+/// The statistics that the supervisor sent last, and when they arrived.
 static STATS: Mutex<Option<(SupervisorStats, Instant)>> = Mutex::new(None);
 
 /// The statistics that the supervisor sent last. `None` if this process has no supervisor.
@@ -30,7 +30,7 @@ pub fn stats() -> Option<SupervisorStats> {
     STATS.lock().map(|(stats, _)| stats)
 }
 
-/// Whether the supervisor hangs: nothing would restart this process, or forward its clients.
+/// Whether the supervisor hangs, in which case it would neither restart this process nor forward its clients.
 pub fn is_silent() -> bool {
     STATS.lock().is_some_and(|(_, at)| at.elapsed() > SILENT_MAX)
 }

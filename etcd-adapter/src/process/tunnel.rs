@@ -1,18 +1,19 @@
-//! The tunnel by which a standby adapter on another machine serves a client during a failover: both ends of it.
+//! Both ends of the tunnel through which a standby adapter on another machine serves a client during a failover.
 //!
-//! A tunnel ([`Tunnel`]) carries one client, from the supervisor that accepted it to the peer port of an adapter that
-//! serves it. The supervisor opens the tunnel before it accepts a client, so that it accepts none that cannot be
-//! served:
+//! A tunnel ([`Tunnel`]) carries one client, from the supervisor that accepted the client to the peer port of the
+//! standby adapter. The supervisor opens the tunnel before it accepts a client, so that it never accepts a client that
+//! cannot be served. The protocol:
 //!
 //! 1. The supervisor names the journal, and the standby adapter answers whether it serves clients of that journal
 //!    now.
-//! 2. Once there is a client, the supervisor sends the served position of its own adapter, and the name that the client
-//!    proved with its certificate. The standby adapter answers nothing before it has applied the journal up to there,
-//!    so that the client's reads never go back. It believes the name only if the supervisor proved its own identity.
-//! 3. From then on the client's bytes are sent in pieces, each after its length. A piece of length zero says that the
-//!    client is to return: its calls finish, and its connection ends. The answers come back in pieces, too, each with
-//!    the position that the standby adapter has applied. The supervisor records that position before the client sees
-//!    the piece, so that the reads do not go back after the next failover, either.
+//! 2. Once a client has connected, the supervisor sends the served position of its own adapter, and the name in the
+//!    client's verified certificate. The standby adapter sends no response until it has applied the journal up to that
+//!    position, so that the client's reads never go back. It trusts the name only if the supervisor has proved its own
+//!    identity.
+//! 3. From then on, the client's bytes are sent in length-prefixed pieces. A piece of length zero recalls the client:
+//!    its calls finish, and its connection closes. Responses come back in pieces, too, each with the position that the
+//!    standby adapter has applied. The supervisor records that position before the client sees the piece, so that reads
+//!    do not go back after the next failover, either.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -31,39 +32,39 @@ use crate::process::drain::{Drain, SPREAD};
 
 /// The first bytes of a tunnel, with the protocol's version. A [`TunnelRequest`] follows.
 const GREETING: [u8; 8] = *b"etcd-fw1";
-/// The most bytes of a piece.
+/// Maximum length of a piece, in bytes.
 const PIECE_BYTES: usize = 32 << 10;
-/// Length and applied position, before a piece of an answer.
+/// Size of the header of a response piece, in bytes: the length and the applied position.
 const ANSWER_HEAD_BYTES: usize = 12;
 /// The longest name of a client, in bytes. X.509 allows 64 characters.
 const NAME_BYTES_MAX: usize = 1024;
 /// How long each side waits for the other's part of the handshake.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// How long one direction may go on after the other has ended.
+/// How long one direction may stay open after the other has closed.
 const HALF_CLOSED_MAX: Duration = Duration::from_secs(5);
 /// How long a standby adapter may take to apply what the client has seen elsewhere, before the client is refused.
 const FOLLOW_MAX: Duration = Duration::from_secs(10);
 const FOLLOW_EVERY: Duration = Duration::from_millis(5);
-/// How long a client that is called back may stay. The standby adapter's drain takes [`SPREAD`], so that this limit
-/// is only reached if that adapter does not work.
+/// How long a recalled client may stay connected. The standby adapter's drain takes [`SPREAD`], so this limit is
+/// reached only if that adapter is faulty.
 const RECALL_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(10));
 
-/// Which clients are to be served. Both numbers stand for names.
+/// Identifies the clients to be served, by their journal and their adapter. Both are given as numeric keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelRequest {
     pub journal: u64,
-    /// The adapter that cannot serve them now.
+    /// The hashed name of the adapter that cannot serve its clients now.
     pub adapter: u64,
 }
 
 impl TunnelRequest {
-    /// Asks for the adapter of this name, for clients of that journal.
+    /// A request on behalf of the adapter `name`, for clients of `journal`.
     pub fn by(name: &str, journal: u64) -> TunnelRequest {
         TunnelRequest { journal, adapter: xxh3_64(name.as_bytes()) }
     }
 }
 
-/// What a standby adapter answers when it is asked to serve clients.
+/// A standby adapter's answer to the request to serve clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[repr(u8)]
 pub enum Answer {
@@ -104,13 +105,13 @@ impl Tunnel {
 
     /// Returns when the other end has closed the tunnel.
     pub async fn lost(&mut self) {
-        // The other end sends nothing before a client has sent something, so that this read only ends with the
-        // connection.
+        // The other end sends nothing before a client has sent something, so this read returns only when the connection
+        // closes.
         let _ = self.0.read_u8().await;
     }
 
-    /// Forwards a client until one of the sides ends. The client is served at least what the journal holds up to
-    /// `shown`, and `show` is called before the client sees more. When `recall` is cancelled the client is called back,
+    /// Forwards a client until either side closes. The client sees a state that is at least as new as position `shown`,
+    /// and `show` is called before the client sees a newer state. When `recall` is cancelled, the client is recalled
     /// and has `RECALL_MAX` to finish.
     pub async fn forward(
         self,
@@ -186,8 +187,8 @@ pub trait Host {
     fn applied(&self) -> Position;
 }
 
-/// Accepts a tunnel. Returns the client's connection once the client may be answered. `drain` ends when the
-/// supervisor calls the client back.
+/// Accepts a tunnel. Returns the client's connection once the client may be served. `drain` is triggered when the
+/// supervisor recalls the client.
 pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
     io: I,
     host: H,
@@ -238,12 +239,12 @@ pub struct ForwardedConnection<I, H> {
     drain: Drain,
     /// The name that the client proved with its certificate, according to the supervisor.
     pub name: Option<Arc<str>>,
-    /// The length of the next piece, and how many bytes of that number have arrived.
+    /// The length prefix of the next piece, and how many bytes of the prefix have arrived.
     length: [u8; 4],
     known: usize,
     /// Bytes of the present piece that have not arrived yet.
     left: usize,
-    /// The last piece of the answers with its head, and how many bytes of it are sent.
+    /// The last response piece with its header, and how many of its bytes have been sent.
     unsent: Vec<u8>,
     sent: usize,
 }
@@ -302,7 +303,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, H: Host + Unpin> AsyncWrite for Forwarde
         this.unsent.extend_from_slice(&applied.to_be_bytes());
         this.unsent.extend_from_slice(&bytes[..length]);
         this.sent = 0;
-        // The bytes are taken, whether or not they can be sent at once.
+        // The bytes count as written, whether or not they can be sent at once.
         let _ = this.poll_rest(context)?;
         Poll::Ready(Ok(length))
     }
@@ -431,7 +432,7 @@ mod tests {
         assert!(receiving.await.is_ok());
     }
 
-    /// A client of one adapter is forwarded to a second one, and then to a third, while its own stays away.
+    /// A client is forwarded to a second adapter and then to a third, while its own adapter stays down.
     #[tokio::test(start_paused = true)]
     async fn reads_never_go_back_over_two_failovers() {
         let dir = tempfile::tempdir().unwrap();
