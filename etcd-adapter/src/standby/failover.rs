@@ -30,19 +30,19 @@ const TUNNEL_IDLE_MAX: Duration = Duration::from_secs(5);
 pub struct Failover {
     listeners: Vec<Arc<ClientListener>>,
     pub standby_adapters: Arc<StandbyAdapters>,
-    /// TLS of the clients ends here, so that they see the certificate that they know.
+    /// The supervisor terminates the clients' TLS, so that they see the certificate that they expect.
     tls: Option<Arc<Certificates>>,
     data_dir: PathBuf,
-    /// What standby adapters have shown to the clients.
+    /// The position up to which standby adapters have served the forwarded clients.
     shown: Mutex<Option<ServedPosition>>,
-    /// Clients that are forwarded now, and all that ever were.
+    /// Number of clients that are currently forwarded, and the total since the start.
     forwarded: AtomicU64,
     ever: AtomicU64,
-    /// One for each further client that may be forwarded.
+    /// One permit for each additional client that may be forwarded.
     permits: Arc<Semaphore>,
 }
 
-/// The supervisor accepts clients while this exists. When it is dropped, the forwarded clients are sent back.
+/// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded clients.
 pub struct Forwarding {
     _accepting: JoinSet<()>,
     recall: CancellationToken,
@@ -68,12 +68,13 @@ impl Failover {
             shown: Mutex::default(),
             forwarded: AtomicU64::new(0),
             ever: AtomicU64::new(0),
-            // Each takes two connections. The supervisor needs open files to start the next adapter process.
+            // Each forwarded client uses two connections, and the supervisor needs spare file descriptors to start the
+            // next adapter process.
             permits: Arc::new(Semaphore::new(connections_max() / 2)),
         }))
     }
 
-    /// Clients that are forwarded now, and all that ever were.
+    /// Number of clients that are currently forwarded, and the total since the start.
     pub fn clients(&self) -> (u64, u64) {
         (self.forwarded.load(Ordering::Relaxed), self.ever.load(Ordering::Relaxed))
     }
@@ -125,8 +126,8 @@ impl Failover {
         tunnel.forward(client, served_position, |position| self.show(journal, position), recall).await
     }
 
-    /// Records that clients are about to see this much of a journal, so that neither the next standby adapter nor this
-    /// adapter shows them less.
+    /// Records that clients are about to see the journal up to `position`, so that neither the next standby adapter nor
+    /// this adapter serves them an older state.
     fn show(&self, journal: u64, position: Position) -> io::Result<()> {
         let mut shown = self.shown.lock();
         match &mut *shown {

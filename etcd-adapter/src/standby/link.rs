@@ -2,8 +2,8 @@
 //! First the supervisor passes the listening sockets, then both send messages, one JSON line each. When one end
 //! closes, the other one notices.
 //!
-//! The two may be of different releases, because a reload starts an upgraded program below the supervisor that runs.
-//! So fields may be absent or unknown, and unknown messages are passed over.
+//! The two processes may be of different releases, because a reload can start an upgraded program under the running
+//! supervisor. So fields may be absent or unknown, and unknown messages are ignored.
 
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::marker::PhantomData;
@@ -23,14 +23,14 @@ use crate::config::{Url, url};
 use crate::front::listen::ClientListener;
 use crate::process::supervisor_stats::SupervisorStats;
 
-/// File descriptors that are passed in one message. The kernel takes at most 253.
+/// Maximum number of file descriptors in one message. The kernel accepts at most 253.
 const SOCKETS_MAX: usize = 250;
 const URLS_BYTES_MAX: usize = 64 << 10;
 
 /// A message from the supervisor.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Order {
-    /// Accept clients. While standby adapters serve them, only once this one has applied what they have seen there.
+    /// Accept clients. If standby adapters are serving them, first apply everything that the clients have seen there.
     Accept {
         #[serde(default)]
         served_elsewhere: bool,
@@ -48,15 +48,15 @@ pub enum Order {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct Report {
-    /// Orders carried out so far to accept clients or to send them away.
+    /// Number of `Accept` and `SendAway` orders carried out so far.
     pub orders: u64,
     /// The adapter process accepts clients.
     pub accepts: bool,
-    /// It can serve them fully.
+    /// The adapter process can serve all requests.
     pub ready: bool,
-    /// The thread that does not advance although it should, or apply.
+    /// The name of the thread that is stuck, or a note that apply is stuck.
     pub stuck: Option<String>,
-    /// The entry that apply has been busy with for long.
+    /// The entry that apply is working on, if it is taking long.
     pub inside: Option<Inside>,
     /// URLs of the other adapters of this journal, once they are known.
     pub others: Option<Vec<String>>,
@@ -89,8 +89,8 @@ impl<Message: DeserializeOwned> Link<Message> {
         Ok(Link { lines, out, unsent: Vec::new(), message_type: PhantomData })
     }
 
-    /// Sends a message without blocking. If the socket's buffer is full, the message is lost, because a peer that left
-    /// so much unread has stopped reading. Never leaves half a message there: the rest goes before the next one.
+    /// Sends a message without blocking. If the socket's buffer is full, the message is dropped, because a peer with
+    /// that much unread data has stopped reading. A partly written message is always completed before the next one.
     pub fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
         self.send_rest()?;
         serde_json::to_writer(&mut self.unsent, message)?;
@@ -115,7 +115,7 @@ impl<Message: DeserializeOwned> Link<Message> {
             let line = self.lines.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             match serde_json::from_str(&line) {
                 Ok(message) => return Ok(message),
-                // Not an error, because the next process would receive the same.
+                // Not an error, because a restarted process would receive the same message.
                 Err(error) => tracing::debug!("a message of another release is passed over: {error}"),
             }
         }
@@ -224,7 +224,7 @@ mod tests {
         assert_eq!(report, Report { ready: true, inside: Some(inside), ..Report::default() });
     }
 
-    /// The other end would pass over half a message, and what follows in its line.
+    /// The receiver would discard a partial message together with the next message on the same line.
     #[tokio::test]
     async fn a_slow_reader_receives_only_whole_messages() {
         let (ours, theirs) = UnixStream::pair().unwrap();
@@ -236,7 +236,7 @@ mod tests {
         }
         assert!(sent > 100, "{sent} messages fill the buffer");
         for expected in 0..sent {
-            // The last one is sent once there is room.
+            // The rest of the last message is sent once the buffer has space.
             let _ = supervisor.send(&Order::Stop);
             let Order::Stats(stats) = child.receive().await.unwrap() else { panic!("{expected} of {sent} arrived") };
             assert_eq!(stats.children, expected);

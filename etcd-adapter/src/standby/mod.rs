@@ -1,16 +1,16 @@
-//! The supervisor: the process that people start. It owns the sockets that clients connect to, and runs the adapter
-//! as a child process on the same sockets. While the adapter process is well, there is no proxy between it and its
-//! clients.
+//! The supervisor: the process that an operator starts. It owns the sockets that clients connect to, and runs the
+//! adapter as a child process on the same sockets. While the adapter process is healthy, there is no proxy between it
+//! and its clients.
 //!
-//! Only one of the two accepts clients, except for the moment in which they change places. The adapter process does
-//! while it is ready. While it is not (it is starting, it has died, it has lost the journal), the supervisor accepts
-//! them and forwards them to a standby adapter on another machine. This is the failover; see
+//! Only one of the two processes accepts clients at a time, except during the handover. The adapter process accepts
+//! them while it is ready. While it is not (it is starting, it has died, it has lost the journal), the supervisor
+//! accepts them and forwards them to a standby adapter on another machine. This is the failover; see
 //! [`tunnel`](crate::process::tunnel). Without a ready standby adapter, clients wait in the sockets' accept queues, and
-//! an adapter process that has only lost the journal keeps serving the requests that need no journal. `policy`
-//! decides what is done when.
+//! an adapter process that has only lost the journal keeps serving the requests that need no journal. `policy` makes
+//! these decisions.
 //!
-//! The adapter process is killed only if its work does not advance: a thread stands still, or apply does although
-//! there are entries. Neither an outage of the journal nor an entry that takes long is a reason
+//! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although there are
+//! entries. It is not killed for a journal outage or for an entry that takes long
 //! ([`liveness`](crate::process::liveness)).
 
 pub(crate) mod failover;
@@ -46,7 +46,8 @@ use policy::{Restarts, Step, SupervisionPolicy};
 
 /// Time between two checks of the adapter process.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long the adapter process may take to stop before it is killed. That is more than it gives the calls under way.
+/// How long the adapter process may take to stop before it is killed. Longer than its grace period for calls in
+/// progress.
 const STOP_MAX: Duration = Duration::from_secs(15);
 /// How long forwarded clients may take to finish their calls when the supervisor stops.
 const FORWARDED_MAX: Duration = Duration::from_secs(5);
@@ -58,7 +59,7 @@ const LONG_LOG_EVERY: u64 = 10;
 /// member was removed.
 pub const FOR_GOOD: u8 = 3;
 
-/// The supervisor ends because its adapter process did, which has logged the reason.
+/// The supervisor exits because its adapter process has exited. The adapter process has logged the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("the adapter ended ({0})")]
 pub struct AdapterExited(pub ExitStatus);
@@ -90,7 +91,7 @@ struct Signals {
     hang_up: Signal,
 }
 
-/// What a signal asks for.
+/// The action that a signal requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SignalRequest {
     Stop,
@@ -133,7 +134,7 @@ struct Supervisor {
     was_ready: bool,
     children: u64,
     restarts: Restarts,
-    /// The entry that takes long, as it was logged last.
+    /// The long-running entry, as it was last logged.
     inside: Option<Inside>,
 }
 
@@ -142,7 +143,7 @@ fn reached(config: &Config) -> Position {
     served::read(&config.data_dir).map_or(Position::NONE, |(_, position)| position)
 }
 
-/// What follows the end of an adapter process.
+/// The supervisor's next action after an adapter process has exited.
 enum Next {
     Stop,
     /// Restart at once, because the end was planned.
@@ -167,8 +168,8 @@ impl Supervisor {
                 Next::After(why) => why,
             };
             let code = why.downcast_ref().map_or(Some(0), |AdapterExited(status)| status.code());
-            // If no adapter process has been ready yet, this one has logged what is wrong, and an operator has to
-            // correct it. A process that was killed by a signal has no exit code, and is restarted.
+            // If no adapter process has been ready yet, this one has logged the problem, and an operator has to correct
+            // it. A process that was killed by a signal has no exit code, and is restarted.
             if code == Some(FOR_GOOD.into()) || (code.is_some() && !self.was_ready) {
                 return Err(why);
             }
@@ -192,8 +193,8 @@ impl Supervisor {
         }
     }
 
-    /// Waits before the next start. A signal for a planned restart ends the pause, because the operator may have
-    /// corrected what ended the last process. Returns false if the supervisor is to stop.
+    /// Waits before the next start. A signal for a planned restart ends the pause, because the operator may have fixed
+    /// the cause of the last exit. Returns false if the supervisor must stop.
     async fn pause(&mut self, pause: Duration, signals: &mut Signals) -> bool {
         let mut over = pin!(sleep(pause));
         loop {
@@ -263,7 +264,7 @@ impl Supervisor {
             match step {
                 Step::Nothing => {}
                 Step::Forward => self.forward(),
-                // The supervisor goes on accepting clients until a report says that the adapter process does.
+                // The supervisor keeps accepting clients until the adapter process reports that it accepts them.
                 Step::Accept => child.send(Order::Accept { served_elsewhere: self.failover.clients().0 > 0 }),
                 Step::SendAway => {
                     tracing::warn!(trouble = %Trouble::FAILED_OVER, "clients are sent to another adapter");
@@ -286,7 +287,8 @@ impl Supervisor {
         }
     }
 
-    /// Logs that an entry takes long. The process is left alone, because the next one would meet the same entry.
+    /// Logs that an entry takes long. The process is not killed, because the next process would have to apply the same
+    /// entry.
     fn note(&mut self, inside: Option<Inside>) {
         let Some(Inside { position, keys, seconds }) = inside else {
             self.inside = None;
@@ -327,8 +329,8 @@ impl Supervisor {
         }
     }
 
-    /// Stops gracefully: calls under way are answered, by this adapter and by standby adapters. A second signal stops
-    /// at once.
+    /// Stops gracefully: this adapter and the standby adapters finish the calls in progress. A second signal stops the
+    /// supervisor at once.
     async fn stop(&mut self, mut child: Option<&mut AdapterProcess>, signals: &mut Signals) {
         tracing::info!("told to stop");
         self.manager.stopping();
@@ -353,7 +355,8 @@ impl Supervisor {
         }
     }
 
-    /// Reads the configuration for the next adapter process. Returns whether it can be used, and logs why not.
+    /// Reads the configuration for the next adapter process. Returns whether it is usable, and logs the reason if it is
+    /// not.
     fn reload(&mut self) -> bool {
         match self.reread() {
             Ok(()) => true,
@@ -364,7 +367,7 @@ impl Supervisor {
         }
     }
 
-    /// The supervisor keeps its own configuration.
+    /// Rereads the configuration for the next adapter process only. The supervisor keeps its own configuration.
     fn reread(&mut self) -> anyhow::Result<()> {
         let next = Config::from_process(self.launch.command_line())?;
         let before = &self.config;
@@ -391,7 +394,7 @@ impl Supervisor {
         }
     }
 
-    /// The adapter process accepts clients. Forwarded ones are called back.
+    /// Called when the adapter process accepts clients. Recalls the forwarded clients.
     fn accepted(&mut self) {
         self.forwarding = None;
         if !std::mem::replace(&mut self.was_ready, true) {

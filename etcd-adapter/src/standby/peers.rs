@@ -23,7 +23,7 @@ use crate::process::tunnel::{Answer, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Time between two rounds of questions to all standby adapters: while none is needed, and while one is.
+/// Interval between probes of all standby adapters: `CALM` while no standby adapter is needed, `EAGER` otherwise.
 const CALM: Duration = Duration::from_secs(30);
 const EAGER: Duration = Duration::from_secs(1);
 /// Failures in a row after which a standby adapter is logged as unusable. Fewer may only mean that it is starting.
@@ -48,8 +48,8 @@ struct StandbyState {
 }
 
 impl StandbyAdapters {
-    /// Connections between adapters use TLS where the URL says so. Clients that connected with TLS are never
-    /// forwarded to another machine without it.
+    /// Connections between adapters use TLS if the URL requires it. Clients that connected with TLS are never forwarded
+    /// to another machine without TLS.
     pub fn new(config: &Config) -> Result<StandbyAdapters, TlsError> {
         let clients_have_tls = config.listen_client.iter().any(|url| url.tls);
         let papers = |tls: &FrontTls| {
@@ -69,7 +69,7 @@ impl StandbyAdapters {
         Ok(standby_adapters)
     }
 
-    /// Replaces the list of standby adapters. What is known of those that stay is kept.
+    /// Replaces the list of standby adapters. Adapters that remain in the list keep their state.
     pub fn learn(&self, urls: Vec<String>) {
         let mut known = self.known.lock();
         let before = std::mem::take(&mut *known);
@@ -78,7 +78,7 @@ impl StandbyAdapters {
             (url, state)
         }));
         if known.keys().any(|url| !before.contains_key(url)) {
-            // Wakes the task that asks, so that a new standby adapter is asked soon.
+            // Wake the probing task, so that a new standby adapter is probed soon.
             self.needed.send_modify(|_| ());
         }
     }
@@ -93,13 +93,13 @@ impl StandbyAdapters {
         self.known.lock().values().filter_map(|known| known.ready).max()
     }
 
-    /// Says whether a standby adapter is needed now, so that all are asked more often.
+    /// Sets whether a standby adapter is needed now. While one is needed, all are probed more often.
     pub fn need(&self, needed: bool) {
         self.needed.send_if_modified(|before| std::mem::replace(before, needed) != needed);
     }
 
-    /// Asks all standby adapters again and again until the returned handle is dropped. It logs those that do not work
-    /// while they are not needed, because during a failover it is too late to repair them.
+    /// Probes all standby adapters periodically until the returned handle is dropped. Logs broken ones even while they
+    /// are not needed, because during a failover it is too late to repair them.
     pub fn keep_asking(self: &Arc<Self>) -> AbortOnDropHandle<()> {
         let all = self.clone();
         let mut needed = all.needed.subscribe();
@@ -127,8 +127,8 @@ impl StandbyAdapters {
         }
     }
 
-    /// The URLs of the standby adapters that are ready. Adapters of different names begin with different ones, so that
-    /// not all of them choose the same (load balancing).
+    /// The URLs of the standby adapters that are ready. The first URL depends on this adapter's name, so that not all
+    /// adapters choose the same standby adapter (load balancing).
     fn ready_in_turn(&self) -> Vec<String> {
         let known = self.known.lock();
         let ready = known.iter().filter(|(_, known)| known.ready.is_some());
@@ -153,7 +153,7 @@ impl StandbyAdapters {
             Err(why) => {
                 state.ready = None;
                 state.failures = state.failures.saturating_add(1);
-                // A standby adapter that answers that it is not ready works, and is not logged.
+                // A standby adapter that answers "not ready" is not broken, so it is not logged.
                 let is_known = why.get_ref().and_then(|why| why.downcast_ref()) == Some(&Answer::NotReady);
                 if state.failures == WARN_AFTER && !is_known {
                     tracing::warn!(

@@ -1,9 +1,9 @@
-//! What the supervisor decides from the reports of its adapter process and of other adapters: failover, restart, and
-//! the backoff between restarts. Pure: the caller passes the time.
+//! The supervisor's policy: decides on failover, restart, and the backoff between restarts, based on the reports of its
+//! adapter process and of other adapters. Pure: the caller passes the time.
 //!
-//! When the journal fails over, no adapter is ready for some seconds, and then all of them are, within a moment. So an
-//! adapter gives its clients away only if another one answers twice, some time apart, that it is ready, while this one
-//! is not. Otherwise all of them would push their clients to each other.
+//! When the journal fails over, no adapter is ready for some seconds, and then all become ready almost at once. So an
+//! adapter fails its clients over only if another adapter reports ready twice, some time apart, while this adapter is
+//! not ready. Otherwise all adapters would push their clients to each other.
 
 use std::time::Duration;
 
@@ -13,24 +13,24 @@ use tokio::time::Instant;
 use super::link::Report;
 use crate::process::drain::SPREAD;
 
-/// Looks in a row without a report after which the adapter process counts as dead: ten seconds. Looks are counted,
-/// not seconds, because after a pause of the machine the supervisor has had no chance to receive a report.
+/// Consecutive checks without a report after which the adapter process counts as dead: ten seconds. Checks are counted
+/// instead of seconds, because the supervisor cannot receive reports while the whole machine is paused.
 const SILENT_LOOKS: u32 = 20;
-/// How long the adapter process may be not ready before its clients are sent to another adapter that is. Short enough
-/// that they leave before streams that require a leader are told that there is none.
+/// How long the adapter process may be unready before its clients are sent to a ready adapter. Short enough that the
+/// clients leave before streams that require a leader fail with "no leader".
 const RELIEVED_AFTER: Duration = Duration::from_secs(1);
-/// Time between the first and the last answer of other adapters that they are ready, before the clients are sent to one
-/// of them. Longer than adapters need, one after the other, to notice that the journal answers again.
+/// Minimum time between the first and the last "ready" answer from other adapters before the clients are failed over.
+/// Longer than the time that it takes all adapters to notice that the journal answers again.
 const READY_TWICE: Duration = Duration::from_millis(500);
-/// How long the adapter process must then be ready before it gets its clients back, because it may be about to fail
-/// again.
+/// How long the adapter process must be ready after a failover before it gets its clients back, because it may be about
+/// to fail again.
 const TRUSTED_AFTER: Duration = Duration::from_secs(5);
-/// Age at which another adapter's last answer that it is ready counts no more.
+/// Age at which another adapter's last "ready" answer expires.
 const FRESH: Duration = Duration::from_secs(5);
 /// How long a planned restart waits for another adapter to answer that it would serve the clients.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// What the supervisor is to do now.
+/// The supervisor's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Nothing,
@@ -51,10 +51,10 @@ pub struct SupervisionPolicy {
     report: Report,
     /// When the adapter process last became ready, or not ready.
     since: Instant,
-    /// Since when other adapters have been ready without a break while this one was not.
+    /// The time since which other adapters have been continuously ready while this adapter was not.
     others_since: Option<Instant>,
     silent: u32,
-    /// Orders given so far to accept clients or to send them away.
+    /// Number of `Accept` and `SendAway` orders sent so far.
     orders: u64,
     /// The adapter process had to send its clients away.
     relieved: bool,
@@ -109,7 +109,7 @@ impl SupervisionPolicy {
         if self.silent > SILENT_LOOKS {
             return Step::Kill("it reports nothing any more".into());
         }
-        // An entry that takes long is no reason to kill, because the next process would meet the same entry.
+        // A long entry is no reason to kill the process, because the next process would have to apply the same entry.
         if let Some(stuck) = &self.report.stuck {
             return Step::Kill(format!("its work does not advance: {stuck}"));
         }
@@ -154,14 +154,14 @@ impl SupervisionPolicy {
     }
 }
 
-/// Pause before the first restart in a while.
+/// Initial pause of the restart backoff.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Longest pause between restarts when processes end again and again at the same position of the journal. It is long
-/// because each of them costs the journal a replay, and an operator has to look at it anyway.
+/// Longest pause between restarts when processes keep exiting at the same position of the journal. It is long because
+/// each restart costs the journal a replay, and an operator has to investigate anyway.
 const PAUSE_AT_ONE_PLACE_MAX: Duration = Duration::from_secs(300);
-/// A process that lived longer than this probably died of another cause than the one before it, so that the backoff
-/// begins anew.
+/// Uptime after which the backoff is reset, because a process that ran this long probably died of a different cause
+/// than its predecessor.
 const LIVED_LONG: Duration = Duration::from_secs(60);
 
 /// The backoff between restarts.
@@ -213,7 +213,7 @@ mod tests {
             Scene { begun, policy: SupervisionPolicy::begin(begun), report: Report::default(), other: None }
         }
 
-        /// With an adapter process that serves.
+        /// A scene whose adapter process is serving.
         fn serving() -> Scene {
             let mut scene = Scene::begin();
             assert_eq!(scene.at(0, true), Step::Accept);
@@ -266,8 +266,8 @@ mod tests {
         assert_eq!(scene.at(67_000, true), Step::Accept);
     }
 
-    /// Each line is a failover of the journal, or the failure of this adapter: when the other adapters last answered
-    /// that they are ready, at each moment, and whether this one is. It became unready after a second.
+    /// Each case is a failover of the journal or a failure of this adapter, which became unready after one second. Each
+    /// moment lists the time, whether this adapter is ready, and when another adapter last answered "ready".
     #[test]
     fn clients_leave_only_to_adapters_that_stay_ready() {
         type Moment = (u64, bool, Option<u64>);

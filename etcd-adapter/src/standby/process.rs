@@ -17,11 +17,11 @@ use super::link::{self, Link, Order, Report};
 use crate::config::{Config, program};
 use crate::front::listen::ClientListener;
 
-/// The first argument of an adapter process, which tells it from a supervisor. All releases need the same word, because
-/// a supervisor may start a program that was upgraded meanwhile.
+/// The first argument of an adapter process, which distinguishes it from a supervisor. It must be the same in all
+/// releases, because a supervisor may start a program that was upgraded meanwhile.
 pub const CHILD: &str = "child";
 
-/// How an adapter process is started, again at each restart.
+/// The program, arguments and configuration with which each adapter process is started.
 pub struct Launch {
     /// A path, not an open file, so that a restart runs a program that was upgraded meanwhile.
     program: PathBuf,
@@ -31,7 +31,7 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// With the arguments that this process was started with, whose configuration is `config`.
+    /// Reuses the arguments that this process was started with. `config` is the configuration that they produced.
     pub fn again(command_line: Vec<OsString>, config: &Config) -> io::Result<Launch> {
         let mut args = command_line.into_iter();
         let program = program(args.next().unwrap_or_default().as_ref())?;
