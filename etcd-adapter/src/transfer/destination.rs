@@ -11,7 +11,7 @@ use proto::JournalName;
 use super::{Content, FIRST, Line};
 use crate::config::{Config, Journal, Source, journal_flags};
 
-/// The journal that a command's flags name. An adapter's own configuration reads them, and its environment variables.
+/// The journal that a subcommand's flags name. The flags and the environment variables are parsed as for an adapter.
 pub fn journal_of(matches: &ArgMatches) -> anyhow::Result<Journal> {
     let flags = journal_flags().filter_map(|flag| {
         let name = flag.get_id().as_str();
@@ -48,8 +48,9 @@ impl Destination {
         )
     }
 
-    /// Makes the journal with this content, or leaves none. `raise`: clients may remember revisions above those of the
-    /// content. The first adapter then raises the revision above them, so that clients list anew.
+    /// Creates the journal with this content. On failure, no journal is left behind. Set `raise` if clients may
+    /// remember revisions above those of the content. The first adapter then raises the revision above them, so that
+    /// clients relist.
     pub async fn fill(&self, content: &mut Content, raise: bool) -> anyhow::Result<()> {
         let (name, admin) = (&self.name, self.cluster.admin());
         let generation = content.state().generation() + u64::from(raise);

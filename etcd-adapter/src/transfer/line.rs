@@ -11,7 +11,7 @@ const PRINT_EVERY: Duration = Duration::from_secs(2);
 /// Prints the progress of one step to stderr: as a bar if that is a terminal, else line by line.
 pub struct Line<W: Write = Stderr> {
     step: &'static str,
-    /// About how many bytes there are: a file has more than its rows, and rows from a log come in addition.
+    /// The estimated total. It is inexact because a file contains more than its rows, and a log adds further rows.
     total_bytes: u64,
     began: Instant,
     printed: Instant,
@@ -46,7 +46,7 @@ impl<W: Write> Line<W> {
         match &mut self.output {
             Output::Bar(bar) => bar.draw(&ProgressLine { step, done: bytes, total, took, unit: ("MB", 1_000_000) }),
             Output::Lines(out) => {
-                // The work goes on if the reader of the output is gone.
+                // Ignore errors, because the work must continue even if the output is closed.
                 let _ =
                     writeln!(out, "{step}: {rows} versions, {} of about {} MB", bytes / 1_000_000, total / 1_000_000);
             }

@@ -1,15 +1,15 @@
-//! Moves the whole state of a cluster: out of etcd's files or a journal, and into a new journal or an etcd file. Clients
-//! find their keys with the same revisions, versions and leases.
+//! Moves the whole state of a cluster: out of etcd's files or a journal, and into a new journal or an etcd file.
+//! Clients find their keys with the same revisions, versions and leases.
 //!
-//! 1. [`Content::read`] reads an etcd database, and applies the commands that follow it in the member's log. Apply gives
-//!    them the revisions that etcd gave them. [`Content::replay`] replays a journal, and compares the result with the
-//!    journal's history. The target is not touched before the source is read to its end.
-//! 2. [`Content::write`] writes the result as a checkpoint, and registers that last. The journal begins after the
-//!    checkpoint ([`FIRST`]), so an adapter that comes too early finds nothing to begin with, and fails.
+//! 1. [`Content::read`] reads an etcd database, and applies the commands that follow it in the member's log. Apply
+//!    gives them the revisions that etcd gave them. [`Content::replay`] replays a journal, and compares the result with
+//!    the journal's history. The target is not touched until the whole source has been read.
+//! 2. [`Content::write`] writes the result as a checkpoint, and registers the checkpoint as its last step. The journal
+//!    begins after the checkpoint ([`FIRST`]), so an adapter that starts too early finds no initial state, and fails.
 //!    [`Content::write_file`] writes an etcd database instead.
 //!
-//! Memory is bounded by the index, because the values lie in a store meanwhile. The calling task is blocked for
-//! milliseconds at a time.
+//! Memory use is bounded by the size of the index, because the values are kept in a store during the transfer. The
+//! calling task is blocked for milliseconds at a time.
 
 mod destination;
 mod line;
@@ -37,8 +37,9 @@ use crate::replica::env::Env;
 use crate::replica::replay::replay_once;
 use crate::replica::store::{Batch, Origin, Staged, Store};
 
-/// Where the new journal begins. A restored journal begins up to 64 positions before the one that it continues, and
-/// must not begin at 1 either, because an adapter takes such a journal for a complete one.
+/// The first position of the new journal. A journal must not begin at 1, because an adapter would assume that it holds
+/// the complete history. The margin is needed because a restored journal begins up to 64 positions before the journal
+/// that it continues.
 pub const FIRST: Position = Position(1000);
 
 /// Bytes of keys and values that are written to the store at once.
@@ -59,7 +60,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// Reads a database and, if it is a member's, what its log has beyond it. `store` is empty.
+    /// Reads a database and, for a member's database, the log entries that follow it. `store` must be empty.
     pub async fn read<F: Read + Seek, R: Read>(
         reader: &mut Reader<F>,
         log: Option<Tail<R>>,
@@ -115,7 +116,7 @@ impl Content {
             let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
             let position = state.applied();
             let applied = apply(state, position, &body, &Staged { store, batch: &batch })?;
-            // etcd has neither of these refusals, so it has applied the command.
+            // etcd has neither of these refusals, so etcd has applied the command that is refused here.
             let differs = |refusal: &&Refusal| matches!(refusal, Refusal::Panicked(_) | Refusal::TooManyKeys);
             let refusal = applied.replies.iter().find_map(|reply| reply.result.as_ref().err().filter(differs));
             ensure!(
@@ -133,8 +134,8 @@ impl Content {
         Ok(store.write(&batch.seal(state, origin))?)
     }
 
-    /// The state at the end of a journal. Fails if it is not the one that the journal's adapters reported at the time, or
-    /// differs from a checkpoint in `history` that the replay passes.
+    /// The state at the end of a journal. Fails if the state differs from the one that the journal's adapters reported
+    /// at the time, or from a checkpoint in `history` that the replay passes.
     pub async fn replay(
         config: &Config,
         env: &Env,
@@ -149,19 +150,19 @@ impl Content {
         &self.state
     }
 
-    /// The next rows that can be read at or above the compact revision, from a place on, which moves past them. `None`
-    /// after the last one.
+    /// Reads the next rows that are visible at or above the compact revision, starting at `from`, and advances `from`
+    /// past them. `None` after the last row.
     fn rows(&self, from: &mut At) -> anyhow::Result<Option<Vec<Row>>> {
         let mut rows = self.store.scan(*from, At::end_of(self.state.revision()), PIECE_ROWS, PIECE_BYTES)?;
         let Some(last) = rows.last() else { return Ok(None) };
         *from = At { main: last.at.main, sub: last.at.sub + 1 };
-        // A compaction in the log, or one that etcd had not finished, has superseded the others.
+        // Drop the rows that were compacted, either by a compaction in the log or by one that etcd had not finished.
         rows.retain(|row| self.state.index().knows(&row.key, row.at));
         Ok(Some(rows))
     }
 
-    /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because its first pages depend on
-    /// the lengths of all of them.
+    /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because the first pages of
+    /// the file depend on the lengths of all rows.
     pub fn write_file(&self, file: &mut impl Write, progress: Progress<'_>) -> anyhow::Result<()> {
         let (mut from, mut lengths, mut buffer) = (At::default(), Vec::new(), Vec::new());
         while let Some(rows) = self.rows(&mut from)? {
@@ -186,7 +187,7 @@ impl Content {
         Ok(file.write_all(&buffer)?)
     }
 
-    /// Makes this the state that a new journal begins with. The journal begins at [`FIRST`], and is empty.
+    /// Writes this content as the initial state of a new journal. The journal must begin at [`FIRST`] and be empty.
     pub async fn write(&mut self, journal: &dyn Journal, progress: Progress<'_>) -> anyhow::Result<()> {
         let description = journal.describe().await?;
         let position = Position(FIRST.0 - 1);
@@ -234,12 +235,12 @@ impl Content {
     }
 }
 
-/// Runs a step until it is done. Fails if the process is told to end.
+/// Runs a step to completion. Fails if the process receives SIGTERM or SIGINT first.
 pub async fn unless_stopped<T>(step: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     until_stopped(step).await?.context("interrupted")?
 }
 
-/// Runs until the work is done, or the process is told to end; then this is `None`.
+/// Runs the work to completion. Returns `None` if the process receives SIGTERM or SIGINT first.
 pub async fn until_stopped<T>(work: impl Future<Output = T>) -> anyhow::Result<Option<T>> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     Ok(tokio::select! {
