@@ -40,14 +40,14 @@ use crate::replica::replay::{self, ReplayedReplica};
 use crate::replica::watch::{CatchUpReader, Hub};
 use etcd_state::command::{Command, StatusReport};
 
-/// How long connections may take to finish their calls when the adapter stops, and the background tasks after them.
+/// Timeout at shutdown for connections to finish their calls, and then again for the background tasks to exit.
 const GRACE: Duration = Duration::from_secs(5);
-/// How long this adapter may take to catch up with what its clients have seen elsewhere, before it accepts them in any
-/// case if no standby adapter serves them.
+/// Timeout for catching up with the state that this adapter's clients have seen on standby adapters. After it, the
+/// adapter accepts its clients anyway, unless a standby adapter is serving them.
 const FOLLOW_MAX: Duration = Duration::from_secs(2);
-/// How long the last entry may take, by which this adapter ends its producer.
+/// Timeout for appending the last entry, which ends this adapter's producer.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
-/// How long the start may wait until the journal has the status report that this adapter serves.
+/// Timeout at startup for appending the status report which announces that this adapter is serving.
 const REPORT_MAX: Duration = Duration::from_secs(2);
 /// How long the journal may take to accept the adapter's `Hello` before the adapter serves reads without it.
 const HELLO_MAX: Duration = Duration::from_secs(1);
@@ -57,9 +57,9 @@ pub struct Adapter {
     /// The addresses at which clients reach it.
     pub addresses: Vec<String>,
     pub shared: Arc<Shared>,
-    /// The listeners for clients, each with what serves its connections.
+    /// The client listeners, each with the `Front` that serves its connections.
     listeners: Vec<(Arc<ClientListener>, Front)>,
-    /// The drain of the clients that are served now, or one that has ended.
+    /// The drain of the current clients. While the adapter accepts no clients, this is the previous drain.
     drain: Arc<Mutex<Drain>>,
     /// Cancelled first at shutdown: no new connections, and long streams end.
     closing: CancellationToken,
@@ -215,7 +215,8 @@ impl Adapter {
     }
 
     /// Accepts this adapter's own clients, once it has applied everything that they may have seen on standby adapters.
-    /// If that takes too long, it accepts them only if they are not `served_elsewhere`. Returns whether it does.
+    /// If catching up times out, it accepts them only if they are not `served_elsewhere`. Returns whether it accepts
+    /// them.
     pub async fn take_back(&mut self, served_elsewhere: bool) -> bool {
         self.shared.reads.set_failed_over(false);
         let confirmed = tokio::time::timeout(FOLLOW_MAX, self.shared.reads.confirm()).await;
@@ -239,28 +240,29 @@ impl Adapter {
         }
     }
 
-    /// Accepts no more clients, and drains the present ones. Their requests that were not sent to the journal yet are
-    /// refused, so that the clients repeat them elsewhere.
+    /// Stops accepting clients, and drains the connected ones. Requests that have not been sent to the journal yet are
+    /// refused, so that the clients retry them on another adapter.
     pub fn begin_failover(&self) {
-        // The drain begins first, because a client whose request is refused must already know that it is to connect
-        // elsewhere.
+        // The drain begins first, because a client must already know that it has to reconnect when its request is
+        // refused.
         self.drain.lock().end();
         self.shared.proposer.set_failed_over(true);
         self.shared.reads.set_failed_over(true);
     }
 
-    /// The progress of apply, and the state hash there.
+    /// The position that apply has reached, and the state hash at that position.
     pub fn apply_status(&self) -> SharedApplyStatus {
         self.shared.apply_status.clone()
     }
 
-    /// Waits until the adapter cannot go on. Returns the reason.
+    /// Waits until the adapter fails. Returns the error.
     pub async fn failed(&mut self) -> anyhow::Error {
         first_failure(&mut self.tasks).await
     }
 
-    /// Handles a failure. If only the store is wrong or too old, the caller is to start another adapter, which fills
-    /// another store. Every other error is returned and ends the process, also that no other store could be filled.
+    /// Handles a failure. Returns `Ok` if the store has diverged or is too old: the caller must then start another
+    /// adapter, which rebuilds the store. Any other error is returned and ends the process, including the error that
+    /// the store cannot be rebuilt.
     pub async fn replace_store(self, config: &Config, error: anyhow::Error) -> anyhow::Result<()> {
         match error.downcast_ref() {
             Some(Fatal::Diverged { position }) => {
@@ -292,13 +294,14 @@ impl Adapter {
         self.stop.cancel();
         self.threads.finish(Duration::ZERO).await;
         self.tasks.shutdown().await;
-        // Apply may be in the middle of a long entry, and uses the store until that ends.
+        // Apply may be in the middle of a long entry, and uses the store until that entry is done.
         for worker in self.workers {
             worker.end().await;
         }
     }
 
-    /// Shuts down gracefully: another adapter leads, no new connections, calls under way finish, the store is flushed.
+    /// Shuts down gracefully: transfers the leadership, stops accepting connections, lets calls in progress finish, and
+    /// flushes the store.
     pub async fn shutdown(self) {
         let Adapter { shared, closing, stop, mut tasks, threads, workers, .. } = self;
         let (target, term) = shared.view.with_state(|state| (state.next_leader(), state.term()));
@@ -323,7 +326,7 @@ impl Adapter {
 }
 
 /// Whether this adapter must not be restarted, because another adapter has its name or its member was removed. A
-/// restart would change nothing, or would take the name back.
+/// restart would either fail again or take the name away from the other adapter.
 pub fn is_for_good(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(EndReason::Replaced))
         || matches!(error.downcast_ref(), Some(Fatal::Removed))
@@ -356,7 +359,7 @@ fn serve(
     });
 }
 
-/// Where background tasks run, and what ends them.
+/// The threads and the task set on which background tasks run, and the token that stops them.
 struct Background<'a> {
     stop: &'a CancellationToken,
     tasks: &'a mut JoinSet<anyhow::Result<()>>,
@@ -365,7 +368,8 @@ struct Background<'a> {
     reading: &'a Worker,
 }
 
-/// Starts all background tasks, proposes `Hello`, and waits until the journal has told this adapter its member id.
+/// Starts all background tasks, proposes `Hello`, and waits until this adapter has learned its member id from the
+/// journal.
 async fn begin(
     config: &Config,
     env: &Env,
@@ -377,8 +381,8 @@ async fn begin(
     let Background { stop, tasks, applying, reading } = background;
     let ReplayedReplica { journal, description, mut applier, cluster_id, store_space, tail, entries } = replayed;
     let (apply_status, metrics) = (applier.apply_status.clone(), health.metrics.clone());
-    // Removes what compactions left in this store, because otherwise the first write would raise the NOSPACE alarm
-    // for it.
+    // Delete the compacted rows that are still in this store, because otherwise their size would make the first write
+    // raise the NOSPACE alarm.
     let is_full = config.limits.quota_bytes.is_some_and(|quota| applier.view.logical_bytes() >= quota);
     if is_full || store_space.as_ref().is_some_and(|store_space| store_space.falls_short(1).unwrap_or(false)) {
         applier.clear().await?;
@@ -423,7 +427,7 @@ async fn begin(
     let hub = Hub::new(view.clone(), memory.watches.clone());
     let leases = Arc::new(Mutex::new(LeaseClock::new(Instant::now(), config.silence)));
     {
-        // Only a later leader of the journal interrupts the lease clock, which has just begun.
+        // The lease clock has just started, so only a later change of the journal's leader counts as an interruption.
         let mut apply_status = apply_status.lock();
         apply_status.last_term = apply_status.last_term.max(tail.term);
     }
@@ -448,7 +452,7 @@ async fn begin(
         store_space,
     });
     if let Some(bytes_min) = config.checkpoint_tail_bytes {
-        // So far everything was replayed, so this is the speed of a replay.
+        // All entries so far were applied by the replay, so this rate is the replay speed.
         let entries_per_second = metrics.entries_per_second().unwrap_or(ENTRIES_PER_SECOND);
         let schedule = Schedule::new(bytes_min, entries_per_second, config.checkpoint_idle);
         let writer = Writer {
@@ -513,8 +517,8 @@ async fn begin(
     until_stop(tasks, stop, auto_disarm(shared.clone()));
     until_stop(tasks, stop, watch_journal(shared.clone()));
     until_stop(tasks, stop, watch_store_space(shared.clone()));
-    // Wait for the member id, because every answer names the member that gives it. If apply fails after it reported
-    // the id, the adapter has begun, and its owner handles the failure.
+    // Wait for the member id, because every response header contains it. If apply fails after it has reported the id,
+    // the start counts as successful, and the adapter's owner handles the failure.
     tokio::select! {
         biased;
         Ok(_) = has_joined.wait_for(|joined| *joined) => {}
@@ -522,14 +526,15 @@ async fn begin(
         error = first_failure(tasks) => return Err(error),
     }
     health.ready.store(true, Ordering::Release);
-    // Every adapter knows that this one serves before it says so, because a learner may be promoted from then on.
+    // Send the status report before the health checks pass, because from then on an operator may promote this learner
+    // through any adapter.
     let _ = tokio::time::timeout(REPORT_MAX, proposer.report()).await;
     let _ = health.shared.set(shared.clone());
     Ok(shared)
 }
 
-/// Returns once this adapter may serve reads although the journal has not taken its `Hello`, for example because the
-/// disks are full. The state must have the member already, because the `Hello` of a removed member is refused.
+/// Returns once this adapter may serve reads although the journal has not accepted its `Hello`, for example because the
+/// disks are full. The member must already exist in the state, because the `Hello` of a removed member is refused.
 async fn hello_is_late(shared: &Shared) {
     loop {
         tokio::time::sleep(HELLO_MAX).await;
@@ -559,7 +564,7 @@ mod tests {
     use super::*;
     use crate::periodic_tasks::TRIM_TICK;
 
-    /// It would hold every entry for as long as the process lives.
+    /// Without trimming, the journal would keep every entry in memory for the life of the process.
     #[tokio::test]
     async fn an_ephemeral_journal_is_trimmed_up_to_the_applied_position() {
         let listen = "http://127.0.0.1:0";

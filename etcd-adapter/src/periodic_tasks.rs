@@ -1,5 +1,5 @@
-//! What an adapter does by itself, again and again: ends leases, compacts, raises the feature level, raises and disarms
-//! the NOSPACE alarm, and logs when the journal does not answer.
+//! The adapter's periodic tasks: they expire leases, compact, raise the feature level, raise and disarm the NOSPACE
+//! alarm, and log when the journal does not answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::replica::lease_clock::{self, LEADER_ENTRY_EVERY};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::State;
 
-/// Time between two attempts to lead in place of an adapter that is silent.
+/// Time between two attempts to take over the leadership from a silent adapter.
 const LEAD_AGAIN: Duration = Duration::from_secs(1);
 /// Time between two trims of an ephemeral journal.
 pub const TRIM_TICK: Duration = Duration::from_secs(1);
@@ -30,8 +30,8 @@ const JOURNAL_TICK: Duration = Duration::from_secs(1);
 /// Time between two measurements of the store's free disk space.
 const STORE_SPACE_TICK: Duration = Duration::from_secs(1);
 
-/// Proposes the commands of the lease clock, such as that a lease has expired, and takes the place of a leader that has
-/// fallen silent.
+/// Proposes the commands of the lease clock, such as lease expiries, and takes over the leadership from a leader that
+/// has become silent.
 pub async fn run_lease_clock(shared: Arc<Shared>) {
     let mut ticks = tokio::time::interval(lease_clock::TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -107,8 +107,8 @@ pub async fn auto_disarm(shared: Arc<Shared>) {
         if shared.view.logical_bytes() > quota / 10 * 9 || shared.is_tight() {
             continue;
         }
-        // Only the alarms of this member and of members without a live adapter: another live adapter knows its own
-        // disk.
+        // Disarm only the alarms of this member and of members without a live adapter, because any other live adapter
+        // must judge its own disk space.
         let raised: Vec<_> = shared.view.with_state(|state| {
             let lives = |id: u64| state.member(id).is_some_and(|member| member.producer.is_some());
             let is_ours = |id: u64| shared.member_id.get() == Some(&id) || !lives(id);
@@ -122,7 +122,8 @@ pub async fn auto_disarm(shared: Arc<Shared>) {
     }
 }
 
-/// Logs when the journal stops answering, and when it answers again. The time of a failover is too short for that.
+/// Logs when the journal stops answering, and when it answers again. A failover of the journal is too short to be
+/// logged.
 pub async fn watch_journal(shared: Arc<Shared>) {
     let (mut answered, mut lost) = (false, false);
     loop {
@@ -164,8 +165,8 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
                 if shared.snapshots.revoke_oldest() {
                     tracing::warn!("the oldest snapshot is closed: it keeps the store from dropping old rows");
                 }
-                // While the store still drops what compactions left, the alarm waits until half of the reserve is
-                // used, because that frees space soon.
+                // While the store is still deleting compacted rows, which frees space soon, delay the alarm until half
+                // of the reserve is used.
                 if shared.view.is_swept() || store_space.falls_short(2).unwrap_or(true) {
                     shared.raise_no_space();
                 }
