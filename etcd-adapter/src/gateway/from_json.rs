@@ -1,11 +1,11 @@
 //! JSON to protobuf, by proto3's rules for JSON as etcd applies them.
 //!
-//! Fields have two spellings, 64-bit numbers may be strings, bytes are base64, enum values are names or numbers, and
-//! `null` is as good as an absent field. Unknown fields and unknown names of enum values are ignored. A field that comes
-//! twice is an error, and so are two fields of one `oneof`.
+//! A field name may be in snake_case or camelCase, 64-bit numbers may be strings, bytes are base64, enum values are
+//! names or numbers, and `null` counts as an absent field. Unknown fields and unknown names of enum values are ignored.
+//! A field that occurs twice is an error, and so are two fields of one `oneof`.
 //!
-//! serde_json reads the text. The values go from there into the protobuf message without a form in between, so that a
-//! request takes no more memory than its text and its message.
+//! serde_json parses the text, and each value is written directly into the protobuf message. There is no intermediate
+//! representation, so a request needs memory only for its text and its message.
 
 use std::fmt;
 
@@ -21,8 +21,8 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_allow_trailing_bits(true);
 const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 const BASE64_URL: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
-/// Bytes of the length before a nested message. The length is known last, so that room is left for the longest one: 35
-/// bits, more than a gRPC message can have. Protobuf allows leading zeros in it.
+/// Bytes reserved for the length prefix of a nested message. The length is known only after the message is written, so
+/// the prefix has a fixed size: 35 bits, enough for any gRPC message. Protobuf allows padding it with zeros.
 const LENGTH_BYTES: usize = 5;
 
 /// Appends the protobuf message that this JSON object stands for.
@@ -111,7 +111,7 @@ impl Value<'_> {
         self.field.repeated && !self.is_element
     }
 
-    /// Writes a number, as all kinds of numbers are in protobuf.
+    /// Writes a varint, which is protobuf's encoding for all numeric types that are used here.
     fn number(self, value: u64) -> bool {
         encode_key(self.field.number, WireType::Varint, self.out);
         encode_varint(value, self.out);
@@ -129,11 +129,11 @@ impl Value<'_> {
         E::custom(format_args!("invalid value for the field {}", self.field.name))
     }
 
-    /// Writes an integer if the field's type has it.
+    /// Writes an integer if it is in the range of the field's type.
     fn integer<E: Error>(self, value: i128) -> Result<bool, E> {
         let value = match self.field.kind {
             _ if self.is_list() => None,
-            // Negative numbers of 32 bits have 64 on the wire.
+            // Protobuf sign-extends negative 32-bit numbers to 64 bits.
             Kind::Enum(_) => i32::try_from(value).ok().map(|value| i64::from(value) as u64),
             Kind::Int64 => i64::try_from(value).ok().map(|value| value as u64),
             Kind::Uint64 => u64::try_from(value).ok(),

@@ -13,10 +13,10 @@ use super::requests::Requests;
 use super::to_json::Writer;
 use crate::memory::{Account, Pool};
 
-/// Limit for messages, in bytes. Short, so that texts above it are reached.
+/// Limit for messages, in bytes. Small, so that the fuzzer also generates bodies that exceed it.
 const MESSAGE_BYTES_MAX: usize = 500;
 
-/// Bodies of requests, each after the number of its method.
+/// Seed inputs: request bodies, each preceded by the index of its method.
 pub fn corpus() -> Vec<Vec<u8>> {
     let bodies = [
         ("KV/Range", r#"{"key":"YQ==","rangeEnd":"Yg","limit":"5","sort_order":"DESCEND","keys_only":true,"x":[{}]}"#),
@@ -32,8 +32,8 @@ pub fn corpus() -> Vec<Vec<u8>> {
     bodies.iter().map(|(name, body)| [&[number(name)], body.as_bytes()].concat()).collect()
 }
 
-/// Reads a body, cut into pieces, and returns how it ended. What was understood must mean the same when it is written
-/// and read again.
+/// Parses a body that arrives in chunks, and returns the outcome. A message that was parsed must keep its meaning when
+/// it is written as JSON and parsed again.
 pub fn request(input: &[u8]) -> &'static str {
     let Some((number, text)) = input.split_first() else { return "empty" };
     let method = &METHODS[usize::from(*number) % METHODS.len()];

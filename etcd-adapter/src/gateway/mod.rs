@@ -1,10 +1,10 @@
 //! etcd's JSON gateway: its gRPC methods for clients that speak JSON over HTTP/1.1, such as Patroni and APISIX.
 //!
-//! A request is translated into a gRPC call of the same services, and the response back. So limits, deadlines, errors
-//! and metrics are those of gRPC, and what a request means is decided in one place. The translation goes by the tables
-//! of [`proto::schema`], and knows no message by name.
+//! A request is translated into a gRPC call of the same services, and the response is translated back. So limits,
+//! deadlines, errors and metrics are those of gRPC, and the semantics of a request are implemented in one place. The
+//! translation is driven by the tables of [`proto::schema`], and has no code for any specific message.
 //!
-//! `routes` says which path is which method. `requests` translates headers and bodies with `from_json`, and `responses`
+//! `routes` maps paths to methods. `requests` translates headers and bodies with `from_json`, and `responses`
 //! translates messages and errors with `to_json`.
 
 mod from_json;
@@ -52,8 +52,8 @@ where
     *call.method_mut() = Method::POST;
     *call.uri_mut() = Uri::from_static(method.path);
     *call.headers_mut() = metadata;
-    // Nothing else that is known of the connection is passed on. In particular not the client's certificate: as in
-    // etcd, its name is no login for requests of the gateway.
+    // No other information about the connection is passed on, in particular not the client's certificate. As in etcd,
+    // the certificate's name does not authenticate gateway requests.
     call.extensions_mut().insert(drain);
     call.extensions_mut().insert(Credentials { address, ..Credentials::default() });
     responses::translate(method, services.call(call).await).await

@@ -17,11 +17,11 @@ use crate::memory::Account;
 
 /// Prefix of headers that are metadata of the call.
 const METADATA: &str = "grpc-metadata-";
-/// A text that is too long is read up to this multiple of the limit, because many clients read no answer before they
-/// have sent their whole request.
+/// An oversized body is still read and discarded, up to this multiple of the limit, because many clients read no
+/// response before they have sent their whole request.
 const SKIPPED_TIMES: usize = 8;
 
-/// The metadata of a call: the client's token, its timeout, and what its headers mark as metadata.
+/// The metadata of a call: the client's token, its timeout, and the headers with the metadata prefix.
 pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
     metadata.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -36,7 +36,7 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA) {
             None if name == http::header::AUTHORIZATION => name.clone(),
-            // Names that gRPC itself uses are no metadata.
+            // Names that gRPC reserves for itself are not passed on as metadata.
             Some(own) if !own.starts_with("grpc-") && !matches!(own, "content-type" | "te" | "user-agent") => {
                 let Ok(own) = HeaderName::try_from(own) else { continue };
                 own
@@ -51,11 +51,11 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     Ok(metadata)
 }
 
-/// The request body of a gRPC call, made of a body of JSON.
+/// The request body of a gRPC call, translated from a JSON body.
 ///
-/// A body may bring several objects to a method that takes a stream of requests. Each is passed on once it is complete.
-/// After one that makes no sense, the call goes on without further requests, as in etcd. Other methods take the first
-/// object and ignore the rest; an empty body is an empty request.
+/// For a client-streaming method, the body may contain several objects. Each is passed on once it is complete. After an
+/// invalid object, the call continues without further requests, as in etcd. Other methods use the first object and
+/// ignore the rest; an empty body is an empty request.
 pub struct Requests<B> {
     body: B,
     method: &'static Method,
@@ -63,19 +63,19 @@ pub struct Requests<B> {
     text: BytesMut,
     object: Object,
     bytes_max: usize,
-    /// Counts the text. Over HTTP/2 the connection does so, too, until the call begins.
+    /// Accounts for the memory of `text`. Over HTTP/2 the connection also counts these bytes, until the call begins.
     memory: Account,
-    /// Bytes of a text that is too long.
+    /// Bytes of an oversized body that were discarded.
     skipped: usize,
-    /// No more text comes.
+    /// No more input will be read.
     is_read: bool,
-    /// No more messages come.
+    /// No more messages will be produced.
     ended: bool,
 }
 
 impl<B> Requests<B> {
-    /// `message_bytes_max` is the limit for the gRPC message. Its JSON may be twice as long, because values take a third
-    /// more there, and names and numbers some bytes.
+    /// `message_bytes_max` is the limit for the gRPC message. Its JSON may be twice as long, because base64 makes
+    /// values a third longer, and field names and numbers need additional bytes.
     pub fn new(body: B, method: &'static Method, message_bytes_max: usize, memory: Account) -> Requests<B> {
         let bytes_max = message_bytes_max.saturating_mul(2);
         let (text, object) = (BytesMut::new(), Object::default());
@@ -90,7 +90,7 @@ impl<B> Requests<B> {
             self.text.extend_from_slice(data);
         }
         self.memory.set(self.text.len());
-        // One text is admitted whatever its length, unless others leave no memory at all.
+        // A body is admitted even beyond its fair share, unless the whole pool is full.
         if self.memory.is_over() && self.memory.is_pool_full() {
             self.memory.count_refused();
             // The client may repeat the request, because nothing was done.
@@ -119,7 +119,7 @@ impl<B> Requests<B> {
         Some(message(self.method, &json))
     }
 
-    /// Ends the requests.
+    /// Ends the request stream and frees the buffer.
     fn end(&mut self) {
         self.ended = true;
         self.text = BytesMut::new();
@@ -127,7 +127,7 @@ impl<B> Requests<B> {
     }
 }
 
-/// The request in gRPC's envelope: not compressed, then the length.
+/// Encodes the request with gRPC's prefix: the compression flag (off), then the length.
 fn message(method: &Method, json: &[u8]) -> Result<Bytes, Status> {
     let mut message = vec![0; 5];
     from_json::write(method.request, json, &mut message)
@@ -191,11 +191,11 @@ where
     }
 }
 
-/// Finds the end of a JSON object whose text arrives in pieces. It only counts brackets; whether the text is JSON shows
-/// when it is read.
+/// Finds the end of a JSON object whose text arrives in chunks. It only counts brackets; the parser validates the JSON
+/// later.
 #[derive(Debug, Default)]
 struct Object {
-    /// Bytes that were looked at.
+    /// Bytes scanned so far.
     seen: usize,
     /// Open brackets.
     depth: usize,
@@ -208,7 +208,8 @@ impl Object {
         self.depth > 0
     }
 
-    /// Where the object ends. `text` begins with it, and goes on where it ended in the last call.
+    /// The offset at which the object ends. `text` must begin with the object, and extend the text of the previous
+    /// call.
     fn end(&mut self, text: &[u8]) -> Result<Option<usize>, String> {
         for byte in &text[self.seen..] {
             self.seen += 1;

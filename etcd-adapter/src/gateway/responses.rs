@@ -1,8 +1,9 @@
 //! The server's side of a call: from gRPC messages to JSON, and from gRPC's status to HTTP's.
 //!
-//! A response of one message is that message as JSON. A stream of responses has a line for each, `{"result":...}`, and
-//! ends with `{"error":...}` if it failed. Large messages are written in pieces while the client reads, which is the
-//! backpressure; their memory stays reserved by the [`ResponseMemory`](crate::memory::ResponseMemory) of the gRPC response.
+//! A unary response is one message as JSON. A streamed response has one line for each message, `{"result":...}`, and
+//! ends with `{"error":...}` if it failed. Large messages are written in pieces as the client reads, which provides
+//! backpressure. Their memory stays reserved by the [`ResponseMemory`](crate::memory::ResponseMemory) of the gRPC
+//! response.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -19,12 +20,13 @@ use tonic::{Code, Status};
 use super::to_json::Writer;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-/// Bytes of JSON that are written at a time, or one value more.
+/// Bytes of JSON that are written at a time. A piece may exceed this by one value.
 const PIECE_BYTES: usize = 64 << 10;
-/// The same for a line of a stream. Each piece is an HTTP chunk, and some clients (etcd3gw) take a chunk for a line. So
-/// this is longer than all events of a watch response, unless one revision is larger than the largest request.
+/// The piece size for a line of a stream, in bytes. Each piece is an HTTP chunk, and some clients (etcd3gw) assume that
+/// a chunk is a whole line. So a piece is large enough for all events of a watch response, unless one revision is
+/// larger than the largest request.
 const LINE_BYTES: usize = 4 << 20;
-/// The longest message of a unary call that is written at once, in bytes. Its response has a length.
+/// The longest unary message that is written in one piece, in bytes. Such a response has a `Content-Length`.
 const WHOLE_BYTES: usize = 16 << 10;
 
 /// Translates the response of a gRPC call. Waits for its first message, because that decides the HTTP status.
@@ -42,14 +44,14 @@ pub async fn translate(method: &'static Method, response: Response<Body>) -> Res
         }
         // The status comes after the message.
         Ok(Some(message)) => messages.next().await.transpose().and_then(|_| whole(method, message)),
-        // The requests have ended, and none of them had a response.
+        // The stream ended without any response.
         Ok(None) => Ok(Response::new(Body::empty())),
         Err(status) => Err(status),
     };
     let mut translated = translated.unwrap_or_else(|status| {
         if method.streams_responses { json(http_status(status.code()), line_of_error(&status)) } else { error(&status) }
     });
-    // Among the extensions is the memory that the response holds.
+    // The extensions include the memory reservation of the response.
     *translated.extensions_mut() = parts.extensions;
     translated
 }
@@ -78,7 +80,7 @@ struct Answer {
     method: &'static Method,
     /// The message that is being written.
     line: Option<Line>,
-    /// The messages after it, if there may be any.
+    /// The messages that follow `line`. `None` if no more can follow.
     messages: Option<Messages>,
 }
 
@@ -122,7 +124,7 @@ impl Line {
         Line { writer: Writer::new(method.response, message), in_stream: method.streams_responses, is_begun: false }
     }
 
-    /// The next piece, of about this many bytes, and whether it is the last one.
+    /// Returns the next piece, of about `enough` bytes, and whether it is the last one.
     fn next(&mut self, enough: usize) -> Result<(Bytes, bool), Status> {
         let mut text = Vec::new();
         if self.in_stream && !std::mem::replace(&mut self.is_begun, true) {
@@ -150,7 +152,7 @@ impl Messages {
     /// The next message, or the status if the call failed.
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
-            // The first byte says that the message is not compressed, because no request asks for compression.
+            // Skip the compression flag in the first byte. It is never set, because no request asks for compression.
             if let Some(length) = self.unread.get(1..5).and_then(|length| length.try_into().ok()) {
                 let end = 5 + u32::from_be_bytes(length) as usize;
                 if self.unread.len() >= end {
@@ -161,7 +163,7 @@ impl Messages {
                 None => return Poll::Ready(None),
                 Some(frame) => match frame?.into_data() {
                     Ok(data) if self.unread.is_empty() => self.unread = data,
-                    // This copies nothing long, because tonic gives whole messages.
+                    // This never copies much, because tonic yields whole messages.
                     Ok(data) => self.unread = [&self.unread[..], &data[..]].concat().into(),
                     Err(frame) => {
                         let status = frame.into_trailers().ok().and_then(|trailers| Status::from_header_map(&trailers));
@@ -173,7 +175,7 @@ impl Messages {
     }
 }
 
-/// The answer to a call that failed, or to a request that is no call.
+/// The response to a call that failed, or to a request that is not a valid call.
 pub fn error(status: &Status) -> Response<Body> {
     let mut response = json(http_status(status.code()), error_object(status));
     if status.code() == Code::Unauthenticated
@@ -203,7 +205,7 @@ fn line_of_error(status: &Status) -> String {
     format!("{{\"error\":{}}}\n", error_object(status))
 }
 
-/// The HTTP status that etcd's gateway gives a code.
+/// The HTTP status to which etcd's gateway maps a gRPC code.
 fn http_status(code: Code) -> StatusCode {
     let number = match code {
         Code::Ok => 200,

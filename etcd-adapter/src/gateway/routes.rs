@@ -1,4 +1,4 @@
-//! Which HTTP path stands for which gRPC method. Paths are etcd's; all of them take POST.
+//! Maps HTTP paths to gRPC methods. The paths are etcd's, and all of them use POST.
 
 use proto::schema::{self, Method};
 
@@ -57,8 +57,8 @@ const ROUTES: [(&str, &str); 51] = [
     ("election/resign", "/v3electionpb.Election/Resign"),
 ];
 
-/// The part of a path after the gateway's prefix. `None`: the path is none of the gateway's. The older prefix is still
-/// served, as in etcd.
+/// The part of a path after the gateway's prefix. `None` if the path does not belong to the gateway. The older prefix
+/// `/v3beta/` is still served, as in etcd.
 pub fn within(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }

@@ -1,8 +1,8 @@
-//! Protobuf to JSON, as etcd's gateway writes it: fields by their names in the protocol files, 64-bit numbers as
-//! strings, bytes in base64, enum values by name, and no field that is not there.
+//! Protobuf to JSON, as etcd's gateway writes it: fields have their names from the `.proto` files, 64-bit numbers are
+//! strings, bytes are base64, enum values are names, and absent fields are omitted.
 //!
-//! A [`Writer`] goes through the encoded message and writes its JSON in pieces, so that a large response takes its
-//! encoded length and one piece, not its length several times.
+//! A [`Writer`] walks the encoded message and writes its JSON in pieces. So a large response needs memory only for its
+//! encoded form and one piece, instead of several times its length.
 
 use std::io::Write;
 
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use proto::schema::{Field, Kind, Message};
 
-/// The bytes are no message of this type. That never happens to responses, because this process has encoded them.
+/// The bytes are not a message of this type. That never happens to responses, because this process has encoded them.
 #[derive(Debug, thiserror::Error)]
 #[error("a malformed message")]
 pub struct Malformed;
@@ -21,7 +21,7 @@ pub struct Malformed;
 pub struct Writer {
     bytes: Bytes,
     at: usize,
-    /// The outermost message, until it is begun.
+    /// The outermost message, until writing begins.
     outermost: Option<&'static Message>,
     /// The message that is being written, and those that it is nested in.
     levels: Vec<Level>,
@@ -47,7 +47,8 @@ impl Writer {
         self.levels.push(Level { message, end, begun: false, array: None });
     }
 
-    /// Appends JSON until `out` has this many bytes, or one field more. True: the message is complete.
+    /// Appends JSON until `out` has `enough` bytes; the last field may exceed that. Returns whether the message is
+    /// complete.
     pub fn write(&mut self, out: &mut Vec<u8>, enough: usize) -> Result<bool, Malformed> {
         if let Some(message) = self.outermost.take() {
             self.enter(message, self.bytes.len(), out);
