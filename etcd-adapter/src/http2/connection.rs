@@ -21,15 +21,15 @@ use crate::memory::Account;
 
 /// Size of the input buffer in bytes. Any frame fits.
 const INPUT_BYTES: usize = 64 << 10;
-/// Reads, each followed by the work that it causes, before the output is written.
+/// Maximum number of reads before the output is written. The input of each read is processed before the next read.
 const READS_MAX: usize = 2;
-/// Writes, each with the reads before it, before the task yields to other tasks.
+/// Maximum number of rounds (reads, then a write) before the task yields to other tasks.
 const ROUNDS_MAX: usize = 2;
-/// Longest time without a read. Received calls are polled before more is read, but the client may have cancelled some
-/// of them meanwhile.
+/// Longest time without a read. Received calls are normally polled before more is read, but reading must not wait too
+/// long, because the client may have cancelled some of them meanwhile.
 const READ_WITHIN: Duration = Duration::from_millis(100);
 /// Keepalive interval for clients with calls in progress: after this much silence, the client gets a ping. Otherwise a
-/// client that vanished would keep its place in the queue for a lock until the kernel gives up the connection.
+/// client that vanished would stay in the wait queue of a lock until the kernel times out the connection.
 const CALLS_INTERVAL: Duration = Duration::from_secs(30);
 /// Output buffers that grew beyond this many bytes are freed once they are empty.
 const OUT_BYTES_KEPT: usize = 64 << 10;
@@ -40,7 +40,7 @@ pub struct Connection<I, A: Handler> {
     io: I,
     session: Session<A>,
     input: Box<[u8]>,
-    /// Bytes of `input` that are filled: the beginning of a frame, or frames that did not fit into the time of a round.
+    /// Bytes of `input` that are filled: an incomplete frame, or frames for which the last round had no time left.
     filled: usize,
     left: bool,
     /// Bytes of the session's output that are written.
@@ -48,7 +48,7 @@ pub struct Connection<I, A: Handler> {
     flushed: bool,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
     stopped: bool,
-    /// Timer for the next keepalive check, or for giving up.
+    /// Timer for the next keepalive check, or for the deadline of a ping or of the close.
     timer: Pin<Box<Sleep>>,
     purpose: TimerPurpose,
     last_read: Instant,
@@ -213,7 +213,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Future for Connection<I, A> 
             if written && this.session.is_finished() {
                 return this.poll_end(context);
             }
-            // The output had no room for more responses. Now it has.
+            // The output buffer was full and is now written, so more responses can be produced.
             more |= written && full;
             if !more {
                 return Poll::Pending;

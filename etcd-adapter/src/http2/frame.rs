@@ -1,5 +1,5 @@
-//! HTTP/2 frames (RFC 9113): their headers, their types, and those that a server writes. This module knows nothing
-//! about streams.
+//! HTTP/2 frames (RFC 9113): frame headers, frame types, and encoders for the frames that a server sends. This module
+//! knows nothing about streams.
 
 /// The connection preface, which a client sends before its first frame.
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

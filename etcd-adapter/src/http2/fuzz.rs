@@ -22,14 +22,14 @@ use crate::memory::{Account, Pool};
 
 /// Most concurrent streams in a fuzzed session.
 const STREAMS_MAX: usize = 8;
-/// Length of a page in bytes. As long as `/metrics` is.
+/// Length of a page (a non-gRPC response) in bytes. About the size of `/metrics`.
 pub const PAGE_BYTES: usize = 57_000;
 /// Memory for all connections in bytes, unless a test sets another value.
 pub const MEMORY_BYTES: usize = 256 << 20;
 /// Longest response of `/Large` in bytes. Larger than the default flow-control windows, so it cannot be sent at once.
 const LARGE_MAX: usize = 4 << 20;
 
-/// Answers each call with its request, and some special calls by name.
+/// Answers each call with its request. A few special paths behave differently.
 #[derive(Clone, Default)]
 pub struct Echo(Arc<Counts>);
 
@@ -43,7 +43,7 @@ struct Counts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     Echo,
-    /// Answers with as many zeros as the message says.
+    /// Answers with the number of zero bytes that the request specifies.
     Large,
     Fail,
     /// Answers once the test releases it.
@@ -153,8 +153,8 @@ pub fn session(data: &[u8]) -> &'static str {
             session.begin_round();
         }
         check_counts(&mut session);
-        // Only one piece of input and one response can be added to the output that was there: a byte of input causes
-        // two bytes of output at most, or a frame.
+        // The output can exceed its limit only by the replies to one piece of input and by one response. Each byte of
+        // input causes at most two bytes of output, or one frame.
         let most = REPLY_BYTES_MAX + 2 * (end - begin + step) + 2 * frame::PAYLOAD_MAX;
         assert!(session.out.len() <= most, "it writes without end");
         assert!(echo.under_way() <= STREAMS_MAX, "more calls than streams");
@@ -224,7 +224,7 @@ pub fn write_call(stream: u32, path: &str, message: &[u8], out: &mut Vec<u8>) {
     write(kind::DATA, flag::END_STREAM, stream, &enveloped(message), out);
 }
 
-/// Seed inputs for the fuzzer, one for each thing that a client may do.
+/// Seed inputs for the fuzzer, one for each kind of client behaviour.
 pub fn corpus() -> Vec<Vec<u8>> {
     let conversation = |how: u8, rest: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = vec![how];

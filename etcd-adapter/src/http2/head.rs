@@ -14,8 +14,8 @@ pub const LIST_BYTES_MAX: usize = 128 << 10;
 /// different blocks.
 const REMEMBERED_MAX: usize = 8;
 const REMEMBERED_BYTES_MAX: usize = 1 << 10;
-/// Longest decoded headers that are cached, in bytes. A block of a few bytes can refer to many, but headers longer than
-/// the client's header table are unusual.
+/// Largest decoded size of a cached block, in bytes. A block of a few bytes can decode to many kilobytes, but headers
+/// longer than the client's header table are unusual.
 const REMEMBERED_SIZE_MAX: usize = 8 << 10;
 
 /// The headers of one request, in the order in which they came.
@@ -53,7 +53,7 @@ impl Fields {
         self.text.len() + self.ends.len() * size_of::<(usize, usize)>()
     }
 
-    /// Approximate memory of the headers as a map, whose entries have a name, a value and a place in the map.
+    /// Approximate memory of the headers as a `HeaderMap`, in which each entry needs a name, a value and a slot.
     pub fn map_size(&self) -> usize {
         const ENTRY_BYTES: usize = 160;
         self.text.len() + self.ends.len() * ENTRY_BYTES

@@ -7,9 +7,9 @@ use super::huffman;
 
 /// Largest dynamic table of a peer, in bytes. The protocol's default, which our settings do not raise.
 pub const TABLE_BYTES_MAX: usize = 4096;
-/// The instruction at the beginning of a block that the sender uses no dynamic table from here on.
+/// The instruction, at the beginning of a block, which announces that the sender no longer uses a dynamic table.
 pub const NO_TABLE: u8 = 0x20;
-/// Bytes that a table entry counts in addition to its name and value, as in the RFC.
+/// Overhead in bytes that the RFC adds to the name and value of each table entry.
 const ENTRY_BYTES: usize = 32;
 /// Bytes that each buffer for decoded text keeps between two blocks. Enough for the tokens of most clients.
 const SPELLED_BYTES_KEPT: usize = 1 << 10;

@@ -1,7 +1,7 @@
 //! Huffman decoding of header strings (RFC 7541, appendix B).
 //!
-//! It walks a tree that is built once, bit by bit. That is fast enough, because only the first headers of a connection
-//! and those that differ between calls are compressed: some bytes per call.
+//! The decoder walks a prebuilt tree bit by bit. That is fast enough, because only the first headers of a connection
+//! and the headers that differ between calls are Huffman-coded, which is a few bytes per call.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! The body of a request, on its way from the connection that reads it to the handler that consumes it.
+//! The buffer that passes a request body from the connection that reads it to the handler that consumes it.
 //!
 //! Flow control bounds the buffer: the client's window grows only as the handler consumes bytes. All bytes are copied
 //! into one buffer, because one buffer for each frame would take up to 50 times the content if the frames are small.
@@ -18,7 +18,7 @@ use super::frame::{self, GRPC_PREFIX_BYTES};
 /// Bytes of a connection that handlers have consumed and that are not yet added to its window.
 pub struct ConsumedBytes {
     bytes: AtomicUsize,
-    /// Bytes at which the connection is woken to send a WINDOW_UPDATE.
+    /// Number of consumed bytes at which the connection is woken to send a WINDOW_UPDATE.
     enough: usize,
     waker: Waker,
 }
@@ -48,7 +48,7 @@ struct State {
     /// Bytes that arrived before the inbox existed. The client's window has grown by them already.
     begun: Bytes,
     unread: BytesMut,
-    /// The gRPC message that has not arrived completely. `None` if the body has no such messages.
+    /// The gRPC message that has not arrived completely. `None` if the body does not consist of gRPC messages.
     half: Option<HalfMessage>,
     /// Bytes that the handler consumed and the stream has not collected yet.
     taken: usize,
@@ -62,12 +62,12 @@ struct State {
 #[derive(Default)]
 struct HalfMessage {
     prefix: [u8; GRPC_PREFIX_BYTES],
-    /// Bytes that have arrived, with those of the prefix.
+    /// Bytes that have arrived, including the prefix.
     bytes: usize,
 }
 
 impl HalfMessage {
-    /// The next bytes of the body arrive. They may end this message, and begin others.
+    /// Processes the next bytes of the body. They may complete this message, and begin others.
     fn receive(&mut self, mut chunk: &[u8]) {
         while !chunk.is_empty() {
             let end = self.length().unwrap_or(GRPC_PREFIX_BYTES);
@@ -103,15 +103,14 @@ struct Shared {
     connection: Arc<ConsumedBytes>,
 }
 
-/// The connection's side. If it is dropped before the end of the body, the reader gets the error that the call was
-/// cancelled.
+/// The connection's side. If it is dropped before the end of the body, the reader gets a cancellation error.
 pub struct Inbox(Arc<Shared>);
 
 /// The handler's side.
 pub struct RequestBody(Arc<Shared>);
 
-/// Creates both sides. The reader gets `begun` first. `is_grpc` means that the body consists of gRPC messages. `stream` is
-/// woken once `stream_enough` bytes were consumed.
+/// Creates both sides. The reader gets `begun` first. `is_grpc` means that the body consists of gRPC messages. `stream`
+/// is woken once `stream_enough` bytes were consumed.
 pub fn inbox(
     begun: Bytes,
     is_grpc: bool,
@@ -143,13 +142,14 @@ impl Inbox {
         is_open
     }
 
-    /// Whether the handler may still read the body. A handler that needs no more of it may have begun its work.
+    /// Whether the handler may still read the body. A handler that has dropped the body may already be executing the
+    /// request.
     pub fn has_reader(&self) -> bool {
         !self.0.state.lock().abandoned
     }
 
-    /// Memory of the body in bytes: what the handler has not read, or the whole part of a message that has arrived,
-    /// because a handler keeps the beginning of a message until it has the rest.
+    /// Memory of the body in bytes: the unread bytes, or the received part of an incomplete message if that is larger.
+    /// That part counts even after it was read, because a handler buffers it until the rest arrives.
     pub fn held(&self) -> usize {
         let state = self.0.state.lock();
         if state.abandoned {
@@ -250,7 +250,7 @@ mod tests {
 
     use super::*;
 
-    /// A client may send a window of single bytes, each in a frame of its own, while the handler reads nothing.
+    /// A client may fill its whole window with one-byte frames while the handler reads nothing.
     #[tokio::test]
     async fn many_small_frames_take_no_more_memory_than_a_large_one() {
         const WINDOW: usize = 65_535;

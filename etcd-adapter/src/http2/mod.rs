@@ -1,9 +1,9 @@
 //! HTTP/2 server: one task for each connection, which reads, runs the calls, and writes the responses of all calls that
 //! are ready together.
 //!
-//! [`frame`], [`hpack`] and `huffman` implement the wire format. [`session`] is the protocol: bytes in, calls begun and
-//! polled, bytes out. It does no I/O and reads the clock for limits only. [`connection`] gives it a socket, timers and
-//! the signal to drain. The meaning of requests is left to [`Handler`].
+//! [`frame`], [`hpack`] and `huffman` implement the wire format. [`session`] implements the protocol: it consumes input
+//! bytes, starts and polls calls, and produces output bytes. It does no I/O and reads the clock only to enforce limits.
+//! [`connection`] gives it a socket, timers and the signal to drain. The meaning of requests is left to [`Handler`].
 //!
 //! Whatever a client sends, nothing here panics, no stream blocks another one, and every buffer is bounded by flow
 //! control, backpressure and rate limits: see the constants of [`session`].
@@ -69,6 +69,6 @@ pub trait Handler: Send + Unpin + 'static {
     /// Answers a request message. The response has gRPC's length prefix already, the request has none.
     fn answer(&self, call: Self::Call, message: Bytes) -> BoxFuture<'static, Result<Answer, Status>>;
 
-    /// Answers all other requests. The memory of the response is an extension of it: [`ResponseMemory`].
+    /// Answers all other requests. The response carries its [`ResponseMemory`] as an HTTP extension.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>>;
 }

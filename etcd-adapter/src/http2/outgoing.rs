@@ -2,8 +2,8 @@
 //! connection's.
 //!
 //! Each stream is in at most one queue, and remembers its place there, so it can be removed in logarithmic time. A
-//! change of the initial window walks over no streams: those whose windows it opens are found when there is time to
-//! send.
+//! change of the initial window does not iterate over the streams. The streams that it unblocks are found later, when
+//! the session sends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum Place {
     #[default]
     Nowhere,
-    /// Its turn in the queue for the connection's window.
+    /// Waits for the connection's window, with this sequence number in the queue.
     Turn(u64),
-    /// Waits for its own window, which opens once the initial window is larger than this.
+    /// Waits for its own window, which opens once the initial window is larger than this value.
     Closed(i64),
 }
 
@@ -26,7 +26,7 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Adds the stream of a slot. `credit` is its window without the initial window.
+    /// Adds the stream of a slot. `credit` is the stream's window minus the initial window.
     pub fn insert(&mut self, slot: usize, credit: i64, initial: i64) -> Place {
         if credit + initial <= 0 {
             self.closed.insert((-credit, slot));

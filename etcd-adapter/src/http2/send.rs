@@ -29,7 +29,8 @@ const GRPC_OK: &[u8] = b"\x00\x0bgrpc-status\x010";
 const PIECES_MAX: usize = 16;
 
 impl<C> Stream<C> {
-    /// Holds the memory of the response. `overdue` is woken if the response must be dropped because others need it.
+    /// Holds the memory of the response. `overdue` is woken if the response must be dropped because other responses
+    /// need its memory.
     fn hold(&mut self, memory: Option<ResponseMemory>, overdue: &Arc<Flag>) {
         if let Some(memory) = memory {
             memory.sending().on_lost(overdue.clone().into());
@@ -37,15 +38,15 @@ impl<C> Stream<C> {
         }
     }
 
-    /// Bytes of the response that wait for the client's windows. 0 if they count as memory of responses.
+    /// Bytes of the response that wait for the client's windows. 0 if the response budget already counts them.
     pub fn unsent(&self) -> usize {
         let is_counted = self.held.as_ref().is_some_and(ResponseMemory::is_counted);
         if self.pending.is_empty() || is_counted { 0 } else { self.pending.len() + size_of::<Self>() }
     }
 
-    /// The part of [`Stream::unsent`] that blocks other calls of the connection. A client that watches may make another
-    /// call before it reads on. Therefore messages to a client that still sends do not count, and of other message
-    /// streams only one frame counts.
+    /// The part of [`Stream::unsent`] that counts towards blocking other calls of the connection. A watch client may
+    /// wait for another call before it continues to read. Therefore a stream on which the client still sends does not
+    /// count, and any other streamed response counts as one frame at most.
     pub fn parked(&self) -> usize {
         match &self.work {
             _ if self.page => self.unsent(),
@@ -64,7 +65,7 @@ enum Step {
     Piece(Bytes),
     Trailers(HeaderMap),
     End,
-    /// The call panicked, or its response broke off.
+    /// The call panicked, or its response body failed.
     Broken,
 }
 
@@ -92,7 +93,7 @@ fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
 }
 
 impl<A: Handler> Session<A> {
-    /// The turn of a slot: grows the client's window by what the handler consumed, and polls the call.
+    /// Runs one slot: grows the client's window by the bytes that the handler consumed, and polls the call.
     pub(super) fn go_on(&mut self, slot: usize) {
         for _ in 0..PIECES_MAX {
             let Some((stream, waker)) = self.streams.turn(slot) else { return };
@@ -154,8 +155,8 @@ impl<A: Handler> Session<A> {
         self.ready.push_back(slot);
     }
 
-    /// Refuses a call that another adapter can answer. The client retries it once, so it gets a GOAWAY frame first,
-    /// which makes it use another connection for that.
+    /// Refuses a call that another adapter can answer. The client retries only once, so a GOAWAY frame is sent first,
+    /// which makes the client retry on another connection.
     fn send_elsewhere(&mut self, id: u32) {
         self.close();
         self.reset(id, Reason::RefusedStream);
@@ -168,7 +169,7 @@ impl<A: Handler> Session<A> {
         self.send_head(slot, response);
     }
 
-    /// Sends a complete unary response. Usually the windows have room for it, and it is written at once.
+    /// Sends a complete unary response. Usually it fits into the windows and is written at once.
     fn send_message(&mut self, slot: usize, Answer { message, held }: Answer) {
         let Some(stream) = self.streams.get(slot) else { return };
         let id = stream.id;
@@ -319,7 +320,7 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Removes a stream whose response is complete. Tells a client that still sends to stop.
+    /// Removes a stream whose response is complete. If the client is still sending, a reset stops it.
     fn finish(&mut self, slot: usize) {
         if let Some(stream) = self.remove(slot)
             && stream.receiving
@@ -335,8 +336,8 @@ fn write_headers(headers: &HeaderMap, block: &mut Vec<u8>) {
     }
 }
 
-/// Writes a header block, in as many frames as it needs. If the client refused our header table, the block begins with
-/// the instruction that there is none.
+/// Writes a header block, in as many frames as it needs. If the client asked for a smaller header table, the block
+/// begins with the instruction that sets the table size to 0.
 fn write_block(id: u32, end: bool, block: &[u8], table_refused: &mut bool, out: &mut Vec<u8>) {
     let mut first: &[u8] = if std::mem::take(table_refused) { &[hpack::NO_TABLE] } else { &[] };
     let mut pieces = block.chunks(frame::PAYLOAD_MAX - 1).peekable();

@@ -19,8 +19,8 @@ use super::outgoing::Place;
 use super::wakes::{SlotWake, Wakes};
 use crate::memory::ResponseMemory;
 
-/// Slots that are kept when no stream is open. Enough for busy clients. More are freed, because no memory budget counts
-/// them.
+/// Slots that are kept when no stream is open. Enough for busy clients. Additional slots are freed, because no memory
+/// budget counts them.
 const SLOTS_KEPT: usize = 1024;
 
 pub struct Stream<C> {
@@ -36,14 +36,15 @@ pub struct Stream<C> {
     pub receive_window: i64,
     /// Consumed bytes that no WINDOW_UPDATE has reported yet.
     pub unreported: usize,
-    /// Memory of the request, until its unary call begins. With a handler, until the handler ends.
+    /// Memory of the request in bytes. Counted until its unary call begins or, for other requests, until the handler
+    /// ends.
     pub gathered: usize,
-    /// Memory of the request while it is read and answered at the same time, as it was counted last.
+    /// Request memory of a streaming call, which reads while it responds, as of the last count.
     pub body: usize,
     /// Length of the message if it was admitted beyond the window, for as long as `gathered` counts it.
     pub promised: usize,
-    /// The client's window for this stream, less the initial window of its settings: what its WINDOW_UPDATEs granted,
-    /// minus what was sent.
+    /// The send window of this stream minus the client's initial window: the bytes that its WINDOW_UPDATEs granted,
+    /// minus the bytes sent.
     pub credit: i64,
     /// Data that is blocked by flow control.
     pub pending: Bytes,
@@ -57,7 +58,7 @@ pub struct Stream<C> {
     pub place: Place,
     /// Whether the response must have no body.
     pub bare: bool,
-    /// Whether the response is a page, not a gRPC response.
+    /// Whether the response is a page, that is, a non-gRPC response such as `/metrics`.
     pub page: bool,
 }
 
@@ -91,7 +92,7 @@ struct Slot<C> {
     waker: Waker,
 }
 
-/// Streams by slot. Slots and their wakers are reused, so that a call allocates none.
+/// Streams by slot. Slots and their wakers are reused, so that a new call need not allocate them.
 pub struct Streams<C> {
     slots: Vec<Slot<C>>,
     free: Vec<usize>,

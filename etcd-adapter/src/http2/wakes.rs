@@ -17,7 +17,7 @@ struct State {
 }
 
 impl Wakes {
-    /// Sets the task that is woken when a slot is.
+    /// Sets the task that is woken whenever a slot is woken.
     pub fn register(&self, task: &Waker) {
         let mut state = self.0.lock();
         if !state.task.as_ref().is_some_and(|known| known.will_wake(task)) {
@@ -25,7 +25,7 @@ impl Wakes {
         }
     }
 
-    /// Moves the woken slots to `into`, which gets no slot twice, because a slot is not queued again before its turn.
+    /// Moves the woken slots to `into`. No slot appears twice, because a slot is not queued again before it is polled.
     pub fn drain(&self, into: &mut impl Extend<usize>) {
         into.extend(self.0.lock().woken.drain(..));
     }
@@ -42,7 +42,8 @@ impl Wakes {
     }
 }
 
-/// Wakes one slot, whatever call uses it now. A late wake for an earlier call costs the current one a needless poll.
+/// Wakes one slot, whichever call uses it now. A late wake for an earlier call only causes a spurious poll of the
+/// current call.
 pub struct SlotWake {
     wakes: Arc<Wakes>,
     slot: usize,

@@ -1,4 +1,4 @@
-//! The HTTP/2 protocol of one connection: input bytes in, calls begun and polled, output bytes out.
+//! The HTTP/2 protocol of one connection: consumes input bytes, starts and polls calls, and produces output bytes.
 //!
 //! The session owns the streams, their calls and the pending output. It does no I/O, so that tests and fuzzers can feed
 //! it any bytes. `requests` begins calls, `windows` does flow control, `pace` has the time slices and rate limits, and
@@ -27,25 +27,29 @@ use pace::{Pings, Rate, Round};
 use requests::Block;
 use windows::{CONNECTION_WINDOW, STREAM_WINDOW};
 
-/// Bytes of pending output at which no call is polled and no window grows. This is the backpressure for a client that
-/// does not read its responses. Its input is still read, because some clients read nothing while they cannot write.
+/// Limit on pending output, in bytes, at which no call is polled and no window grows. This is the backpressure for a
+/// client that does not read its responses. The client's input is still read, because some clients read nothing while
+/// they cannot write.
 pub const OUT_BYTES_MAX: usize = 256 << 10;
-/// Bytes of pending output at which nothing is read. Only replies to pings, settings and broken streams can reach that.
+/// Limit on pending output, in bytes, at which reading stops. Only replies to pings, settings and stream errors can
+/// grow the output that far.
 pub const REPLY_BYTES_MAX: usize = 2 * OUT_BYTES_MAX;
-/// Bytes of small responses and pages that wait for the client's flow-control windows, at which no call is polled, even
-/// if the connection's share of the memory would allow it.
+/// Limit on the bytes of small responses and pages (non-gRPC responses) that wait for the client's flow-control
+/// windows. At the limit no call is polled, even if the connection's share of the memory would allow it.
 pub const PARKED_BYTES_MAX: usize = 16 << 20;
-/// Calls waiting to be polled at which nothing is read, or new calls are refused.
+/// Limit on calls that wait to be polled. At the limit, reading stops or new calls are refused.
 const WAITING_MAX: usize = 10_000;
-/// Rate limit against rapid resets: calls per second that a client may cancel right after their beginning, or break.
+/// Rate limit against rapid resets: calls per second that a client may cancel right after starting them, or end with a
+/// protocol error.
 const RESETS_MAX: usize = 1000;
-/// Interval in which a client may once cancel all its open calls together, beyond the rate limit, because the program
-/// that made them may have ended.
+/// Once in this interval, a client may cancel all its open calls regardless of the rate limit, because the program that
+/// made them may have exited.
 const TOGETHER_EVERY: Duration = Duration::from_secs(10);
-/// Seconds whose resets may arrive at once, because after a stall of this process they are read together.
+/// Burst allowance of the reset rate limit, in seconds. After a stall of this process, the resets of several seconds
+/// are read at once.
 const STALL_SECONDS: u64 = 10;
-/// Age of a call from which its cancellation is no rapid reset, because many callers may reach their deadlines
-/// together.
+/// Cancelling a call that is at least this old does not count as a rapid reset, because many callers may reach their
+/// deadlines together.
 const WAITED: Duration = Duration::from_millis(20);
 /// The slot number that wakes the connection but no stream.
 const NO_SLOT: usize = usize::MAX;
@@ -94,8 +98,8 @@ pub struct Session<A: Handler> {
     pub(super) round: Round,
     /// Number of ready streams to poll before reading from the socket again. At most the length of `ready`.
     turns: usize,
-    /// Sums over all streams: memory of requests whose calls have not begun, bytes of messages admitted beyond their
-    /// windows, [`Stream::body`], [`Stream::unsent`] and [`Stream::parked`].
+    /// Sums over all streams, in the order of the fields: the memory of requests whose calls have not begun; the bytes
+    /// of messages admitted beyond their windows; [`Stream::body`]; [`Stream::unsent`]; [`Stream::parked`].
     pub(super) gathered: usize,
     pub(super) promised: usize,
     pub(super) bodies: usize,
@@ -109,18 +113,18 @@ pub struct Session<A: Handler> {
     /// Streams whose long messages wait to be admitted, the oldest first.
     waiting: BTreeSet<u32>,
     taken: Arc<ConsumedBytes>,
-    /// Wakes the connection when enough bytes were taken for a WINDOW_UPDATE.
+    /// Wakes the connection when handlers have consumed enough bytes for a WINDOW_UPDATE.
     window_wake: Arc<SlotWake>,
-    /// Raised when a response must be dropped because others need its memory.
+    /// Raised when a response must be dropped because other responses need its memory.
     pub(super) overdue: Arc<Flag>,
     receive_window: i64,
     /// Consumed bytes that no WINDOW_UPDATE has reported yet.
     unreported: usize,
-    /// Windows for sending: of the connection, and the initial one of each stream.
+    /// The send window of the connection, and the initial send window of each stream.
     pub(super) send_window: i64,
     pub(super) stream_window: i64,
-    /// The client asked for a smaller header table than the default. The next header block must tell it that we use
-    /// none.
+    /// The client asked for a smaller header table than the default. The next header block must announce that we use no
+    /// dynamic table.
     pub(super) table_refused: bool,
 }
 
@@ -143,9 +147,9 @@ impl From<hpack::BadBlock> for Wrong {
 }
 
 impl<A: Handler> Session<A> {
-    /// Begins with our settings as pending output. The caller has read the client's preface. `pings_every` is the
-    /// shortest interval of pings: a client that pings more often, although it received nothing since its last ping, is
-    /// disconnected.
+    /// Creates a session with our SETTINGS frame as pending output. The caller has read the client's preface.
+    /// `pings_every` is the shortest allowed interval between pings. A client that pings more often, without having
+    /// received anything since its last ping, is disconnected.
     pub fn new(handler: A, concurrent_max: Option<u32>, pings_every: Duration, memory: Account) -> Self {
         let mut out = Vec::new();
         let mut settings =
@@ -296,7 +300,7 @@ impl<A: Handler> Session<A> {
         self.window_wake.taken();
         self.end_overdue();
         let mut done = false;
-        // Calls that are woken meanwhile have their turn next time.
+        // Calls that are woken during this pass are polled in the next pass.
         if self.turns == 0 {
             self.turns = self.ready.len();
         }
@@ -330,7 +334,7 @@ impl<A: Handler> Session<A> {
     /// Ends the connection with a GOAWAY frame. Cancels all calls.
     fn fail(&mut self, reason: Reason) {
         tracing::debug!("a client broke the rules of HTTP/2: {reason:?}");
-        // gRPC clients know this text, and ping less often after it.
+        // gRPC clients recognise this text, and then ping less often.
         let debug_text = if self.pings.are_too_many() { "too_many_pings" } else { "" };
         frame::write_go_away(self.last_taken, reason, debug_text, &mut self.out);
         self.phase = Phase::Failed;
@@ -352,8 +356,8 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Ends a stream on which the client broke a rule. Counts towards the limit of resets, because for a client that is
-    /// as cheap as cancelling the call.
+    /// Resets a stream on which the client violated the protocol. This counts towards the reset rate limit, because a
+    /// violation is as cheap for a client as cancelling the call.
     fn reset_wrong(&mut self, id: u32, reason: Reason) -> Result<(), Reason> {
         let open = self.streams.find(id).is_some();
         self.reset(id, reason);
@@ -427,8 +431,8 @@ impl<A: Handler> Session<A> {
         }
         let Some(stream) = self.streams.find(id).and_then(|slot| self.remove(slot)) else { return Ok(()) };
         let waited = self.round.began().duration_since(stream.begun);
-        // A call that was answered is no rapid reset, however soon it is cancelled: some clients use one call for each
-        // renewal of a lease.
+        // Cancelling an answered call never counts as a rapid reset, because some clients open and cancel one call for
+        // each lease renewal.
         if !stream.answered && waited < WAITED {
             self.count_reset(id)?;
         }
@@ -478,8 +482,8 @@ impl<A: Handler> Session<A> {
                 return Err(Reason::EnhanceYourCalm.into());
             }
         } else if payload == PING_CLOSING && self.phase == Phase::Closing {
-            // The client replied to the ping, so it received the GOAWAY before, and all its earlier streams have
-            // arrived.
+            // The client replied to the ping, so it has received the preceding GOAWAY, and all streams that it opened
+            // before that have arrived.
             frame::write_go_away(self.last_taken, Reason::NoError, "", &mut self.out);
             self.phase = Phase::Closed;
         }

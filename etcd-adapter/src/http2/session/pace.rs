@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Time slice of a round, after which other connections on the thread get their turn. Long enough that a thread which
-/// lost its core for a moment still writes responses together.
+/// Time slice of a round, after which other connections on the thread get their turn. Long enough that responses are
+/// still batched into one write if the thread is briefly preempted.
 const ROUND_MAX: Duration = Duration::from_millis(4);
-/// Most steps between two reads of the clock. The first steps of a round read it more often, because one may be slow.
+/// Maximum number of steps between two reads of the clock. The clock is read more often at the start of a round,
+/// because a single step may be slow.
 const LOOK_EVERY: usize = 16;
 const SECOND: Duration = Duration::from_secs(1);
-/// Early pings in a row that a client may send before it is disconnected.
+/// Number of consecutive too-early pings that a client may send before it is disconnected.
 const EARLY_MAX: usize = 2;
 
 /// The work of a session since other connections had their turn.
@@ -51,7 +52,7 @@ impl Round {
 pub(super) struct Rate {
     times: usize,
     since: Instant,
-    /// Most idle seconds whose allowance a client may use later.
+    /// Maximum number of idle seconds whose allowance a client may use later.
     saved_max: u64,
     saved: u64,
 }
@@ -61,7 +62,7 @@ impl Rate {
         Rate { times: 0, since: Instant::now(), saved_max, saved: 0 }
     }
 
-    /// Counts one event. True: that is more than `times_max` in this second, plus the burst allowance.
+    /// Counts one event. Returns whether the events of this second exceed `times_max` plus the burst allowance.
     pub(super) fn exceeds(&mut self, times_max: usize) -> bool {
         let now = Instant::now();
         let elapsed = now.duration_since(self.since);

@@ -1,7 +1,7 @@
 //! Requests: headers and bodies, until a call begins.
 //!
-//! Most calls are unary: their message is gathered and answered without a handler. All other requests go to a handler
-//! that reads the body piece by piece.
+//! Most calls are unary: the session gathers the whole message and passes it to `Handler::answer`. All other requests
+//! go to `Handler::serve`, which reads the body piece by piece.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use crate::http2::inbox::{Inbox, inbox};
 use crate::http2::outgoing::Place;
 use crate::http2::streams::{Stream, Work};
 
-/// Limits for one header block, in bytes and in CONTINUATION frames. Above them it counts as an attack.
+/// Limits for one header block, in bytes and in CONTINUATION frames. A larger block is treated as an attack.
 const BLOCK_BYTES_MAX: usize = 2 * LIST_BYTES_MAX;
 const CONTINUATIONS_MAX: usize = 16;
-/// Bytes of a request that a call may hold while it is answered, however little memory is left. More than most requests
-/// of watches and leases have.
+/// Bytes of request body that a streaming call may always hold, however little memory is left. Most watch and lease
+/// requests are smaller.
 const BODY_BYTES_FREE: usize = 1 << 10;
 
 /// A header block whose CONTINUATION frames are still to come.
@@ -176,8 +176,8 @@ impl<A: Handler> Session<A> {
         if stream.receive_window < 0 {
             return Err(Wrong::Stream(id, Reason::FlowControl));
         }
-        // Clients repeat a refused request, so none may be refused whose handler has all that it needs. The JSON gateway
-        // proposes a write as soon as it has read the object, which may be before the request ends.
+        // Clients retry a refused request, so a request must not be refused once its handler may be executing it. The
+        // JSON gateway proposes a write as soon as it has read the object, which may be before the request ends.
         let may_refuse = match &stream.work {
             Work::Gathering { .. } => true,
             Work::Serving(_) => stream.inbox.as_ref().is_some_and(Inbox::has_reader),
@@ -227,8 +227,8 @@ impl<A: Handler> Session<A> {
                 stream.count_body(&mut self.bodies);
                 if stream.body > BODY_BYTES_FREE && !self.memory.allows(self.bodies) {
                     self.memory.count_refused();
-                    // Not refused, because earlier messages were answered. Clients resume watches and renewals after
-                    // an internal error.
+                    // Not REFUSED_STREAM, because earlier messages were answered. Clients resume watches and lease
+                    // renewals after an internal error.
                     return Err(Wrong::Stream(id, Reason::Internal));
                 }
             }
@@ -256,7 +256,7 @@ impl<A: Handler> Session<A> {
         Ok(())
     }
 
-    /// The gathered bytes are no valid unary message, so they go to the handler, which returns the proper error.
+    /// Passes gathered bytes that are not a valid unary message to the handler, which returns the proper error.
     fn serve_gathered(&mut self, slot: usize) -> Result<(), Wrong> {
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         let Work::Gathering { head, message, .. } = std::mem::replace(&mut stream.work, Work::Sending) else {
@@ -276,8 +276,8 @@ impl<A: Handler> Session<A> {
         let waits = self.turns > 0 || self.is_blocked() || self.is_late();
         let Some(stream) = self.streams.get(slot) else { return };
         stream.work = Work::Answering(answering);
-        // Poll the call at once, because most finish immediately, unless the client does not read or earlier calls
-        // wait.
+        // Poll the call at once, because most calls finish immediately. Queue it instead if earlier calls wait, the
+        // client does not read, or the time slice is used up.
         if !waits {
             return self.go_on(slot);
         }
@@ -289,7 +289,8 @@ impl<A: Handler> Session<A> {
 }
 
 impl<C> Stream<C> {
-    /// Counts the memory of a request whose messages are read while they are answered. `all` is the sum of all streams.
+    /// Counts the request memory of a streaming call, which reads messages while it responds. `all` is the sum over all
+    /// streams.
     pub(in crate::http2) fn count_body(&mut self, all: &mut usize) {
         let held = match (&self.work, &self.inbox) {
             (Work::Streaming(_), Some(inbox)) => inbox.held(),

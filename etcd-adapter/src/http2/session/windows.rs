@@ -9,8 +9,8 @@ use crate::http2::frame::{self, Reason};
 use crate::http2::outgoing::Place;
 use crate::http2::streams::{Stream, Work};
 
-/// Receive windows of a stream and of a connection, in bytes. A window cannot be taken back, and a client may open very
-/// many streams, so the window of a stream is the protocol's default.
+/// Receive windows of a stream and of a connection, in bytes. A stream's window stays at the protocol's small default,
+/// because a granted window cannot be revoked and a client may open very many streams.
 pub(super) const STREAM_WINDOW: u32 = frame::WINDOW_DEFAULT;
 pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Consumed bytes after which a stream gets a WINDOW_UPDATE.
@@ -35,8 +35,8 @@ impl<A: Handler> Session<A> {
         if more == 0 {
             return Err(Wrong::Stream(id, Reason::Protocol));
         }
-        // A later SETTINGS frame may raise a window beyond the maximum. That is not checked, because it would take a
-        // walk over all streams, and does no harm.
+        // A later SETTINGS frame may raise a window beyond the maximum. That is harmless and is not checked, because
+        // the check would iterate over all streams.
         stream.credit += more;
         if stream.credit + self.stream_window > frame::WINDOW_MAX {
             return Err(Wrong::Stream(id, Reason::FlowControl));
@@ -48,8 +48,8 @@ impl<A: Handler> Session<A> {
         Ok(())
     }
 
-    /// Admits messages that are longer than a window: a few at a time, so that these can be completed, and the oldest
-    /// first. The others wait with the part that has arrived.
+    /// Admits messages that are longer than a window, oldest first. Only a few are admitted at a time, so that they
+    /// have the memory to complete. The others wait, and keep the part that has arrived.
     pub(super) fn let_in(&mut self) {
         while !self.is_full()
             && let Some(id) = self.waiting.first().copied()
@@ -60,8 +60,8 @@ impl<A: Handler> Session<A> {
             {
                 let rest = length - stream.message_bytes();
                 // One message is admitted whatever its length, unless other connections leave no memory at all.
-                // Together, admitted messages get half of the connection's share, so that small requests go on beside
-                // them.
+                // Together, admitted messages get half of the connection's share, so that small requests can still be
+                // served.
                 if self.promised > 0 && !self.memory.allows(2 * (self.gathered + rest)) {
                     return;
                 }

@@ -45,7 +45,7 @@ impl Handler for Slow {
         })
     }
 
-    /// Answers with one piece that is longer than all data that may wait for the client's windows.
+    /// Answers with one piece that exceeds the limit on data waiting for the client's windows.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
         let piece = Bytes::from(vec![0; PARKED_BYTES_MAX + 1]);
         let mut answer = Response::builder().header("content-type", "application/grpc");
@@ -160,8 +160,8 @@ async fn slow_calls_in_a_row_let_others_go_between_them() {
     assert!(turns >= CALLS / 2, "others had {turns} turns");
 }
 
-/// No budget counts small responses. So a client whose windows have no room for its responses gets no further calls
-/// answered.
+/// The response budget does not count small responses. So the server stops answering calls when too many of them wait
+/// for the client's windows.
 #[test]
 fn a_full_connection_gets_no_more_small_answers() {
     const BYTES: usize = 16 << 10;
@@ -177,7 +177,7 @@ fn a_full_connection_gets_no_more_small_answers() {
     assert!(begun * BYTES <= PARKED_BYTES_MAX + BYTES, "{begun}");
     assert!(!run(&mut session), "it would go on for ever");
     assert!(!session.is_overfull(), "it would not hear of room");
-    // Both cancelled calls and larger windows make room for other responses.
+    // Both cancelled calls and larger windows free memory for other responses.
     receive(&mut session, |out| {
         (1..200).step_by(2).for_each(|stream| frame::write_reset(stream, Reason::NoError, out))
     });
@@ -195,7 +195,7 @@ fn a_full_connection_gets_no_more_small_answers() {
     assert_eq!((echo.begun(), session.streams.len(), session.parked), (CALLS as usize, 0, 0));
 }
 
-/// A watch may have very many events to send at once, and its client may make another call before it reads on.
+/// A watch may have very many events to send at once, and its client may make another call before it continues to read.
 #[test]
 fn a_long_piece_that_waits_for_room_keeps_no_call_waiting() {
     let mut session = begun(Slow::default(), &[(4, 100)]);
@@ -282,7 +282,7 @@ fn requests_above_the_budget_are_admitted_in_turn() {
             }
             (*rest, *room) = (later, *room - piece.len());
         }
-        // Other streams go on, whatever waits.
+        // Other streams make progress while these requests wait.
         receive(&mut session, |out| fuzz::write(kind::DATA, 0, 1, b"x", out));
         while run(&mut session) {}
         assert_eq!((answered(&session.out), resets(&session.out)), (vec![1], Vec::new()));
@@ -298,7 +298,7 @@ fn requests_above_the_budget_are_admitted_in_turn() {
 }
 
 /// 200 kB on the wire can decode to 260 MB of headers, which are kept until the requests are complete. Calls in
-/// progress go on.
+/// progress continue.
 #[test]
 fn headers_of_open_requests_have_a_share_of_the_memory() {
     let mut session = begun(Echo::default(), &[]);
@@ -371,7 +371,7 @@ fn half_messages_of_open_calls_have_a_share_of_the_memory() {
     assert!(!ended.is_empty() && ended.iter().all(|(_, reason)| *reason == internal), "{ended:?}");
 }
 
-/// A service whose calls need no request body, and go on for ever: a write that was sent to the journal, for example.
+/// A service whose calls need no request body and never finish, like a write that was sent to the journal.
 struct Sent;
 
 impl Handler for Sent {
@@ -395,8 +395,8 @@ impl Handler for Sent {
     }
 }
 
-/// A client may end its request with an empty frame, after the handler has read the whole message. It would repeat a
-/// refused request, and write twice.
+/// A client may end its request with an empty frame, after the handler has read the whole message. If the request were
+/// refused then, the client would retry it and write twice.
 #[test]
 fn a_call_that_has_its_request_is_never_refused() {
     let mut session = begun_within(Sent, &[], 0);
@@ -511,7 +511,7 @@ fn memory_of_answers_is_not_charged_to_the_connection_twice() {
     }
 }
 
-/// A service that takes longer over the headers of a request than a round may take.
+/// A service that needs more than a round's time slice to check the headers of a request.
 struct SlowHeaders;
 
 impl Handler for SlowHeaders {
@@ -614,7 +614,7 @@ fn changing_the_window_of_very_many_streams_takes_no_time() {
     let took = began.elapsed();
     assert!(took < Duration::from_secs(2), "{took:?}");
     session.out.clear();
-    // And it still opens all of them.
+    // A larger initial window still unblocks all streams.
     receive(&mut session, |out| {
         frame::write_settings(&[(4, 1 << 20)], out);
         frame::write_window_update(0, 1 << 30, out);

@@ -88,8 +88,8 @@ async fn windows_are_kept_as_they_change() {
     assert_eq!(client.receive().await.0.flags, END_BOTH);
 }
 
-/// The client needs this instruction before any other header, also if the next header block is the end of a response
-/// that has begun.
+/// The client needs the table size update before any other header, even if the next header block is the trailers of a
+/// response that has already begun.
 #[tokio::test]
 async fn a_smaller_header_table_is_confirmed_once() {
     let mut client = Client::with(&[(4, 0)], 100).await;
@@ -129,7 +129,7 @@ async fn too_many_streams_are_refused_and_others_go_on() {
     client.assert_answered(3, b"x").await;
 }
 
-/// A violation of a connection's rule ends the connection, with the right error code.
+/// A connection error ends the connection, with the right error code.
 #[tokio::test]
 async fn errors_of_the_connection_end_it() {
     type Write = fn(&mut Client);
@@ -184,7 +184,7 @@ async fn settings_come_first() {
     served.await.unwrap().unwrap();
 }
 
-/// A violation of a stream's rule ends only that stream.
+/// A stream error ends only that stream.
 #[tokio::test]
 async fn errors_of_a_stream_reset_it() {
     let mut client = Client::new().await;
@@ -302,7 +302,7 @@ async fn calls_that_had_their_answers_are_cancelled_at_will() {
     client.assert_answered(4001, b"x").await;
 }
 
-/// A client that ends its calls with protocol errors, and gets them reset, is limited like one that cancels them.
+/// A client that provokes resets with protocol errors is rate limited like a client that cancels its calls.
 #[tokio::test]
 async fn calls_begun_and_broken_without_end_are_an_attack() {
     let mut client = Client::new().await;

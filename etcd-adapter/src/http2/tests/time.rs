@@ -19,7 +19,7 @@ async fn a_client_that_does_not_answer_a_ping_is_disconnected() {
     assert!(began.elapsed().as_secs() <= 31, "{:?}", began.elapsed());
 }
 
-/// Otherwise the call would keep its place in the queue for a lock.
+/// Otherwise the call would stay in the wait queue of a lock.
 #[tokio::test(start_paused = true)]
 async fn a_call_of_a_vanished_client_ends_within_a_minute() {
     let patient = Transport { keepalive_interval: Duration::from_secs(7200), ..transport(100) };
