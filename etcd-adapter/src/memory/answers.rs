@@ -1,13 +1,14 @@
 //! Admission control for the memory of responses ("answers"): which response holds how much, and which ones wait.
 //!
-//! A response that finds no memory is dropped, waits without holding anything, and is built again later. Small
-//! responses have a quarter of the memory to themselves, so that none waits for a large one. A response larger than its
-//! lane's memory is built when no other large one exists, and one that is several times larger is refused.
+//! If there is no memory for a response, the partial response is discarded. Its call waits without holding memory, and
+//! builds the response again later. Small responses have their own lane with a quarter of the memory, so that they
+//! never wait for a large response. A response larger than its lane's memory is built only when no other large response
+//! exists, and a response that is several times larger is refused.
 //!
-//! Backpressure: while other responses wait, a client must read its own. A client that reads nothing for
-//! [`READ_TIMEOUT`], or much too slowly for the size of its response, loses that response. A connection that already
-//! holds responses gets memory for another one only within its fair share, half of what is free. So the responses that
-//! it does not read delay its own calls and not those of other connections.
+//! Backpressure: while other responses wait for memory, a client must keep reading its responses. If it reads nothing
+//! for [`READ_TIMEOUT`], or much too slowly for the size of a response, that response is dropped. A connection that
+//! already holds responses gets memory for another one only within its fair share, which is half of the free memory. So
+//! unread responses delay only the calls of their own connection.
 //!
 //! [`READ_TIMEOUT`]: super::READ_TIMEOUT
 
@@ -25,7 +26,7 @@ use super::Claim;
 use super::sending::Sending;
 use crate::metrics::Count;
 
-/// Small responses get one part in this many of the memory for responses.
+/// The lane for small responses gets the memory for responses divided by this number.
 const SMALL_SHARE: usize = 4;
 const SMALL_BYTES: usize = 128 << 10;
 /// The largest response, as a multiple of the memory for all responses. It is built only while no other large one
@@ -34,24 +35,24 @@ const ALONE_TIMES: usize = 4;
 /// Upper limit for the largest response, in bytes. Clients accept messages up to 2 GiB, and a message takes twice its
 /// length while it is built.
 const ALONE_BYTES: usize = 2 * i32::MAX as usize;
-/// Interval in which waiting responses check whether it is their turn, and whether a holder must lose its response.
+/// Interval at which waiting responses check whether it is their turn, and whether an unread response must be dropped.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Time without a check after which a waiting response loses its place in the queue, because its connection may have a
-/// full output buffer and not poll it.
+/// A waiting response that has not checked for this long is removed from the queue, because its connection may have a
+/// full output buffer and may no longer poll it.
 const ABSENT_AFTER: Duration = Duration::from_secs(1);
 
 /// The connection to which the memory of a response is charged.
 pub type Payer = Arc<ConnectionUsage>;
 
-/// Memory that the responses of one connection hold, and the first response that waits for it, in each lane. Changed
-/// only under the lock of `State`.
+/// For each lane: the memory that the responses of one connection hold, and the connection's oldest waiting response.
+/// Changed only under the lock of `State`.
 #[derive(Default)]
 pub struct ConnectionUsage {
     held: [AtomicUsize; 2],
-    /// The ticket of the oldest response that waits until the connection holds less, or 0. Later responses of the
-    /// connection wait for it, because a steady flow of them would otherwise starve it.
+    /// The ticket of the oldest response that waits until the connection holds less memory, or 0. Later responses of
+    /// the connection wait behind that response, because a steady flow of them would otherwise starve it.
     first: [AtomicU64; 2],
-    /// Notified when the connection holds less.
+    /// Notified when the connection releases memory.
     pub(super) freed: Notify,
 }
 
@@ -113,7 +114,8 @@ impl Lane {
         Lane { bytes_max, held: 0, line: BTreeMap::new() }
     }
 
-    /// Whether a response fits beside the others. `own` is what it holds already, `paid` what its connection holds.
+    /// Whether a response fits into the lane. `own` is the bytes that the response already holds, and `paid` is the
+    /// bytes that its connection holds.
     fn fits(&self, bytes: usize, own: usize, paid: usize) -> bool {
         let others = self.held - own;
         self.is_fair(bytes, own, paid) && (others == 0 || others + bytes <= self.bytes_max)
@@ -186,7 +188,8 @@ impl AnswerMemory {
         state.next
     }
 
-    /// Takes this many bytes, or grows an existing share to them. Fails if there is no room or other responses wait.
+    /// Reserves this many bytes, or grows an existing share to that size. Fails if too little memory is free or other
+    /// responses wait.
     pub(super) fn take(&self, bytes: usize, share: &mut Option<Share>, sending: &Arc<Sending>) -> bool {
         let mut state = self.0.state.lock();
         let lane = lane_of(bytes);
@@ -208,8 +211,8 @@ impl AnswerMemory {
         true
     }
 
-    /// Takes memory if it is this waiting response's turn. Otherwise the response keeps its place in the queue, and
-    /// `wake` is notified later.
+    /// Reserves memory if it is this waiting response's turn. Otherwise the response stays in the queue, and `wake` is
+    /// notified later.
     pub(super) fn take_in_turn(
         &self,
         ticket: u64,
@@ -231,8 +234,8 @@ impl AnswerMemory {
             payer.first[number].store(if is_fair { 0 } else { ticket }, Ordering::Relaxed);
         }
         if !is_fair {
-            // It waits for its own connection's client to read, outside of the queue, so that it delays no other
-            // connection.
+            // The response must wait until its own client reads. It waits outside of the queue, so that it delays no
+            // other connection.
             lane.line.remove(&ticket);
             lane.wake_first();
             return None;
@@ -275,8 +278,8 @@ impl AnswerMemory {
         share
     }
 
-    /// Drops responses that their clients do not read, because other responses wait for the memory. If only responses
-    /// of the same connection wait for it to hold less, other connections lose none.
+    /// Drops responses that their clients do not read, if other responses wait for the memory. If the waiting responses
+    /// are only blocked by their own connection's fair share, only responses of that connection are dropped.
     pub(super) fn drop_overdue(&self) {
         let now = Instant::now();
         let overdue: Vec<_> = {

@@ -14,7 +14,7 @@ pub const TINY_BYTES: usize = 16 << 10;
 /// Why there is no memory for a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoMemory {
-    /// None became free in time.
+    /// No memory became free before the deadline.
     Timeout,
     /// The response is larger than any response may be.
     TooLarge { bytes: usize, bytes_max: usize },
@@ -22,8 +22,8 @@ pub enum NoMemory {
 
 /// A response's claim to memory while it is being built.
 ///
-/// The code that builds a response asks before each part. After a refusal it builds nothing more but goes on asking, so
-/// that the total size is known. Then it waits for that much, and builds the response again.
+/// The code that builds a response requests memory before each part. After a refusal it builds nothing more but
+/// continues to request, so that the total size is known. Then it waits for that total, and builds the response again.
 pub struct Claim {
     answers: Option<AnswerMemory>,
     /// Created once the response is large enough to be counted.
@@ -106,8 +106,8 @@ impl Claim {
         }
     }
 
-    /// Finishes the claim of a complete response. The response holds `bytes`, or what was asked for if that is less,
-    /// until it is sent.
+    /// Finishes the claim of a complete response. Until it is sent, the response holds `bytes`, or the requested total
+    /// if that is less.
     pub fn finish(mut self, bytes: usize) -> Option<ResponseMemory> {
         let mut share = self.share.take()?;
         share.shrink(bytes);
@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(long.wait(soon()).await, Err(NoMemory::Timeout), "it is too large for what is left");
         drop((first, other));
         assert_eq!((budget.held(), budget.waiting()), (0, 0));
-        // While no other response exists, it may.
+        // The oversized response is admitted while no other response exists.
         assert!(budget.claim().grow(15 * MIB));
     }
 

@@ -2,16 +2,16 @@
 //! fixed parts, so that no kind of use starves another. When a part is full, clients get backpressure.
 //!
 //! - **Connections** (a quarter): requests until their calls begin, messages of request streams until they have arrived
-//!   completely, long requests of reads until they are answered, and small responses and pages until they are sent. Each
-//!   connection has an [`Account`] with a fair share, see [`Pool::share`]. A connection that holds more gets its new
-//!   requests refused until it holds less; the other connections are not affected.
+//!   completely, long read requests until they are answered, and small responses and pages (non-gRPC responses) until
+//!   they are sent. Each connection has an [`Account`] with a fair share, see [`Pool::share`]. While a connection
+//!   exceeds its share, its new requests are refused; the other connections are not affected.
 //! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`Claim`] before it is built,
-//!   and waits if there is none. The memory is [`ResponseMemory`] until the client has read the response, or has lost it because
-//!   other responses were waiting. See [`answers`].
+//!   and waits if none is free. A [`ResponseMemory`] then holds the reservation until the client has read the response,
+//!   or until the response is dropped because other responses were waiting. See [`answers`].
 //! - **Watches** (a quarter): events that any watch stream still holds, each counted once. Above the limit, the streams
 //!   that are furthest behind drop their queued events, and read them again from the store. The watchers themselves
-//!   count, too, and may take half of this part, so that they leave memory for events. A stream whose watchers would
-//!   take more than a fair share of that half gets no further ones.
+//!   count, too, and may use only half of this part, so that they leave memory for events. A stream cannot create more
+//!   watchers once they would exceed a fair share of that half.
 //!
 //! Not counted: buffers of a fixed size, of which each connection has a few.
 
@@ -33,8 +33,8 @@ pub struct Budget {
     pub connections: Arc<Pool>,
     pub answers: AnswerMemory,
     pub watches: Arc<Pool>,
-    /// The half of `watches` that the watchers may take. It counts only them, because a client must not be refused a
-    /// watcher for the events of others.
+    /// The half of `watches` that watchers may use. This pool counts no events, because a client must not be refused a
+    /// watcher when other clients' events fill the memory.
     pub watchers: Arc<Pool>,
 }
 

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::answers::Payer;
 use crate::metrics::Count;
 
-/// Bytes by which an account's holding must change before it updates its pool, so that connections do not contend for
-/// the pool's counter on each call. Each connection may always hold this much.
+/// An account updates its pool only when its usage has changed by this many bytes, so that connections do not contend
+/// for the pool's counter on each call. Each connection may always hold this much.
 const STEP_BYTES: usize = 64 << 10;
 
 /// One part of the memory budget, shared by all threads.
@@ -82,7 +82,7 @@ pub struct Account {
     held: usize,
     /// The part of `held` that is already counted in the pool.
     counted: usize,
-    /// The same connection in the accounting of large responses.
+    /// Identifies this connection in the accounting of large responses.
     pub payer: Payer,
 }
 

@@ -1,5 +1,5 @@
-//! Progress of a response that is being sent. It shows whether the client reads it, or blocks memory that others wait
-//! for.
+//! Progress of a response that is being sent. It shows whether the client reads the response, or only blocks memory
+//! that other responses wait for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,9 +13,9 @@ use super::answers::Share;
 
 /// How long a client may read nothing of its response while other responses wait for the memory.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum read rate in bytes per second. A client that reads more slowly counts as one that reads nothing ...
+/// Minimum read rate in bytes per second. A slower client is treated as if it read nothing.
 const RATE_MIN: u64 = 256 << 10;
-/// ... and so does a client that would need more than this many seconds for its whole response.
+/// A client that would need more than this many seconds for its whole response is also treated as if it read nothing.
 const WHOLE_WITHIN_S: u64 = 20;
 
 /// The progress of sending a response.
@@ -73,12 +73,13 @@ impl Sending {
         }
     }
 
-    /// Whether the response must be dropped, because others waited for its memory and its client did not read it.
+    /// Whether the response must be dropped, because its client did not read it while other responses waited for
+    /// memory.
     pub fn is_lost(&self) -> bool {
         self.lost.load(Ordering::Acquire)
     }
 
-    /// Registers a waker for the moment in which the response is lost.
+    /// Registers a waker that is woken when the response is lost.
     pub fn on_lost(&self, waker: Waker) {
         *self.waker.lock() = Some(waker.clone());
         if self.is_lost() {
@@ -111,7 +112,7 @@ impl ResponseMemory {
         ResponseMemory { sending: sending.clone(), _share: None, counted: true }
     }
 
-    /// For a streamed response whose pieces hold no memory of the responses' budget once they are being sent.
+    /// For a streamed response whose pieces no longer count against the response budget once they are being sent.
     pub fn uncounted(sending: &Arc<Sending>) -> ResponseMemory {
         ResponseMemory { counted: false, ..ResponseMemory::by_pieces(sending) }
     }
