@@ -147,7 +147,7 @@ impl Encoder {
         (written.len() >= self.piece_bytes).then(|| cut(written, self.piece_bytes))
     }
 
-    /// Ends the stream. Returns the last pieces; this call fills in the counts of the manifest.
+    /// Ends the stream, fills in the counts of the manifest, and returns the last pieces.
     pub fn finish(mut self, manifest: Manifest) -> io::Result<Vec<Bytes>> {
         self.item.push(END);
         self.write()?;
@@ -282,7 +282,7 @@ impl Decoder {
                         None => self.ended = true,
                     }
                 }
-                // The item goes on in the next piece.
+                // The item continues in the next piece.
                 Err(Malformed::Short) if left.len() <= ITEM_BYTES_MAX => break,
                 Err(why) => return Err(Unreadable::from(why).into()),
             }
@@ -293,7 +293,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// The item at the beginning of `bytes`, or None at the end of the stream; and its length.
+    /// Decodes the item at the beginning of `bytes`. Returns the item (`None` at the end of the stream) and its length.
     fn item(&mut self, bytes: &[u8]) -> Result<(Option<Item>, usize), Malformed> {
         let mut reader = FieldReader::new(bytes);
         let kind = reader.byte()?;
@@ -449,7 +449,7 @@ mod tests {
         assert_eq!(read(&pieces[..pieces.len() - 1]).unwrap().1, None);
     }
 
-    /// The entries of a journal may be shorter than a piece.
+    /// A journal may limit its entries to less than the default piece size.
     #[test]
     fn pieces_are_no_longer_than_they_may_be() {
         let at = At::start_of(1);

@@ -1,4 +1,4 @@
-//! What entries say about users: who sent a command, and changes of users, roles and logins.
+//! The authentication data in entries: the caller of a command, and changes of users, roles and logins.
 
 use std::fmt;
 
@@ -9,8 +9,8 @@ use bytes::Bytes;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub user: String,
-    /// The revision of users and roles when the client was identified, or the one in its signed token. 0 if the client
-    /// said neither by a token nor by a certificate who it is.
+    /// The auth revision at which the client was identified, or the auth revision in its signed token. 0 if the client
+    /// presented neither a token nor a certificate.
     pub revision: u64,
 }
 
@@ -54,8 +54,8 @@ pub enum AuthCommand {
         key: Bytes,
         range_end: Bytes,
     },
-    /// A user has logged in. An adapter has compared the password, at this revision of users and roles, and gives the
-    /// client a token. Only its digest is written, so that a reader of the journal cannot use it. Times are milliseconds
+    /// A user has logged in. An adapter has verified the password at this auth revision, and gives the client a token.
+    /// Only the token's digest is written, so that a reader of the journal cannot use the token. Times are milliseconds
     /// since 1970.
     Login {
         user: String,
@@ -64,26 +64,26 @@ pub enum AuthCommand {
         now: u64,
         until: u64,
     },
-    /// The token was used, and is valid for longer.
+    /// Extends the validity of a token, because it was used.
     Renew {
         token: u128,
         until: u64,
     },
 }
 
-/// A hash by bcrypt, as text. Empty if no password fits.
+/// A bcrypt hash, as text. No password matches an empty hash.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct PasswordHash(pub String);
 
 impl fmt::Debug for PasswordHash {
-    /// Shows nothing of it, because commands may be printed.
+    /// Hides the hash, because commands may be printed.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PasswordHash")
     }
 }
 
-/// What a role may do with a range of keys. The range is written as elsewhere: an empty end means the one key, a single
-/// zero byte everything from `key` on.
+/// What a role may do with a range of keys. As in other ranges, an empty end means only `key`, and a single zero byte
+/// means everything from `key` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
     pub access: Access,

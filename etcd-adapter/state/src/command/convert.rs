@@ -1,5 +1,6 @@
-//! Conversion between etcd's messages and the commands of journal entries, for what clients send and for what etcd's own
-//! log holds. It decides nothing: enum values that etcd does not know stay unknown, and validation refuses them.
+//! Conversion between etcd's messages and the commands of journal entries, both for client requests and for the entries
+//! of etcd's own log. It validates nothing: enum values that etcd does not know stay unknown, and validation refuses
+//! them later.
 
 use bytes::Bytes;
 use proto::authpb;
@@ -71,8 +72,8 @@ fn op(request: wire::RequestOp) -> Op {
     }
 }
 
-/// Converts a comparison. The value to compare with is in a field for each target. If that field is missing, or belongs
-/// to another target, the value is zero or empty.
+/// Converts a comparison. Each target has its own field for the value to compare with. If that field is missing, or
+/// belongs to another target, the value is zero or empty.
 fn compare(request: wire::Compare) -> Compare {
     let with = request.target_union;
     let target = match WireTarget::try_from(request.target) {
@@ -119,7 +120,7 @@ pub fn alarm_kind(kind: AlarmKind) -> wire::AlarmType {
     }
 }
 
-/// `None` if its type is none of etcd's.
+/// Converts a permission. `None` if etcd does not define its type.
 pub fn permission_of(permission: authpb::Permission) -> Option<Permission> {
     let access = match authpb::permission::Type::try_from(permission.perm_type).ok()? {
         authpb::permission::Type::Read => Access::Read,

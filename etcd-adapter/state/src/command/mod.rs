@@ -26,17 +26,18 @@ pub const LEVEL: u32 = 1;
 /// The decoded content of one journal entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryBody {
-    /// The producer that wrote the entry: the position of its `Hello`. [`Position::NONE`] only in the entry that
-    /// holds that `Hello`, and in one with [`Command::Restored`].
+    /// The producer that wrote the entry: the position of its `Hello`. [`Position::NONE`] only in the entry that holds
+    /// that `Hello`, and in an entry with [`Command::Restored`].
     pub producer: Position,
-    /// The producer's running number for its entries: 1 for the first after its `Hello`.
+    /// The sequence number of the entry within its producer: 1 for the first entry after the `Hello`.
     pub seq: u64,
     /// The level a reader needs in order to understand this entry.
     pub level: u32,
     /// The producer's status report, which it writes at least once a second.
     pub status_report: Option<StatusReport>,
     pub commands: Vec<Command>,
-    /// The caller of each command, if a client sent it. Ends with the last caller, so it may be shorter than `commands`.
+    /// The caller of each command, if a client sent it. Trailing `None`s are omitted, so the list may be shorter than
+    /// `commands`.
     pub callers: Vec<Option<Caller>>,
 }
 
@@ -76,7 +77,7 @@ pub struct StatusReport {
     pub time_ms: u64,
     /// The position from which this adapter would replay after a crash of its process.
     pub flushed: Position,
-    /// The highest feature level that it understands.
+    /// The highest feature level that this adapter understands.
     pub level: u32,
     /// Whether the adapter is ready to serve clients.
     pub ready: bool,
@@ -116,7 +117,7 @@ pub enum Command {
     MemberAdd {
         peer_urls: Vec<String>,
         learner: bool,
-        /// Maximum number of learners according to the proposer's flags, this one included.
+        /// Maximum number of learners according to the proposer's flags, including the new member.
         learners_max: u32,
     },
     MemberPromote {
@@ -129,7 +130,7 @@ pub enum Command {
         id: u64,
         peer_urls: Vec<String>,
     },
-    /// Has no effect if another term than this one has begun.
+    /// Has no effect unless `term` is still the current term.
     MoveLeader {
         target: u64,
         term: u64,
@@ -142,19 +143,19 @@ pub enum Command {
         producer: Position,
         last_entry: Position,
     },
-    /// Raises the level in force, if every live producer has announced it.
+    /// Raises the level in force, if every live producer has announced support for the new level.
     RaiseLevel {
         level: u32,
     },
-    /// etcd's downgrade job, which is only remembered here: `Some(version)` enables it, `None` cancels it.
+    /// etcd's downgrade job, which is only recorded and never executed: `Some(version)` enables it, `None` cancels it.
     Downgrade {
         target: Option<String>,
     },
-    /// The journal was restored, and the newest entries of the old one may be lost. So the revision rises by `raise`,
-    /// above everything that clients may have seen, and the past is compacted: clients then list anew instead of trusting
-    /// what they remember. Producers, members that no operator added, and alarms end, and leases are renewed. Has no
-    /// effect unless the generation is newer than the state's, so each adapter may propose it. Allowed only as the single
-    /// command of an entry without a producer.
+    /// The journal was restored, and the newest entries of the old journal may be lost. So the revision rises by
+    /// `raise`, above every revision that clients may have seen, and the history is compacted. Clients then list again
+    /// instead of trusting their caches. Producers, alarms, and members that no operator added are removed, and leases
+    /// are renewed. Has no effect unless the generation is newer than the state's, so each adapter may propose it.
+    /// Allowed only as the single command of an entry without a producer.
     Restored {
         generation: u64,
         raise: u64,
@@ -179,8 +180,8 @@ pub struct Hello {
     pub name: String,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
-    /// Drawn for each `Hello`. A `Hello` with a nonce that was used before is refused. Its upper half is the same for
-    /// all processes that run in the same data directory, one after the other.
+    /// A random number for each `Hello`. A `Hello` with a nonce that was used before is refused. The nonce's upper half
+    /// is the same for all successive processes that use the same data directory.
     pub nonce: u64,
     /// The name's current producer, as far as the adapter knows; [`Position::NONE`] for none.
     pub replaces: Position,
@@ -198,8 +199,8 @@ pub struct Put {
     pub ignore_lease: bool,
 }
 
-/// Keys from `key` to `range_end`, as etcd writes ranges: an empty end means the one key, a single
-/// zero byte means everything from `key` on.
+/// Deletes the keys from `key` to `range_end`. As in etcd, an empty end means only `key`, and a single zero byte means
+/// everything from `key` on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteRange {
     pub key: Bytes,
@@ -227,7 +228,7 @@ impl Txn {
             || self.success.iter().chain(&self.failure).any(is_range)
     }
 
-    /// Number of comparisons and operations in both branches, with those of nested Txns.
+    /// Number of comparisons and operations in both branches, including those of nested Txns.
     pub fn operations(&self) -> usize {
         let nested = |op: &Op| if let Op::Txn(txn) = op { txn.operations() } else { 0 };
         let ops = self.success.iter().chain(&self.failure);
@@ -259,7 +260,7 @@ pub enum CompareResult {
     Greater,
     Less,
     NotEqual,
-    /// A number that etcd does not know either. The comparison holds.
+    /// An enum value that etcd does not define. The comparison is true.
     Unknown,
 }
 
@@ -270,7 +271,7 @@ pub enum CompareTarget {
     Mod(i64),
     Value(Bytes),
     Lease(i64),
-    /// A number that etcd does not know either. It equals anything.
+    /// An enum value that etcd does not define. It compares as equal to anything.
     Unknown,
 }
 
@@ -281,7 +282,7 @@ pub struct Range {
     pub range_end: Bytes,
     /// Zero or less: no limit.
     pub limit: i64,
-    /// Zero or less: the current one.
+    /// Zero or less: the current revision.
     pub revision: i64,
     pub sort_order: SortOrder,
     pub sort_target: SortTarget,
@@ -294,7 +295,7 @@ pub struct Range {
 }
 
 impl Range {
-    /// Whether revisions decide which keys are found.
+    /// Whether the read filters keys by their create or mod revision.
     pub fn has_filters(&self) -> bool {
         let Range { mod_revision_min, mod_revision_max, create_revision_min, create_revision_max, .. } = self;
         [*mod_revision_min, *mod_revision_max, *create_revision_min, *create_revision_max] != [0; 4]
@@ -307,7 +308,7 @@ pub enum SortOrder {
     None,
     Ascend,
     Descend,
-    /// A number etcd does not know either: [`validate()`] refuses it.
+    /// An enum value that etcd does not define. [`validate()`] refuses it.
     Unknown,
 }
 
@@ -319,7 +320,7 @@ pub enum SortTarget {
     Create,
     Mod,
     Value,
-    /// A number etcd does not know either: [`validate()`] refuses it.
+    /// An enum value that etcd does not define. [`validate()`] refuses it.
     Unknown,
 }
 

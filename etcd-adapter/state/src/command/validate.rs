@@ -46,8 +46,8 @@ pub fn validate(command: &Command, txn_ops_max: usize) -> Result<(), Invalid> {
     }
 }
 
-/// Bytes of memory that the peer URLs of a member may take. Limited because each change of members is answered with all
-/// members, and apply holds the answers to all commands of an entry, which may be a thousand, in memory.
+/// Limit on the memory of a member's peer URLs, in bytes. Each membership change is answered with all members, and
+/// apply keeps the answers to all commands of an entry in memory, which may be a thousand answers.
 const URLS_BYTES_MAX: usize = 4 << 10;
 
 fn validate_urls(urls: &[String]) -> Result<(), Invalid> {
@@ -114,7 +114,7 @@ fn validate_delete(delete: &DeleteRange) -> Result<(), Invalid> {
     if delete.key.is_empty() { Err(Invalid::EmptyKey) } else { Ok(()) }
 }
 
-/// Each nested Txn may use what the Txns around it left of the budget.
+/// A nested Txn may use the part of the budget that its enclosing Txns have left.
 fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), Invalid> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len()) as i64;
     if ops > budget || depth > TXN_DEPTH_MAX {
@@ -135,15 +135,16 @@ fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// The keys that one branch of a Txn writes, to check that no key is put twice, nor put where the same branch
-/// deletes.
+/// The keys that one branch of a Txn writes, to check that no key is put twice, or both put and deleted by the same
+/// branch.
 ///
-/// etcd looks at nested Txns in their order and before the branch's own puts. It also reads the end of a deleted
-/// range as plain bytes, so `\0`, which elsewhere means "everything from here", covers nothing. So some overlaps
-/// pass this check, and apply must cope with a key that changes twice in one revision.
+/// etcd checks nested Txns in order, and before the branch's own puts. It also treats the end of a deleted range as
+/// plain bytes, so `\0`, which elsewhere means "everything from here", covers nothing. So some overlaps pass this
+/// check, and apply must cope with a key that changes twice in one revision.
 ///
-/// A request has room for a hundred thousand operations in nested Txns, and is checked on a thread that serves other
-/// clients, before the client's permissions are. So each operation costs a few lookups, however many there are.
+/// A request can hold a hundred thousand operations in nested Txns. It is validated on a thread that serves other
+/// clients, and before the permission check. So each operation must cost only a few lookups, however many operations
+/// there are.
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
@@ -208,7 +209,8 @@ impl Ranges {
             return;
         }
         loop {
-            // Ranges do not overlap, so the last one that begins up to the end of the new one reaches furthest into it.
+            // Ranges do not overlap, so the last range that begins at or before `end` reaches furthest into the new
+            // range.
             let last = self.0.range::<Bytes, _>(..=&end).next_back();
             let Some((first, last_end)) = last.filter(|(_, last_end)| **last_end >= from) else { break };
             let (first, last_end) = (first.clone(), last_end.clone());
@@ -287,7 +289,8 @@ mod tests {
         assert_eq!(check(vec![delete("a", "\0"), put("b")]), Ok(()));
     }
 
-    /// The puts and the deletes of a branch, by a comparison of each put with each delete. `None` if they overlap.
+    /// Reference implementation that compares each put with each delete. Returns the puts and the deletes of a branch,
+    /// or `None` if they overlap.
     fn one_by_one(ops: &[Op]) -> Option<(BTreeSet<Bytes>, Vec<DeleteRange>)> {
         let (mut puts, mut deletes) = (BTreeSet::new(), Vec::<DeleteRange>::new());
         let is_deleted = |deletes: &[DeleteRange], key: &Bytes| {
@@ -344,7 +347,7 @@ mod tests {
     /// The adapter process is killed if one of its serving threads is busy for ten seconds.
     #[test]
     fn a_txn_with_128_000_operations_is_checked_in_a_moment() {
-        // Nested, because the default limit is 128 operations on the way from the Txn to the innermost one.
+        // Nested, because the default limit is 128 operations along the path from the outer Txn to the innermost one.
         let nested = |mut ops: Vec<Op>| {
             while ops.len() > 40 {
                 ops = ops.chunks(40).map(|part| branches(part.to_vec(), vec![])).collect();

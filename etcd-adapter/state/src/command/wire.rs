@@ -47,7 +47,7 @@ pub fn put_texts(out: &mut Vec<u8>, texts: &[String]) {
     }
 }
 
-/// Reads what the functions above wrote. Byte strings are parts of the one buffer, not copies.
+/// Reads the fields that the functions above write. Byte strings are slices of the input buffer, not copies.
 pub struct FieldReader<B = Bytes> {
     rest: B,
 }
@@ -83,7 +83,7 @@ impl<B: Buf> FieldReader<B> {
             }
             n |= bits << shift;
             if byte & 0x80 == 0 {
-                // Each number has only one valid encoding, so that what is decoded encodes to the same bytes.
+                // Each number has only one valid encoding, so that decoded data encodes to the same bytes again.
                 return if byte == 0 && shift > 0 { Err(Malformed::Number) } else { Ok(n) };
             }
         }

@@ -1,15 +1,13 @@
-//! Applies one entry (the state machine): whether the entry is taken, what each command decides, and what that
-//! changes.
+//! Applies one entry (the state machine): admits or skips the entry, decides each command, and commits its changes.
 //!
 //! `decide` reads the state and changes nothing, and a panic in it becomes the command's result. `commit` changes
 //! the state and decides nothing, because it must not be able to fail. Nothing here depends on which adapter applies
 //! the entry, on what else is in the same batch, or on the time.
 //!
-//! A large entry may take long, so it is applied in steps ([`Application`]), between which the lock of the state can
-//! be released. A decision that may visit many keys needs a read lock only, and many changes are made a part at a
-//! time. The result does not depend on the steps. Between two steps, reads bounded by an earlier revision see
-//! nothing of the entry. The keys of leases have no revision, so [`State::is_whole`] tells whether they can be
-//! shown.
+//! A large entry may take long, so it is applied in steps ([`Application`]), between which the lock of the state can be
+//! released. A decision that may visit many keys needs only a read lock, and a large set of changes is made in batches.
+//! The result does not depend on the steps. Between two steps, reads at an earlier revision see nothing of the entry.
+//! The key lists of leases have no revisions, so readers must check [`State::is_whole`] before they return them.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,11 +23,11 @@ use super::types::{Alarm, Answer, Lease, Refusal, Reply, Revision, Row, ValueLos
 use super::{alarms, auth, compaction, lease};
 use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
 
-/// Maximum number of keys of a lease that is revoked, and of operations of a Txn that is decided, without
-/// [`Step::Decide`], because deciding it is quick.
+/// A lease revocation with at most this many keys, or a Txn without ranges and with at most this many operations, is
+/// quick to decide, so it needs no separate [`Step::Decide`].
 const FEW_KEYS: usize = 100;
 
-/// No restore raises the revision to this one or above, so that there is always one for the next write.
+/// A restore never raises the revision to this value or above, so that later writes cannot run out of revisions.
 const REVISION_END: Revision = 1 << 62;
 
 /// The result of applying one entry.
@@ -39,7 +37,7 @@ pub struct Applied {
     pub producer: Position,
     pub seq: u64,
     pub outcome: Outcome,
-    /// One for each command, if the entry was taken.
+    /// One reply for each command, unless the entry was skipped.
     pub replies: Vec<Reply>,
     /// Rows for the store and events for watchers, in the order of their places.
     pub changes: Vec<Row>,
@@ -73,10 +71,10 @@ pub enum Skipped {
     Misplaced,
 }
 
-/// Applies one entry. Positions must rise; the positions skipped hold no entry.
+/// Applies one entry. Positions must increase, and skipped positions must hold no entry.
 ///
-/// An error means that the store failed during a decision. The state may then be half-way through the entry, so the
-/// process must end.
+/// An error means that the store failed during a decision. The entry may then be partly applied, so the process must
+/// exit.
 pub fn apply(
     state: &mut State,
     position: Position,
@@ -120,7 +118,7 @@ enum Stage {
 pub enum Step {
     /// [`Application::decide`], for which a read lock is enough.
     Decide,
-    /// [`Application::advance`] again. The lock of the state can be released before.
+    /// [`Application::advance`] again. The caller may release the lock of the state first.
     Advance,
     /// [`Application::finish`].
     Finish,
@@ -145,8 +143,7 @@ impl<'a> Application<'a> {
         Application { body, applied, begun: false, next: 0, stage, changes, made: 0, ended: None }
     }
 
-    /// Continues until the entry is done, a decision is due that may visit many keys, or `keys_max` keys are
-    /// changed.
+    /// Continues until the entry is done, the next decision may visit many keys, or `keys_max` keys are changed.
     pub fn advance(&mut self, state: &mut State, values: &dyn Values, keys_max: usize) -> Result<Step, ValueLost> {
         let position = self.applied.position;
         if !std::mem::replace(&mut self.begun, true) {
@@ -463,7 +460,7 @@ fn revoke(id: i64, lease: &Lease, mut draft: Draft<'_>) -> Effect {
     Effect::Revoke { id, changes: draft.into_changes() }
 }
 
-/// Makes the state that of a restored journal.
+/// Resets the state after a restore of the journal.
 fn restore(state: &mut State, generation: u64, revision: Revision, applied: &mut Applied) {
     state.generation = generation;
     if revision > state.revision {
@@ -481,7 +478,7 @@ fn restore(state: &mut State, generation: u64, revision: Revision, applied: &mut
     register(state, change, applied);
 }
 
-/// Changes producers and members, and the sum over them.
+/// Changes producers and members, and updates their part of the state hash.
 fn register(state: &mut State, change: RegistryChange, applied: &mut Applied) {
     let members: Vec<u64> = change.members.iter().map(|(id, _)| *id).collect();
     let producers: Vec<Position> = change.producers.iter().map(|(id, _)| *id).collect();

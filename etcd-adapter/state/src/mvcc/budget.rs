@@ -1,16 +1,15 @@
 //! The work budget of a Txn: admission control by estimated cost.
 //!
-//! An entry of the journal cannot be skipped: every adapter applies it, and again at each replay. A Txn of one
-//! megabyte has room for tens of thousands of comparisons, each of a range of millions of keys, which would take
-//! hours. So the number of keys that a Txn visits is estimated beforehand, and a Txn far beyond any reasonable use
-//! is refused.
+//! An entry of the journal cannot be skipped: every adapter applies it, and again at each replay. A Txn of one megabyte
+//! can hold tens of thousands of comparisons, each over a range of millions of keys, which would take hours. So the
+//! number of keys that a Txn visits is estimated beforehand, and a Txn far beyond any reasonable use is refused.
 //!
-//! The refusal is part of the entry's effect, so it must be the same on every adapter. Therefore the estimate
-//! depends on the state alone: not on where the Txn would have ended early, and not on how much a replica has
-//! forgotten. It must never change except with the level. It costs two lookups for each range, however long the
-//! range is.
+//! The refusal is part of the entry's effect, so it must be the same on every adapter. Therefore the estimate depends
+//! on the state alone: not on where the Txn would have ended early, and not on how many compacted versions a replica
+//! has forgotten. The estimate may change only with a new feature level. It costs two lookups for each range, however
+//! long the range is.
 //!
-//! Other commands need no budget, because the keys that a delete or the end of a lease visits are gone afterwards.
+//! Other commands need no budget, because the keys that a delete or a lease revocation visits are gone afterwards.
 
 use super::key_range::KeyRange;
 use super::state::State;
@@ -19,7 +18,7 @@ use crate::command::{Compare, CompareTarget, DeleteRange, Op, Put, Range, SortOr
 
 /// Maximum number of keys that one Txn may visit: about ten seconds of work.
 const KEYS_MAX: u64 = 100_000_000;
-/// The cost of reading a value, in keys. Each [`VALUE_PIECE_BYTES`] of the value cost one key more.
+/// The cost of reading a value, in visited keys. Each [`VALUE_PIECE_BYTES`] of the value add the cost of one more key.
 const VALUE_KEYS: u64 = 32;
 const VALUE_PIECE_BYTES: u64 = 16;
 

@@ -8,9 +8,9 @@ use super::key_range::KeyRange;
 use super::types::{At, Key, Version};
 use crate::command::{Compare, CompareResult, CompareTarget};
 
-/// A comparison in progress. It goes over the index in steps and requests values between the steps, all of a step at
-/// once, so that a reader does not hold the index lock while it reads values. It requests no value whose size and
-/// digest already decide the comparison.
+/// A comparison in progress. It walks the index in steps. The values that a step needs are requested in one batch after
+/// that step, so that a reader does not hold the index lock while it reads values. A value is not requested if its size
+/// and digest already decide the comparison.
 #[derive(Debug)]
 pub struct Comparison<'a> {
     compare: &'a Compare,

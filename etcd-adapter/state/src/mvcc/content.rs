@@ -11,7 +11,7 @@ use super::index::Index;
 use super::state::State;
 use super::types::{At, Key, Refusal, Revision, Row, Version};
 
-/// A content hash in progress. It goes over the index in steps, and apply may continue between them.
+/// A content hash in progress. It walks the index in steps, and apply may continue between them.
 #[derive(Debug)]
 pub struct ContentHash {
     floor: Revision,
@@ -45,12 +45,12 @@ impl ContentHash {
         self.sum
     }
 
-    /// What one row adds to the sum, computed from the bytes of the row and not from the index.
+    /// The contribution of one row to the sum, computed from the bytes of the row and not from the index.
     pub fn of_row(row: &Row) -> u128 {
         hash::of_version(&row.key, &Version::of(row))
     }
 
-    /// Makes all steps at once.
+    /// Computes the whole hash in one step.
     pub fn of(state: &State) -> u128 {
         let mut hash = ContentHash::new(state);
         hash.step(state.index(), usize::MAX).expect("the index forgets nothing above the compact revision");

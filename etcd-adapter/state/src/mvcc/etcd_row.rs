@@ -29,7 +29,7 @@ pub fn put_value(out: &mut Vec<u8>, row: &Row) {
     put_field_int(out, 6, row.lease);
 }
 
-/// The length of key and value together, without the value being read.
+/// The total length of the encoded key and value, computed without reading the value.
 pub fn length(key: &[u8], version: &Version) -> usize {
     let place = 17 + usize::from(version.is_tombstone());
     let numbers = [version.create, version.at.main, version.version, version.lease];
@@ -55,7 +55,7 @@ fn put_field_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     }
 }
 
-/// The length of a field with a number. Fields that are 0 are left out.
+/// The encoded length of an integer field. Fields that are 0 are omitted.
 fn field_int(n: i64) -> usize {
     if n == 0 { 0 } else { 1 + uint(n as u64) }
 }
@@ -65,7 +65,7 @@ fn field_bytes(length: usize) -> usize {
     if length == 0 { 0 } else { 1 + uint(length as u64) + length }
 }
 
-/// The length of a number: a byte for each seven bits.
+/// The length of a varint: one byte for every seven bits.
 fn uint(n: u64) -> usize {
     (64 - (n | 1).leading_zeros() as usize).div_ceil(7)
 }

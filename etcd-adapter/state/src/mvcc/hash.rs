@@ -1,9 +1,9 @@
 //! The state hash: an order-independent 128-bit checksum over everything that apply decides.
 //!
 //! Each record adds its hash to the sum, and a record that is removed subtracts it. So the sum costs a few additions
-//! for each entry, does not depend on the order of changes, and can be recomputed from a copy. Two adapters at the
-//! same position must have equal sums. State that may differ between replicas is left out: how much each has
-//! forgotten, and what it has flushed. Of a status report, only the part from which apply decides is included.
+//! for each entry, does not depend on the order of changes, and can be recomputed from a copy. Two adapters at the same
+//! position must have equal sums. State that may differ between replicas is left out: how much each has forgotten, and
+//! what it has flushed. Only those fields of a status report that affect apply are included.
 //!
 //! The journal holds these hashes, because adapters append theirs, and each replay is compared with them. So the
 //! hash at an old position must never change:
@@ -29,15 +29,15 @@ use crate::command::AlarmKind;
 pub(super) struct Sums {
     /// Over the live versions.
     pub live: u128,
-    /// Over all events ever.
+    /// Over all events that have ever occurred.
     pub events: u128,
     pub leases: u128,
     /// Over producers and members.
     pub registry: u128,
 }
 
-/// The hash of one version of a key: the same for the change event and for the live version. It never changes, at no
-/// level, because checkpoints are verified with it, and recomputing it for all versions would take seconds.
+/// The hash of one version of a key: the same for the change event and for the live version. No feature level may
+/// change it, because checkpoints are verified with it, and recomputing it for all versions would take seconds.
 pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
     let mut record = [0u8; 192];
     let fields = [
@@ -90,7 +90,7 @@ pub(super) fn of_member(id: u64, member: &Member) -> u128 {
         .hash()
 }
 
-/// The hash of the leader, and of what is remembered of past members and producers.
+/// The hash of the leader, and of the remembered data about past members and producers.
 pub(super) fn of_past(registry: &Registry) -> u128 {
     let record = Record::new(Kind::Past, 0).uint(1, registry.leader.0).uint(5, registry.term);
     let record = record.texts(2, &registry.fenced);

@@ -2,7 +2,7 @@
 //! them.
 //!
 //! It covers the *logical* content, regardless of how much this replica has dropped. If the state is compacted while
-//! rows are added, begin again.
+//! rows are added, the caller must start over.
 //!
 //! One behaviour is not copied. Until it restarts, an etcd member that is asked for a revision at which it was once
 //! compacted answers with the hash from before that compaction, and with the `compact_revision` before it. Here, as
@@ -62,8 +62,9 @@ impl HashKv {
         KvHash { hash: self.crc, revision: self.revision, compact_revision: self.compact_revision }
     }
 
-    /// Whether a row belongs to the hash. Rows above the compact revision all do. Of the others, only those visible
-    /// at `revision` do. If no key is live at `revision`, etcd includes everything that the compaction has left.
+    /// Whether a row belongs to the hash. All rows above the compact revision belong to it. Older rows belong to it
+    /// only if they are visible at `revision`. If no key is live at `revision`, etcd includes every row that the
+    /// compaction has left.
     fn is_kept(&mut self, index: &Index, row: &Row) -> bool {
         if row.at.main > self.compact_revision {
             return true;

@@ -1,11 +1,11 @@
 //! Searches a node of the tree without touching its keys, because each key costs a cache miss.
 //!
-//! The keys of a node mostly share a prefix. The search compares the first eight bytes *after* that prefix, which
-//! are kept side by side as numbers. Only keys that are equal in those bytes are compared themselves, which is
-//! hardly ever more than the key that is found.
+//! The keys of a node mostly share a prefix. The search compares the first eight bytes *after* that prefix, which are
+//! stored as numbers in one array. Only keys that are equal in those bytes are compared in full, and that is usually
+//! just the matching key.
 //!
-//! The first `skip` bytes are common to all keys of the node (more may be). The head of a key is the big-endian
-//! number of the eight bytes after them, padded with zeros, so a smaller key never has a greater head.
+//! All keys of the node share their first `skip` bytes, and possibly more. The head of a key is the big-endian number
+//! formed by its next eight bytes, padded with zeros, so a smaller key never has a greater head.
 
 use std::cmp::Ordering;
 
@@ -59,7 +59,7 @@ impl Heads {
         Err(low)
     }
 
-    /// Updates the heads after a key was inserted at `i`. `at` returns the `len` keys that there are now.
+    /// Updates the heads after a key was inserted at `i`. `at` returns the node's keys, of which there are now `len`.
     pub fn inserted<'a>(&mut self, i: usize, len: usize, at: impl Fn(usize) -> &'a [u8]) {
         let key = at(i);
         let neighbour = at(if i == 0 { len - 1 } else { 0 });
@@ -71,7 +71,7 @@ impl Heads {
         self.heads = (0..len).map(|i| head(at(i), self.skip)).collect();
     }
 
-    /// Updates the heads for the removal of the key at `i`, before or after it.
+    /// Updates the heads for the removal of the key at `i`. May be called before or after the key is removed.
     pub fn removed(&mut self, i: usize) {
         self.heads.remove(i);
     }

@@ -4,10 +4,10 @@
 //! version at or below the revision; the values are then fetched by the places of those versions. Versions are only
 //! added at the end, so a read of an old revision sees the same content throughout, even if it runs in steps.
 //!
-//! Garbage collection forgets what no read at or above a floor can see, in small steps: for each floor, it visits
-//! every *worn* key once. A key is worn while it has more than one version or is deleted. So the cost depends on the
-//! number of keys that changed, and not on the size of the index or the number of versions. A tombstone *at* the
-//! floor is kept until the floor has passed it, because a watch that begins there must report it.
+//! Garbage collection forgets the versions that no read at or above a floor revision can see. It works in small steps,
+//! and for each floor it visits every *worn* key once. A key is worn while it has more than one version or is deleted.
+//! So the cost depends on the number of keys that changed, and not on the size of the index or the number of versions.
+//! A tombstone *at* the floor is kept until the floor has passed it, because a watch that begins there must report it.
 
 use std::collections::VecDeque;
 
@@ -45,7 +45,7 @@ impl Versions {
         !self.older.is_empty() || self.latest.is_tombstone()
     }
 
-    /// The newest at or below `bound`.
+    /// The newest version at or below `bound`.
     fn at(&self, bound: At) -> Option<&Version> {
         if self.latest.at <= bound {
             return Some(&self.latest);
@@ -64,7 +64,7 @@ impl Versions {
     }
 }
 
-/// A change of the number of live keys: a key was created (`born`) or deleted.
+/// A *turn* is a change in the number of live keys: a key was created (`born`) or deleted.
 #[derive(Clone, Debug)]
 struct Turn {
     at: At,
@@ -139,10 +139,10 @@ impl Group {
 /// Maximum number of turns in a group, and the bytes of keys at which a group is full.
 const GROUP_MAX: usize = 1 << 10;
 const GROUP_BYTES_MAX: usize = 1 << 20;
-/// Number of turns to remember. They turn the present count of live keys into that of a recent revision, without a
-/// walk.
+/// Number of turns to remember. With them, the count of live keys at a recent revision is derived from the present
+/// count, without a walk.
 const TURNS_MAX: usize = 1 << 16;
-/// Bytes of keys in turns to remember. Limited too, because some of these keys are gone from the index and only the
+/// Limit on the key bytes of remembered turns. Needed because some of these keys are gone from the index and only the
 /// turns keep them in memory.
 const TURNS_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of groups that [`Index::show`] drops in one call, because readers wait meanwhile. About a
@@ -156,7 +156,7 @@ const VERSION_BYTES: u64 = 64;
 pub struct Index {
     tree: Tree<Versions>,
     bytes: u64,
-    /// The place of the newest version. At any bound from there on, exactly the present live keys are live.
+    /// The place of the newest version. A read at this bound or later sees exactly the keys that are live now.
     newest: At,
     turns: VecDeque<Group>,
     /// Number of turns in all groups, and the bytes of their keys.
@@ -185,7 +185,7 @@ impl Index {
         self.tree.live().versions
     }
 
-    /// The logical size of everything known.
+    /// The logical size of all versions in the index, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -195,7 +195,7 @@ impl Index {
         self.tree.get(key).map(|(_, versions)| &versions.latest)
     }
 
-    /// A live key, as the index owns it, with its version.
+    /// The index's own copy of a live key, and its version.
     pub fn live_version(&self, key: &[u8]) -> Option<(&Key, &Version)> {
         let (key, versions) = self.tree.get(key)?;
         versions.is_live().then_some((key, &versions.latest))
@@ -211,8 +211,9 @@ impl Index {
         self.at(key, at).is_some_and(|version| version.at == at)
     }
 
-    /// Appends the places up to `floor` of all known versions of the next `keys_max` keys. Returns the key to go on
-    /// with. Rows of `log` at other places may be dropped, tombstones last: see `replica/store` of the adapter.
+    /// For the next `keys_max` keys, appends the places of all known versions at or below `floor`. Returns the key at
+    /// which to continue. The store may drop rows of `log` at other places up to `floor`, tombstones last: see
+    /// `replica/store` of the adapter.
     pub fn known(&self, from: &[u8], floor: Revision, keys_max: usize, places: &mut Vec<At>) -> Option<Key> {
         let mut left = keys_max;
         let mut next = None;
@@ -229,9 +230,9 @@ impl Index {
         next
     }
 
-    /// Calls `see` with the versions of the next `keys_max` keys that a read or a watch at or above `floor` can see,
-    /// up to `bound`. Returns the key to go on with. The result does not depend on what was forgotten, as long as
-    /// that was not above `floor`.
+    /// For the next `keys_max` keys, calls `see` with each version up to `bound` that a read or a watch at or above
+    /// `floor` can see. Returns the key at which to continue. Garbage collection does not affect the result, as long as
+    /// its floor was not above `floor`.
     pub fn content(
         &self,
         from: &[u8],
@@ -290,9 +291,8 @@ impl Index {
     }
 
     /// Calls `see` with the keys that were live at `bound`, in order, beginning at `from` if it is given. Stops when
-    /// `see` returns `false` or after `steps` keys. Returns the key to go on with, or `None` at the end of the range
-    /// or when `see` stopped the walk. Deleted keys count as steps too, unless everything at `bound` is as it is
-    /// now.
+    /// `see` returns `false` or after `steps` keys. Returns the key at which to continue, or `None` at the end of the
+    /// range or when `see` stopped the walk. Deleted keys count as steps too, unless nothing has changed since `bound`.
     pub fn walk(
         &self,
         range: &KeyRange,
@@ -415,16 +415,15 @@ impl Index {
         }
     }
 
-    /// Marks the end of a restore: counts before `revision` need a walk, because a restore leaves out what was
-    /// forgotten.
+    /// Marks the end of a restore. Counts before `revision` need a walk, because a restore omits forgotten versions.
     pub(super) fn settle(&mut self, revision: Revision) {
         self.turns.clear();
         (self.turns_len, self.turns_bytes) = (0, 0);
         self.turns_after = At::end_of(revision);
     }
 
-    /// Forgets what no read at or above `floor` can see, visiting at most `steps` keys. Returns how many keys it
-    /// visited.
+    /// Forgets the versions that no read at or above `floor` can see, visiting at most `steps` keys. Returns how many
+    /// keys it visited.
     pub(super) fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         if floor != self.floor {
             // Keys that become worn from now on have nothing to forget at this floor.
@@ -438,13 +437,13 @@ impl Index {
         }
         self.unseen -= visited;
         if self.worn.len() < self.worn.capacity() / 8 {
-            // After a deletion of millions of keys, for instance.
+            // Release the capacity that a large change, such as a deletion of millions of keys, has left behind.
             self.worn.shrink_to(2 * self.worn.len());
         }
         visited
     }
 
-    /// The last floor: versions that no read at or above it can see may be forgotten.
+    /// The last floor. Versions may be forgotten if no read at or above the floor can see them.
     pub(super) fn floor(&self) -> Revision {
         self.floor
     }
@@ -517,7 +516,7 @@ mod tests {
         }
     }
 
-    /// One key's life, and what is left of it after each compaction.
+    /// The history of one key, and the versions that remain after each compaction.
     #[test]
     fn a_compaction_keeps_what_reads_at_its_revision_see() {
         let life = || {
@@ -635,8 +634,8 @@ mod tests {
         assert_eq!(index.count_at(&all(), At::end_of(299)), Some(index.live()));
     }
 
-    /// This happens while a very large deletion is applied or written. Otherwise, every page would walk over all
-    /// keys.
+    /// Readers are behind the index while a very large deletion is applied or written. Without the turns, every page of
+    /// a list would then walk over all keys.
     #[test]
     fn counts_before_a_change_that_is_not_shown_take_no_walk() {
         const KEYS: i64 = 3 * TURNS_MAX as i64;

@@ -11,16 +11,16 @@ pub struct KeyRange {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum To {
-    /// The one key.
+    /// Only the key `from`.
     Itself,
-    /// Up to this key, without it.
+    /// Up to this key, exclusive.
     Before(Bytes),
     Unbounded,
 }
 
 impl KeyRange {
-    /// An empty `range_end` means the one key; a single zero byte means everything from `key` on; an
-    /// end at or below the key means nothing.
+    /// An empty `range_end` means only `key`. A single zero byte means everything from `key` on. An end at or below
+    /// `key` gives an empty range.
     pub fn new(key: Bytes, range_end: Bytes) -> KeyRange {
         let to = match &range_end[..] {
             b"" => To::Itself,
@@ -43,7 +43,7 @@ impl KeyRange {
         key >= &self.from[..] && self.reaches(key)
     }
 
-    /// Whether no key between these two, both included, is in the range.
+    /// Whether the range contains no key from `least` to `greatest`, inclusive.
     pub(super) fn misses(&self, least: &[u8], greatest: &[u8]) -> bool {
         let begins_later = match &self.to {
             To::Itself => least > &self.from[..],

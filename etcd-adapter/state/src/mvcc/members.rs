@@ -2,18 +2,18 @@
 //!
 //! A **producer** is one member from one `Hello` to the next. An adapter sends a `Hello` at each start, after an outage
 //! of the journal, and after a refusal for lack of space. The id of a producer is the position of its `Hello`. Apply
-//! takes exactly the entry `last + 1` of a live producer and skips everything else (`admit` in `apply.rs`), so an entry
+//! accepts only the entry `last + 1` of a live producer and skips everything else (`admit` in `apply.rs`), so an entry
 //! that is sent twice or delayed takes effect at most once. A `Hello` is a compare-and-set on the current producer of
 //! its name: it ends the previous producer on all adapters at the same position.
 //!
-//! A **member** is a line of MemberList. There is one for each name that a producer had, and one for each member that
-//! an operator added. As in etcd, it stays when its process ends, until it is removed. A `Hello` with the URLs of an
-//! added member that was never started adopts that member and keeps its id. The name of a removed member is fenced
-//! until the member is added again.
+//! A **member** is an item of MemberList. There is one member for each name that a producer has had, and one for each
+//! member that an operator added. As in etcd, a member remains after its process exits, until it is removed. A `Hello`
+//! with the URLs of an added member that was never started adopts that member and keeps its id. The name of a removed
+//! member is fenced until the member is added again.
 //!
-//! The **leader** is the producer that does what exactly one adapter has to do. It leads until its producer ends or
-//! another one is chosen. Each change of the leader begins a new **term**. A command that chooses a leader names the
-//! term that it is to end, so that of several adapters that notice a silent leader only the first one takes its place.
+//! The **leader** is the producer that does the work which exactly one adapter must do. It leads until it ends or
+//! another producer is chosen. Each change of the leader begins a new **term**. A command that chooses a leader names
+//! the term that it ends. So if several adapters notice a silent leader, only the first of them replaces it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,13 +29,13 @@ use crate::command::{Hello, StatusReport};
 pub struct Producer {
     pub member: u64,
     pub nonce: u64,
-    /// The sequence number of the last entry taken from it; 0 if there was none.
+    /// The sequence number of the last entry accepted from this producer; 0 if there was none.
     pub last_seq: u64,
     /// The position of that entry, or of the `Hello` if there was none.
     pub last_entry: Position,
-    /// The highest feature level that it has announced.
+    /// The highest feature level that this producer has announced.
     pub level: u32,
-    /// The last status report taken from it.
+    /// The last status report accepted from this producer.
     pub status_report: Option<StatusReport>,
 }
 
@@ -43,8 +43,8 @@ pub struct Producer {
 /// current producer only.
 const NONCES_MAX: usize = 256;
 
-/// Maximum number of members to remember that have no live producer and that no operator added. Adapters whose names
-/// change at each start would otherwise fill the list.
+/// Limit on stopped members, which have no live producer and were not added by an operator. Adapters whose names change
+/// at each start would otherwise fill the list.
 const STOPPED_MAX: usize = 100;
 
 /// Producers, members, and what must be remembered of removed members and past producers.
@@ -58,11 +58,11 @@ pub(super) struct Registry {
     pub nonces: BTreeMap<Position, u64>,
     /// The producer that leads; [`Position::NONE`] if none does.
     pub leader: Position,
-    /// How often another producer has begun to lead.
+    /// The number of leader changes.
     pub term: u64,
 }
 
-/// The changes that a command makes here: whole records, put or removed.
+/// The changes that a command makes to the registry. Records are put or removed as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RegistryChange {
     pub members: Vec<(u64, Option<Member>)>,
@@ -108,13 +108,13 @@ impl Registry {
         self.term += u64::from(self.leader != before && self.leader != Position::NONE);
     }
 
-    /// Whether this producer is live, and no learner's.
+    /// Whether this producer is live, and its member is not a learner.
     fn may_lead(&self, producer: Position) -> bool {
         let member = self.producers.get(&producer).and_then(|record| self.members.get(&record.member));
         member.is_some_and(|member| !member.learner)
     }
 
-    /// The producer that leads next: the oldest one that may, except for the leader.
+    /// The producer that leads next: the oldest eligible producer other than the leader.
     pub fn successor(&self) -> Position {
         let mut others = self.producers.keys().copied().filter(|producer| *producer != self.leader);
         others.find(|producer| self.may_lead(*producer)).unwrap_or(Position::NONE)
@@ -184,7 +184,7 @@ impl Registry {
         Ok((Answer::Hello { member: id }, change))
     }
 
-    /// Ends a producer if `last_entry` is still its last one, or if it says so itself.
+    /// Ends a producer if `last_entry` is still its last entry, or if the producer itself sent the command.
     pub fn gone(&self, producer: Position, last_entry: Position, sender: Position) -> (Answer, RegistryChange) {
         let mut change = RegistryChange::default();
         let record = self.producers.get(&producer).filter(|p| p.last_entry == last_entry || sender == producer);
@@ -224,7 +224,7 @@ impl Registry {
         Ok(self.with_list(Some(member.clone()), vec![(member.id, Some(member))]))
     }
 
-    /// A learner can be promoted once its last status report said that it is ready.
+    /// A learner can be promoted once its last status report shows that it is ready.
     pub fn promote(&self, id: u64) -> Decision {
         let member = self.members.get(&id).ok_or(Refusal::MemberNotFound)?;
         if !member.learner {
@@ -271,7 +271,7 @@ impl Registry {
 
     /// Whether any member has one of these peer URLs, apart from the member `except`.
     fn has_url_of(&self, urls: &[String], except: Option<u64>) -> bool {
-        // A set, because clients choose how long both lists are, and an entry is applied however long that takes.
+        // Use a set, because clients control the length of both lists, and apply cannot time out.
         let urls: BTreeSet<&String> = urls.iter().collect();
         let others = self.members.values().filter(|member| Some(member.id) != except);
         others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url))

@@ -34,8 +34,8 @@ impl State {
         }
     }
 
-    /// Makes this the state of another journal after its entry at `position`. Members, producers and logins are
-    /// dropped, and leases count as renewed there.
+    /// Moves this state to another journal, as the state after that journal's entry at `position`. Members, producers
+    /// and logins are dropped, and leases count as renewed at `position`.
     pub fn move_to(&mut self, cluster: u64, position: Position) {
         (self.cluster, self.applied, self.registry) = (cluster, position.next(), Registry::default());
         self.leases.values_mut().for_each(|lease| lease.renewed_at = position);
@@ -55,7 +55,7 @@ fn scalars(state: &State) -> Vec<u8> {
     put_uint(&mut out, state.cluster);
     put_uint(&mut out, state.applied.0);
     out.extend_from_slice(&state.sums.events.to_be_bytes());
-    // Detects a copy whose rows and records do not belong together.
+    // The state hash lets a restore detect a copy whose rows and records do not belong together.
     out.extend_from_slice(&state.hash().to_be_bytes());
     put_int(&mut out, state.revision);
     put_int(&mut out, state.compact_revision);
@@ -155,7 +155,7 @@ impl Version {
     }
 }
 
-/// What a state has beside its rows, if it was read from an etcd database file.
+/// The parts of a state other than its rows, as read from an etcd database file.
 #[derive(Clone, Debug)]
 pub struct Imported {
     pub revision: Revision,
@@ -170,7 +170,7 @@ pub struct Imported {
 /// The state hash that the rebuilt state must have.
 #[derive(Debug)]
 enum ExpectedHash {
-    /// It is in the record of scalars, which is missing so far.
+    /// The hash is in the scalars record, which has not been added yet.
     Unknown,
     Hash(u128),
     /// The state was never hashed before.
@@ -190,7 +190,7 @@ impl Restore {
         Restore { state: State::new(0), expected: ExpectedHash::Unknown }
     }
 
-    /// Begins a state that has no records yet. Its rows are still to be added. It has no members.
+    /// Begins an imported state, which has no records and no members. The caller adds its rows next.
     pub fn import(imported: Imported) -> Restore {
         let mut state = State::new(0);
         (state.revision, state.compact_revision) = (imported.revision, imported.compact_revision);
@@ -201,7 +201,7 @@ impl Restore {
         Restore { state, expected: ExpectedHash::Any }
     }
 
-    /// The state without its keys, as the records alone tell it.
+    /// The state without its keys, built from the records alone.
     pub fn without_rows(mut self) -> State {
         self.state.sum_records();
         self.state
@@ -227,8 +227,8 @@ impl Restore {
         self.state.revision
     }
 
-    /// Adds the next row. Rows that were superseded before the last compaction may be missing, but not the
-    /// tombstones that hide rows which are still there.
+    /// Adds the next row. Rows that were superseded before the last compaction may be missing. A tombstone must not be
+    /// missing if a row that it hides is still present.
     pub fn row(&mut self, row: &Row) -> Result<(), Unusable> {
         if row.at.main > self.state.revision {
             return Err(Unusable::Row(row.at));
@@ -241,7 +241,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Rebuilds what has no record, and checks the state hash.
+    /// Rebuilds the parts of the state that have no record, and checks the state hash.
     pub fn finish(mut self) -> Result<State, Unusable> {
         let state = &mut self.state;
         state.index.forget(state.compact_revision, usize::MAX);

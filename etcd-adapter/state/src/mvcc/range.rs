@@ -1,8 +1,8 @@
 //! Range reads: which keys, in which order, how many.
 //!
-//! A scan goes over the index in steps, so that the caller can release the index lock between them; the versions
-//! visible at a bound do not change. The reader checks that its revision was readable before the first step and
-//! after the last value was fetched ([`super::State::readable`]).
+//! A scan walks the index in steps, so that the caller can release the index lock between them; the versions visible at
+//! a bound do not change. The reader checks that its revision is readable twice: before the first step, and after the
+//! last value was fetched ([`super::State::readable`]).
 //!
 //! etcd applies the limit before it sorts if no order was requested, and after it sorts if an order or a filter was
 //! given. `count` ignores both the limit and the filters.
@@ -53,7 +53,7 @@ impl RangeScan {
         RangeScan { request, range, bound, count: None, next: None, started: false, walked: 0, found: Vec::new() }
     }
 
-    /// Sets the exact number of keys, if the caller knows it. The walk can then end with the page.
+    /// Sets the exact number of keys, if the caller knows it. The walk can then stop at the limit.
     pub fn with_count(mut self, count: u64) -> RangeScan {
         self.count = Some(count);
         self
@@ -68,7 +68,7 @@ impl RangeScan {
                 && !self.request.count_only
                 && !self.request.has_filters()
             {
-                // All at once, so that `found_bytes` is known from the first step on.
+                // Reserve the whole capacity now, so that `found_bytes` is known from the first step on.
                 self.found.reserve_exact(self.enough().min(count as usize));
             }
         }
@@ -83,7 +83,7 @@ impl RangeScan {
             if !request.count_only && found.len() < enough && passes(request, version) {
                 found.push(Found { key: key.clone(), version: *version });
             }
-            // If the count is not known, the walk goes on to count the keys.
+            // If the count is not known, the walk continues in order to count the keys.
             !(counted && found.len() >= enough)
         };
         self.next = index.walk(&self.range, self.bound, self.next.as_ref(), steps, &mut see);
@@ -147,7 +147,7 @@ impl RangeScan {
         Ok(Selection { found, more, count })
     }
 
-    /// Takes all steps at once.
+    /// Runs all steps at once.
     pub fn run(mut self, index: &Index, values: &dyn Values) -> Result<Selection, ValueLost> {
         while !self.step(index, usize::MAX) {}
         self.finish(values)
@@ -176,8 +176,7 @@ fn passes(request: &Range, version: &Version) -> bool {
         && within(version.create, request.create_revision_min, request.create_revision_max)
 }
 
-/// Equal items stay in the order of their keys, in either direction, because etcd answers like this as long as there
-/// are few.
+/// A stable sort: equal items stay in key order in both directions, because etcd does the same for small results.
 fn sort_by<T, K: Ord>(found: &mut [T], descends: bool, by: impl Fn(&T) -> K) {
     if descends { found.sort_by_key(|one| std::cmp::Reverse(by(one))) } else { found.sort_by_key(by) }
 }

@@ -67,7 +67,7 @@ impl State {
         self.applied
     }
 
-    /// Moves on to `next`. No position below it may hold an entry that was not applied.
+    /// Advances the applied position to `next`. All entries below `next` must have been applied.
     pub fn advance(&mut self, next: Position) {
         assert!(next >= self.applied, "apply goes forward: {next} after {}", self.applied);
         self.applied = next;
@@ -104,7 +104,7 @@ impl State {
     }
 
     /// The level to which the level in force can be raised, because all live producers have announced it. `None` if
-    /// that is no higher.
+    /// that level is not above the level in force.
     pub fn next_level(&self) -> Option<u32> {
         let announced = self.registry.producers.values().map(|producer| producer.level).min();
         announced.filter(|level| *level > self.level)
@@ -217,10 +217,10 @@ impl State {
         self.hash().wrapping_sub(self.sums.live)
     }
 
-    /// Lets the index forget, in at most `steps` steps, what no read at or above `floor` can see. Returns how many
-    /// steps were taken: fewer than `steps` when nothing is left to do.
+    /// Lets the index forget the versions that no read at or above `floor` can see, in at most `steps` steps. Returns
+    /// how many steps were taken: fewer than `steps` when nothing is left to do.
     ///
-    /// `floor` must be the lowest of the compact revision in the last *flushed* meta and the revisions that are
+    /// `floor` must be the minimum of the compact revision in the last *flushed* meta record and all revisions that are
     /// still being read.
     pub fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         let floor = floor.min(self.compact_revision);

@@ -1,6 +1,6 @@
-//! An ordered map that can count: a B+ tree (order statistics) whose inner nodes store how many *live* values are
-//! below each child, and how long they are. So counting the live keys of a range costs two descents, however long
-//! the range is.
+//! An ordered map that can count: a B+ tree (order statistics) whose inner nodes store the number and the total size of
+//! the *live* values below each child. So counting the live keys of a range costs two descents, however long the range
+//! is.
 //!
 //! A search compares as few whole keys as possible: see [`super::heads`].
 //!
@@ -13,7 +13,7 @@ use std::ops::{Add, Sub};
 use super::heads::Heads;
 use super::types::Key;
 
-/// Number of live values, and their total length in bytes; number of versions, also of values that are not live.
+/// The number of live values, their total length in bytes, and the number of versions of all values, live or not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Live {
     pub keys: u64,
@@ -370,7 +370,7 @@ mod tests {
         depths[0] + 1
     }
 
-    /// A generator small enough to read: the same numbers every time.
+    /// A minimal deterministic random number generator.
     fn numbers(mut seed: u64) -> impl FnMut(u64) -> u64 {
         move |below| {
             seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -378,7 +378,7 @@ mod tests {
         }
     }
 
-    /// Names with long common beginnings, and some that are the beginning of others.
+    /// Names with long common prefixes. Some names are prefixes of others.
     fn name(n: u64) -> Vec<u8> {
         match n % 4 {
             0 => format!("/registry/pods/{:05}", n * 7919 % 100_003),

@@ -64,7 +64,7 @@ impl<'a> Draft<'a> {
         self.changes
     }
 
-    /// The revision after what is drafted so far.
+    /// The revision after the changes drafted so far.
     pub fn revision(&self) -> Revision {
         if self.changes.is_empty() { self.state.revision } else { self.main() }
     }
@@ -144,8 +144,8 @@ impl<'a> Draft<'a> {
             true
         });
         if !self.drafted.is_empty() {
-            // Begin at the start of the range, because a Txn may have changed millions of keys, and have many
-            // deletes.
+            // Look only at the drafted keys in the range, because a Txn may have changed millions of keys and contain
+            // many deletes.
             let from = (Bound::Included(&range.from()[..]), Bound::Unbounded);
             let drafted = self.drafted.range::<[u8], _>(from).take_while(|(key, _)| range.contains(key));
             let rows = drafted.map(|(_, i)| &self.changes[*i]).filter(|row| !row.is_tombstone());
@@ -182,7 +182,7 @@ impl<'a> Draft<'a> {
         Ok(old.map(|old| old.at).filter(|_| put.prev_kv))
     }
 
-    /// A key in memory of its own, shared with the draft if the draft holds it (as a tombstone).
+    /// An owned copy of a key. If the draft already holds the key (as a tombstone), that allocation is shared.
     fn own_key(&self, key: &Bytes) -> Key {
         match self.drafted.get_key_value(&key[..]) {
             Some((key, _)) => key.clone(),

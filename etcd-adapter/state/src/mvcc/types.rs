@@ -23,12 +23,12 @@ pub struct At {
 }
 
 impl At {
-    /// The place after all changes of a revision: the bound of a read at it.
+    /// The place after all changes of a revision: the bound of a read at that revision.
     pub fn end_of(revision: Revision) -> At {
         At { main: revision, sub: u32::MAX }
     }
 
-    /// The first place of a revision: where a watch from it begins.
+    /// The first place of a revision: where a watch from that revision begins.
     pub fn start_of(revision: Revision) -> At {
         At { main: revision, sub: 0 }
     }
@@ -63,7 +63,7 @@ impl Version {
 pub struct Row {
     pub at: At,
     pub key: Key,
-    /// Empty in a tombstone, and so are the fields below.
+    /// Empty in a tombstone, in which the fields below are 0.
     pub value: Bytes,
     pub create: Revision,
     /// 0 in a tombstone.
@@ -77,7 +77,7 @@ impl Row {
     }
 }
 
-/// A borrowed row, as it lies in the store.
+/// A row that borrows its bytes from the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowRef<'a> {
     pub key: &'a [u8],
@@ -109,8 +109,8 @@ impl fmt::Debug for Row {
     }
 }
 
-/// Reads values by their place: the part of the store that deciding a command may need, for a comparison of values
-/// or a put that keeps the value. It must hold every version that the index knows, staged or written.
+/// Reads values by their place. Deciding a command needs this for a comparison of values, and for a put that keeps the
+/// old value. An implementation must hold every version that the index knows, whether staged or written.
 pub trait Values {
     /// The values at these places, in this order.
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost>;
@@ -122,8 +122,8 @@ pub trait Values {
     }
 }
 
-/// The store could not return a value that the index knows. This must never become a command's result: the process
-/// must end.
+/// The store could not return a value that the index knows. This must never become a command's result: the process must
+/// exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value at {at} cannot be read: {why}")]
 pub struct ValueLost {
@@ -142,12 +142,12 @@ pub struct Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Put {
-        /// The version before, if `prev_kv` was asked and there was one.
+        /// The previous version, if `prev_kv` was set and the key existed.
         prev: Option<At>,
     },
     DeleteRange {
         deleted: i64,
-        /// In the order of keys; empty unless `prev_kv` was asked.
+        /// In key order; empty unless `prev_kv` was set.
         prev: Vec<At>,
     },
     Txn(TxnAnswer),
@@ -191,7 +191,7 @@ pub enum Answer {
     Restored {
         first: bool,
     },
-    /// Users, roles or logins are as the command said.
+    /// The change of users, roles or logins succeeded.
     Auth,
     Noted,
 }
@@ -205,7 +205,7 @@ pub struct TxnAnswer {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpAnswer {
-    /// For the header of this part of the response. A nested Txn's is empty in etcd.
+    /// The revision for the header of this part of the response. In etcd, the header of a nested Txn is empty.
     pub revision: Revision,
     pub result: OpResult,
 }
@@ -258,7 +258,7 @@ pub enum Refusal {
     TooManyLearners,
     #[error("bad leader transferee")]
     BadTransferee,
-    /// Another member leads since the command was proposed.
+    /// The leader has changed since the command was proposed.
     #[error("not leader")]
     NotLeader,
     #[error("cluster has a downgrade job in progress")]
@@ -282,8 +282,8 @@ pub enum Refusal {
     Panicked(String),
 }
 
-/// Why users and roles cannot be changed, or what a caller may not do. The texts, after etcd's prefix, are part of its
-/// API.
+/// Why a change of users and roles is refused, or why a caller is not permitted. The texts, after etcd's prefix, are
+/// part of its API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthRefusal {
     #[error("root user does not exist")]
@@ -334,7 +334,7 @@ pub struct Lease {
     pub keys: BTreeSet<Key>,
 }
 
-/// One line of MemberList.
+/// One item of MemberList.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub id: u64,
@@ -343,7 +343,7 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
     pub learner: bool,
-    /// Added by an operator: it is never forgotten.
+    /// Whether an operator added the member. Such a member is never removed automatically.
     pub added: bool,
     /// Its current producer, if one is live.
     pub producer: Option<Position>,

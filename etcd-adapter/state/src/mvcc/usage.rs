@@ -9,19 +9,19 @@ use super::index::Index;
 use super::key_range::{KeyRange, To};
 use super::tree::Live;
 
-/// Parts that are told apart. Keys that are no paths would have very many.
+/// Maximum number of parts that are listed separately. Keys that are not paths could produce very many.
 const PARTS_MAX: usize = 1000;
 
 /// The keys that begin with one part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// Ends with a `/`. For the keys that have no further `/`, those beyond the thousandth part, and deleted ones of a part
-    /// without live keys, this is the prefix that was asked for.
+    /// Ends with a `/`. One item has the requested prefix here instead. It sums up the keys without a further `/`, the
+    /// keys beyond the thousandth part, and the deleted keys of parts without live keys.
     pub part: Bytes,
     /// Live keys, and the bytes of their newest values.
     pub keys: u64,
     pub bytes: u64,
-    /// Versions that are not compacted, also of deleted keys.
+    /// Versions that are not compacted, including those of deleted keys.
     pub versions: u64,
 }
 
@@ -31,7 +31,7 @@ impl Usage {
     }
 }
 
-/// The beginning of a key up to its `count`-th `/`, or the last one before that. A `/` at the very beginning does not count.
+/// The prefix of a key up to its `count`-th `/`, or up to its last `/` if it has fewer. A leading `/` does not count.
 pub fn leading_parts(key: &[u8], count: usize) -> &[u8] {
     let slashes = key.iter().enumerate().skip(1).filter(|(_, byte)| **byte == b'/');
     let end = slashes.take(count).last().map_or(0, |(i, _)| i + 1);

@@ -27,7 +27,7 @@ mod tag {
     pub const RAISE_LEVEL: u8 = 17;
     pub const DOWNGRADE: u8 = 18;
     pub const RESTORED: u8 = 19;
-    // 20..=32 are those of `auth`. Reserved: 33..=47 for others.
+    // Tags 20..=32 belong to `auth`. Tags 33..=47 are reserved for future commands.
     pub const OP_RANGE: u8 = 48;
     pub const OP_EMPTY: u8 = 49;
     // Tags of notes (`NOTES`) in use: 64 for a checkpoint's position, 65 for its content hash.

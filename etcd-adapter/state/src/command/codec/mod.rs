@@ -7,14 +7,14 @@
 //! caller  = 128, user, revision of users and roles
 //! ```
 //!
-//! Numbers are variable-length (signed ones zig-zagged), strings and lists are counted.
+//! Numbers are varints (signed ones are zig-zag encoded). Strings and lists are prefixed with their length.
 //!
 //! Tags from 64 to 127 are notes. Their length comes first, so that an adapter that does not know a note can skip it. A
 //! known note may also grow: an older program ignores what follows the fields that it knows.
 //!
-//! Commands of clients have a caller ([`Caller`]). What an adapter says by itself has none.
+//! Commands of clients have a caller ([`Caller`]). Commands that an adapter proposes by itself have none.
 //!
-//! Decoding never panics, whatever the bytes, and what it accepts encodes to the same bytes again.
+//! Decoding never panics, whatever the input, and every accepted entry encodes to the same bytes again.
 
 mod auth;
 mod commands;
@@ -39,7 +39,7 @@ const COMMANDS_MAX: usize = 1 << 16;
 
 const FORMAT: u8 = 1;
 const FLAG_REPORT: u8 = 1;
-/// Stands before the caller of a command. No command has this tag.
+/// The tag that precedes the caller of a command. No command has this tag.
 const CALLER: u8 = 128;
 
 /// Why an entry could not be decoded.
@@ -48,7 +48,7 @@ pub enum DecodeError {
     /// A newer version wrote the entry. Apply stops before it and keeps its position.
     #[error("the entry needs level {level}, and this program understands level {LEVEL}")]
     AboveLevel { level: u32 },
-    /// No adapter wrote the entry. Every adapter skips it.
+    /// No adapter can have written these bytes. Every adapter skips the entry.
     #[error("the entry is malformed: {0}")]
     Malformed(#[from] Malformed),
 }

@@ -153,21 +153,22 @@ impl Auth {
         self.roles.get(name).ok_or(AuthRefusal::RoleNotFound)
     }
 
-    /// The end of all logins of a user.
+    /// The changes that remove all logins of a user.
     fn logins_of(&self, user: &str) -> Vec<(u128, Option<Token>)> {
         self.tokens.iter().filter(|(_, token)| token.user == user).map(|(digest, _)| (*digest, None)).collect()
     }
 }
 
-/// Whether a permission is for a range that can have keys.
+/// Whether the range of a permission can contain any key.
 fn is_range(Permission { key, range_end, .. }: &Permission) -> bool {
     !key.is_empty() && (range_end.is_empty() || key < range_end || range_end[..] == [0])
 }
 
 /// Adds a permission, in place of an earlier one for the same range.
 ///
-/// etcd overlooks the earlier one if the role has another permission for the same first key, and then both count. Here
-/// less is granted in that case: a permission to write that an operator replaces by one to read is gone.
+/// etcd misses the earlier permission if the role has another one with the same first key, and then keeps both. This
+/// function grants less in that case: when an operator replaces a write permission by a read permission, the write
+/// permission is gone.
 fn with(mut permissions: Vec<Permission>, new: &Permission) -> Vec<Permission> {
     if let Some(old) = permissions.iter_mut().find(|old| old.key == new.key && old.range_end == new.range_end) {
         old.access = new.access;

@@ -8,13 +8,13 @@ use crate::command::{Caller, Command, DeleteRange, Op, Put, Txn};
 use crate::mvcc::{Key, Refusal, State, alarms};
 
 impl Auth {
-    /// Checks that the client said who it is.
+    /// Checks that the client is authenticated.
     pub fn check_known(&self, caller: &Caller) -> Result<(), AuthRefusal> {
         if self.enabled && caller.revision == 0 { Err(AuthRefusal::UserEmpty) } else { Ok(()) }
     }
 
-    /// Checks that the caller has the role `root`. As in etcd, a caller that was identified at an earlier revision may
-    /// still have it.
+    /// Checks that the caller has the role `root`. As in etcd, this check also accepts a caller that was identified at
+    /// an earlier auth revision.
     pub fn check_root(&self, caller: &Caller) -> Result<(), AuthRefusal> {
         if !self.enabled {
             return Ok(());
@@ -26,12 +26,12 @@ impl Auth {
         if user.is_root() { Ok(()) } else { Err(AuthRefusal::PermissionDenied) }
     }
 
-    /// Checks that the caller may see a user: itself, or any if it is root.
+    /// Checks that the caller may see a user. A caller may see itself, and root may see every user.
     pub fn check_user(&self, caller: &Caller, name: &str) -> Result<(), AuthRefusal> {
         self.check_root(caller).or_else(|refusal| if caller.user == name { Ok(()) } else { Err(refusal) })
     }
 
-    /// Checks that the caller may see a role: one of its own, or any if it is root.
+    /// Checks that the caller may see a role. A caller may see its own roles, and root may see every role.
     pub fn check_role(&self, caller: &Caller, name: &str) -> Result<(), AuthRefusal> {
         let has = || self.users.get(&caller.user).is_some_and(|user| user.roles.contains(name));
         self.check_root(caller).or_else(|refusal| if has() { Ok(()) } else { Err(refusal) })
@@ -88,7 +88,7 @@ impl Auth {
 }
 
 impl State {
-    /// Checks what can refuse a command whatever it would decide: raised alarms, and the permissions of its caller.
+    /// Runs the checks that do not depend on the command's result: raised alarms, and the permissions of its caller.
     /// Apply calls this. Proposers do, too, so that a client without permission cannot fill the journal.
     pub fn check_command(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Refusal> {
         alarms::check(&self.alarms, command)?;
@@ -112,8 +112,8 @@ impl State {
         }
     }
 
-    /// Checks all operations of a Txn, those of both branches and of nested Txns: which of them run must not tell
-    /// anything about keys that the caller may not read.
+    /// Checks all operations of a Txn, in both branches and in nested Txns, because the choice of branch must not
+    /// reveal anything about keys that the caller may not read.
     pub fn check_txn(&self, caller: &Caller, txn: &Txn) -> Result<(), AuthRefusal> {
         txn.compare.iter().try_for_each(|one| self.auth.check_read(caller, &one.key, &one.range_end))?;
         txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {

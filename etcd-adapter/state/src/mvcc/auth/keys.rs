@@ -1,7 +1,8 @@
 //! Sets of keys, to decide whether permissions cover a range.
 //!
-//! Permissions count together, as in etcd: a range may be covered by several of them, also of different roles. Each
-//! role has its ranges merged, so a check takes a few lookups for each role, however many permissions it has.
+//! Permissions combine, as in etcd: several of them may cover a range together, even if they belong to different roles.
+//! The ranges of each role are merged, so a check takes a few lookups for each role, however many permissions the role
+//! has.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -36,7 +37,7 @@ impl KeySet {
         KeySet(merged)
     }
 
-    /// The end of the range that has this key.
+    /// The end of the range that contains this key.
     fn end_after(&self, key: &[u8]) -> Option<&End> {
         let (_, end) = self.0[..self.0.partition_point(|(from, _)| from[..] <= *key)].last()?;
         end.as_ref().is_none_or(|end| *key < end[..]).then_some(end)
@@ -59,13 +60,13 @@ fn is_further(end: &End, than: &End) -> bool {
     }
 }
 
-/// The furthest end of the ranges that have this key.
+/// The furthest end of the ranges that contain this key.
 fn furthest<'a>(sets: &[&'a KeySet], key: &[u8]) -> Option<&'a End> {
     let ends = sets.iter().filter_map(|set| set.end_after(key));
     ends.reduce(|furthest, end| if is_further(end, furthest) { end } else { furthest })
 }
 
-/// Whether the sets together have every key of a range.
+/// Whether the sets together contain every key of a range.
 pub fn cover(sets: &[&KeySet], key: &[u8], range_end: &[u8]) -> bool {
     let mut next = key;
     loop {
@@ -79,7 +80,7 @@ pub fn cover(sets: &[&KeySet], key: &[u8], range_end: &[u8]) -> bool {
     }
 }
 
-/// Whether the sets together have all these keys. Takes a step for each range of the sets, and not for each key,
+/// Whether the sets together contain all these keys. Takes one step for each range of the sets, and not for each key,
 /// because a lease may have millions of keys.
 pub fn have_all(sets: &[&KeySet], keys: &BTreeSet<Key>) -> bool {
     let mut next = keys.first();

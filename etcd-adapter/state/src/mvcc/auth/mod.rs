@@ -2,12 +2,12 @@
 //!
 //! While authentication is disabled, everything is permitted. While it is enabled, each command of a client is checked
 //! when it is applied ([`super::State::check_command`]). So a change of permissions takes effect at its position in the
-//! journal, on all adapters alike, even for commands that were proposed before it. What an adapter proposes by itself,
-//! such as the end of a lease, has no caller and needs no permission. Reads do not go through the journal: the adapter
-//! that answers checks them, with the same functions.
+//! journal, on all adapters alike, even for commands that were proposed before it. A command that an adapter proposes
+//! by itself, such as a lease expiry, has no caller and needs no permission. Reads do not go through the journal, so
+//! the adapter that answers them checks them, with the same functions.
 //!
-//! Every change of users and roles raises their revision. A client that was identified at an earlier revision is
-//! refused and identifies itself again, because its permissions may have changed.
+//! Every change of users and roles raises the auth revision. A client that was identified at an earlier revision is
+//! refused and must authenticate again, because its permissions may have changed.
 
 mod change;
 mod check;
@@ -45,9 +45,9 @@ impl User {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// In the order of keys, and of equal ones in that of their grants.
+    /// Sorted by key. Permissions with equal keys are in the order in which they were granted.
     permissions: Vec<Permission>,
-    /// The keys of all permissions to read, and of all to write.
+    /// The keys that the role may read, and the keys that it may write.
     readable: KeySet,
     writable: KeySet,
 }
@@ -84,7 +84,7 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// The users and roles of another cluster, at the revision that they have there.
+    /// Imports the users and roles of another cluster, with that cluster's auth revision.
     pub fn new(
         enabled: bool,
         revision: u64,
@@ -107,7 +107,7 @@ impl Auth {
         self.enabled
     }
 
-    /// The number of changes of users and roles, from 1 on.
+    /// The auth revision: starts at 1, and rises with each change of users and roles.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -144,7 +144,7 @@ impl Auth {
     }
 }
 
-/// Replaces or removes an entry of a map, and its part of the sum.
+/// Replaces or removes an entry of a map, and updates the sum of hashes.
 fn set<T>(map: &mut BTreeMap<String, T>, name: String, to: Option<T>, sum: &mut u128, hash: fn(&String, &T) -> u128) {
     if let Some(old) = map.remove(&name) {
         *sum = sum.wrapping_sub(hash(&name, &old));

@@ -28,9 +28,9 @@ impl Auth {
         out
     }
 
-    /// About the bytes that users, roles and logins take in a checkpoint before it is compressed.
+    /// Approximate size of users, roles and logins in a checkpoint, in bytes before compression.
     pub fn record_bytes(&self) -> u64 {
-        /// The digest of a login's token, its end, and the lengths of its fields.
+        /// Bytes for the digest of a login's token, its expiry time, and the lengths of its fields.
         const TOKEN_BYTES: usize = 40;
         let tokens = self.tokens.iter().map(|(_, token)| TOKEN_BYTES + token.user.len());
         (self.record().len() + tokens.sum::<usize>()) as u64

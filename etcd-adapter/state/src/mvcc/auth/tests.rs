@@ -59,7 +59,7 @@ fn as_user(state: &State, user: &str) -> Caller {
     Caller { user: user.into(), revision: state.auth.revision() }
 }
 
-/// What `alice` is told.
+/// The result of the permission check for a command from `alice`.
 fn told(state: &State, command: Command) -> Result<(), AuthRefusal> {
     match state.check_command(Some(&as_user(state, "alice")), &command) {
         Ok(()) => Ok(()),
@@ -88,7 +88,7 @@ fn nested(op: Op) -> Command {
 use Access::{Read, ReadWrite, Write};
 use AuthRefusal::PermissionDenied;
 
-/// CVE-2026-33343, and pull requests 21681 and 21685 of etcd: these passed as parts of a nested Txn.
+/// CVE-2026-33343, and pull requests 21681 and 21685 of etcd: these operations passed the check inside a nested Txn.
 #[test]
 fn a_nested_txn_needs_the_permissions_of_its_parts() {
     let state = state(&[(Write, ("k", ""))]);
@@ -105,7 +105,7 @@ fn a_nested_txn_needs_the_permissions_of_its_parts() {
     }
 }
 
-/// GHSA-xg4h-6gfc-h4m8 of etcd: the open end of a watch was taken for no end at all.
+/// GHSA-xg4h-6gfc-h4m8 of etcd: a watch on an open-ended range was checked as a watch on a single key.
 #[test]
 fn to_read_one_key_is_not_to_read_every_later_one() {
     let state = state(&[(Read, ("k", ""))]);
@@ -113,7 +113,7 @@ fn to_read_one_key_is_not_to_read_every_later_one() {
     assert_eq!(["", "\0", "l"].map(reads), [Ok(()), Err(PermissionDenied), Err(PermissionDenied)]);
 }
 
-/// CVE-2026-33413 of etcd: these were open to clients that had not logged in.
+/// CVE-2026-33413 of etcd: these commands were open to clients that had not logged in.
 #[test]
 fn upkeep_is_for_root_alone() {
     let state = state(&[(ReadWrite, ("\0", "\0"))]);
@@ -302,13 +302,14 @@ fn users_roles_and_logins_outlive_the_process() {
         assert_eq!(crate::mvcc::MetaKey::from_bytes(&key.to_bytes()), Ok(key));
         restore.record(key, state.record(key).unwrap().into()).unwrap();
     }
-    // The hash covers all of it.
+    // `finish` verifies the state hash, which covers users, roles and logins.
     let restored = restore.finish().unwrap();
     assert_eq!(restored.auth.token(7), state.auth.token(7));
     assert_eq!(told(&restored, nested(read(("k", "l")))), Ok(()));
 }
 
-/// Every key of up to three of these letters. The ends of ranges have at most two, so there is one in each gap.
+/// Every key of up to three of these letters. Range bounds have at most two letters, so each gap between two bounds
+/// contains one of the keys.
 fn all_keys() -> Vec<Vec<u8>> {
     let longer = |keys: &[Vec<u8>]| -> Vec<Vec<u8>> {
         keys.iter().flat_map(|key| b"\0ab".iter().map(move |letter| [&key[..], &[*letter]].concat())).collect()

@@ -1,17 +1,17 @@
-//! Logins by name and password. Every adapter knows all of them, so a client may go to another adapter at any time.
+//! Logins by name and password. Every adapter knows all logins, so a client may switch to another adapter at any time.
 //!
-//! Times are those of the adapters' clocks, as entries say them, because apply has none. A clock that is wrong by more
-//! than the time to live makes clients log in again. A login from a clock that was far ahead must not last until the
-//! other clocks get there, so adapters refuse it, and the next login removes it: see [`Token::is_from_the_future`].
+//! Apply has no clock, so all times come from entries, and thus from the adapters' clocks. A clock that is wrong by
+//! more than the TTL makes clients log in again. A login from a clock that was far ahead must not stay valid until the
+//! other clocks catch up, so adapters refuse it, and the next login removes it: see [`Token::is_from_the_future`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of logins. Beyond it, the one that ends first is dropped, and its client logs in again.
+/// Maximum number of logins. Beyond it, the login that expires first is dropped, and its client logs in again.
 const TOKENS_MAX: usize = 100_000;
-/// Logins that a new one removes at most, because they have ended. More than one, so that they do not gather.
+/// Maximum number of expired logins that a new login removes. More than one, so that expired logins do not accumulate.
 const REMOVED_MAX: usize = 100;
-/// Milliseconds by which a login may end after one that is made now. Far above the differences between synchronised
-/// clocks, and below those of a clock that was set in the wrong time zone.
+/// How much later than a fresh login another login may expire, in milliseconds. Far above the skew between synchronised
+/// clocks, and below the error of a clock that was set in the wrong time zone.
 const AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// Whether this login ends much later than one that is made now, which ends at `newest_until`.
+    /// Whether this login expires much later than a fresh login, which expires at `newest_until`.
     pub fn is_from_the_future(&self, newest_until: u64) -> bool {
         self.until > newest_until.saturating_add(AHEAD_MS_MAX)
     }
@@ -32,7 +32,7 @@ impl Token {
 #[derive(Clone, Debug, Default)]
 pub struct Tokens {
     tokens: BTreeMap<u128, Token>,
-    /// The same, in the order in which they end.
+    /// The same logins, ordered by expiry time.
     ends: BTreeSet<(u64, u128)>,
 }
 
@@ -41,7 +41,7 @@ impl Tokens {
         self.tokens.get(&digest)
     }
 
-    /// Replaces or removes a login. Returns what it was.
+    /// Replaces or removes a login. Returns the previous login.
     pub fn set(&mut self, digest: u128, token: Option<Token>) -> Option<Token> {
         let old = self.tokens.remove(&digest);
         if let Some(old) = &old {
@@ -54,7 +54,7 @@ impl Tokens {
         old
     }
 
-    /// The logins that a new one removes, which lasts from `now` to `until`.
+    /// The logins to remove when a new login is added that lasts from `now` to `until`.
     pub fn ended(&self, now: u64, until: u64) -> BTreeSet<u128> {
         let too_many = (self.tokens.len() + 1).saturating_sub(TOKENS_MAX);
         let first = self.ends.iter().take(REMOVED_MAX).enumerate();
