@@ -1,4 +1,5 @@
-//! Backups by the programs that operators run: a snapshot and an archived moment become new journals.
+//! Backups with the programs that operators run: a snapshot, and a point in time in an archive, each become a new
+//! journal.
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;
@@ -55,7 +56,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     ctl.stdout(&["snapshot", "save", &snapshot]);
 
     let cluster = deployment.cluster.as_ref().unwrap();
-    // The port of an adapter that does not exist.
+    // Borrow a free port from an adapter that this test does not start.
     let address = SocketAddr::from(([127, 0, 0, 1], cluster.adapter_port(9, 0)));
     let mut command = Command::new(sibling_program("etcd-archive").unwrap());
     command.args(["run", "--to", &archive, "--every=100ms"]);
@@ -65,14 +66,14 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         let page = get(address, "/metrics", TIMEOUT).await.map(|page| page.body).unwrap_or_default();
         page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
     };
-    // The first trial restore does not wait for the interval of a day.
+    // The first trial restore runs without waiting for the one-day interval.
     wait_until("the archive is verified", async || metric("archive_last_verified_timestamp_seconds").await > 0).await;
     let listed = run("etcd-archive", &["list", "--from", &archive], &[]).unwrap();
     assert!(listed.contains("kubernetes"), "{listed}");
     let verified = run("etcd-archive", &["verify", "--from", &archive], &[]).unwrap();
     assert!(verified.contains("The archive restores the right state"), "{verified}");
 
-    // Refused before an archive is read, which may take long.
+    // An existing file is refused before the archive is read, because reading may take long.
     let exists = run("etcd-archive", &["restore", "--from=/nowhere", "--file", &snapshot], &[]).unwrap_err();
     assert!(exists.contains("backup.db exists already"), "{exists}");
 
@@ -163,7 +164,8 @@ async fn a_running_journal_is_restored_into_another_cluster() {
     new.stop().await;
 }
 
-/// The revision, and what must survive a backup: all keys with their revisions and leases, and this lease.
+/// The revision, and the data that must survive a backup: all keys with their revisions and leases, and the given
+/// lease.
 fn served(ctl: &Etcdctl, lease: &str) -> (i64, (Value, Vec<String>)) {
     let mut all: Value = serde_json::from_str(&ctl.stdout(&["get", "", "--prefix", "-w", "json"])).unwrap();
     let lease = ctl.stdout(&["lease", "timetolive", lease, "--keys"]);
@@ -180,13 +182,13 @@ fn snapshot_status(file: &str) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// The flags for a journal, with the certificate of this name.
+/// The flags to access the journal `name` with the certificate of `who`.
 fn journal(cluster: &Cluster, who: &str, name: &str) -> Vec<String> {
     let endpoints = cluster.endpoints().join(",");
     [flags_of(cluster, who), vec![format!("--journal={name}"), format!("--journal-endpoints={endpoints}")]].concat()
 }
 
-/// Runs a program to its end. Returns what it printed, as an error if it failed.
+/// Runs a program until it exits. Returns its output, as `Err` if it failed.
 fn run(program: &str, args: &[&str], journal: &[String]) -> Result<String, String> {
     let output = Command::new(sibling_program(program).unwrap()).args(args).args(journal).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();

@@ -10,7 +10,7 @@ fn flags(cluster: &Cluster) -> Vec<String> {
     flags_of(cluster, "operator")
 }
 
-/// Flags with the certificate of this name.
+/// The flags to use the certificate issued to `name`.
 pub fn flags_of(cluster: &Cluster, name: &str) -> Vec<String> {
     let certificate_files = cluster.certificate_files(name).unwrap();
     [("ca", certificate_files.ca), ("cert", certificate_files.cert), ("key", certificate_files.key)]
@@ -29,8 +29,8 @@ async fn an_adapter_uses_renewed_certificates_without_a_restart() {
     renewal.trust_both().unwrap();
     renewal.sign_all().unwrap();
     renewal.trust_new_only().unwrap();
-    // The connections to a node end with its process, and new ones use the certificates that the files have
-    // by then.
+    // Killing a node closes the connections to it. New connections use the certificates that are in the files at that
+    // time.
     for node in cluster.nodes() {
         node.kill9();
         node.start().unwrap();

@@ -30,7 +30,7 @@ async fn try_all(deployment: Deployment) {
     deployment.stop().await;
 }
 
-/// jetcd, and the HTTP/2 of OkHttp, which has a flow control of its own.
+/// Tests jetcd, and OkHttp's HTTP/2 client, which has its own flow control.
 #[tokio::test]
 async fn java_clients_work_on_a_real_journal() {
     try_peer("java", |classes| {
@@ -53,7 +53,8 @@ async fn node_clients_work_on_a_real_journal() {
     try_peer("node", Command::new).await;
 }
 
-/// Builds a program of `chaos/peers`, and runs it with the address of an adapter. `command` gets what the build prints.
+/// Builds a program of `chaos/peers`, and runs it with the address of an adapter. `command` receives the build's
+/// output.
 async fn try_peer(peer: &str, command: impl Fn(String) -> Command) {
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("peers").join(peer).join("build");
     let built = Command::new(build).stderr(Stdio::inherit()).output().unwrap();

@@ -36,8 +36,8 @@ impl SteadyLoad {
         Some(SteadyLoad(clients, said))
     }
 
-    /// Waits for the end and returns the clients' report. They check themselves that nothing was lost,
-    /// repeated, missing or out of order; no read may have failed.
+    /// Waits until the clients finish, and returns their report. The clients themselves check that nothing was lost,
+    /// repeated, missing or out of order. No read may have failed.
     async fn end(mut self) -> Value {
         let ended = tokio::task::spawn_blocking(move || {
             let mut line = String::new();
@@ -65,7 +65,7 @@ fn kill_child(adapter: &Adapter) {
     assert!(Command::new("kill").args(["-9", &child.to_string()]).status().unwrap().success());
 }
 
-/// A crash may fail the writes in flight, and an upgrade may fail nothing.
+/// A crash may fail the writes in flight, but an upgrade must not fail any request.
 #[tokio::test]
 async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
     let deployment = Deployment::on_a_journal(2).await;
@@ -117,7 +117,7 @@ async fn a_frozen_adapter_is_killed_and_its_clients_fail_over() {
     deployment.stop().await;
 }
 
-/// Nothing takes its place, so an operator has to know before it is needed.
+/// Nothing replaces a frozen supervisor, so an operator must learn of it before the supervisor is needed.
 #[tokio::test]
 async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
     let deployment = Deployment::on_a_journal(1).await;
@@ -143,7 +143,7 @@ fn rules(path: &Path, excluded: Option<&str>) {
     std::fs::rename(next, path).unwrap();
 }
 
-/// A cluster with these access rules, which has certificates for these names.
+/// The options for a cluster with these access rules, and with a certificate for each of `names`.
 fn options(rules: &Path, names: &[&str]) -> Options {
     Options {
         tls: true,
@@ -202,7 +202,8 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
     deployment.stop().await;
 }
 
-/// The TLS of a client ends at its own adapter, so the standby adapter has to learn the name that the client proved.
+/// A client's TLS session terminates at its own adapter, so the standby adapter must be sent the client's authenticated
+/// name.
 #[tokio::test]
 async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! One client deletes very many keys with one request: other clients are served meanwhile, nothing is restarted, and all
-//! adapters have the same content afterwards.
+//! One client deletes very many keys with one request: other clients are served meanwhile, nothing is restarted, and
+//! all adapters have the same content afterwards.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::support::{Client, Deployment};
 use local_cluster::{Adapter, Options};
 
-/// Puts in one transaction.
+/// Number of puts in one transaction.
 const PUTS: u64 = 1000;
 /// Enough for ten million keys on two cores.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// `HUGE_KEYS` sets another number. docs/TESTING.md has results for millions.
+/// The number of keys to delete; `HUGE_KEYS` overrides it. docs/TESTING.md has results for millions of keys.
 fn keys() -> u64 {
     std::env::var("HUGE_KEYS").map_or(100_000, |keys| keys.parse().unwrap())
 }
@@ -52,7 +52,7 @@ async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
     let began = Instant::now();
     let (key, range_end) = everything();
     let request = DeleteRangeRequest { key, range_end, ..Default::default() };
-    // It may be answered with a timeout, and is carried out all the same.
+    // The request may time out, but the deletion is still carried out.
     let answer = deployment.client(0).kv.delete_range(request).await.map(|answer| answer.into_inner().deleted);
     println!("    answered after {:.1?}: {:?}", began.elapsed(), answer.map_err(|status| status.code()));
     let seen = timeout(TIMEOUT, watching).await.expect("the watcher gets all deletions").unwrap();
@@ -64,7 +64,7 @@ async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
         println!("    {}: {gets} gets meanwhile, the slowest in {slowest:.1?}", adapter.name());
         assert!(slowest < Duration::from_secs(1), "a get from {} took {slowest:?}", adapter.name());
     }
-    // As with etcd, these wait for what the journal has before them, which is the deletion.
+    // As with etcd, linearizable reads wait for all earlier entries of the journal, including the deletion.
     for (adapter, reader) in deployment.adapters.iter().zip(linearizable) {
         println!("    {}: the slowest linearizable get took {:.1?}", adapter.name(), reader.await.unwrap().1);
     }
@@ -110,13 +110,13 @@ async fn watch_deletions(client: Client, start_revision: i64) -> u64 {
     seen
 }
 
-/// Reads a key until its value is `deleted`. Returns the number of reads, and the longest.
+/// Reads a key until its value is `deleted`. Returns the number of reads, and the duration of the slowest.
 async fn slowest_get(mut client: Client, serializable: bool) -> (usize, Duration) {
     let (mut gets, mut slowest) = (0, Duration::ZERO);
     loop {
         let began = Instant::now();
         let request = RangeRequest { key: "small".into(), serializable, ..Default::default() };
-        // A linearizable one may time out.
+        // A linearizable read may time out.
         let Ok(answer) = client.kv.range(request).await else {
             assert!(!serializable, "a serializable get failed");
             slowest = slowest.max(began.elapsed());

@@ -84,7 +84,7 @@ async fn an_outage_of_the_journal_loses_and_repeats_no_write() {
     let cluster = deployment.cluster.as_ref().unwrap();
     let writers = Writers::start(&deployment, 4, Instant::now() + Duration::from_secs(22));
     tokio::time::sleep(Duration::from_secs(2)).await;
-    // Longer than a request waits, so that writes in flight fail with an unknown outcome.
+    // The outage outlasts the request timeout, so that writes in flight fail with an unknown outcome.
     cluster.node(0).kill9();
     cluster.node(1).kill9();
     tokio::time::sleep(Duration::from_secs(10)).await;

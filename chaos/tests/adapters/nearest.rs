@@ -1,4 +1,4 @@
-//! Adapters that read entries from the node that answers first, while nodes stop and start.
+//! Adapters read entries from the node that answers first, while nodes stop and start.
 
 use local_cluster::Options;
 

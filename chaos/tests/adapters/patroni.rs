@@ -1,4 +1,4 @@
-//! PostgreSQL below Patroni, which elects a leader and fails over by what it writes to an adapter, as JSON.
+//! PostgreSQL managed by Patroni, which does leader election and failover through an adapter's JSON gateway.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -10,14 +10,14 @@ use local_cluster::{get, procfs};
 
 use crate::support::{Deployment, wait_until};
 
-/// PostgreSQL does not run as root, and Debian's package makes this user.
+/// PostgreSQL refuses to run as root, so it runs as this user, which Debian's package creates.
 const USER: &str = "postgres";
 
 /// A database and the Patroni that manages it.
 struct Database {
     patroni: Child,
     data: PathBuf,
-    /// Where Patroni answers, and where PostgreSQL does.
+    /// The address of Patroni's REST API. The next field is PostgreSQL's port.
     rest: SocketAddr,
     port: u16,
 }
@@ -60,10 +60,10 @@ impl Database {
         answer.status.success().then(|| String::from_utf8(answer.stdout).unwrap().trim().to_owned())
     }
 
-    /// Kills Patroni and PostgreSQL, as the end of their machine would.
+    /// Kills Patroni and PostgreSQL, as a crash of their machine would.
     fn kill(&mut self) {
         let pid = std::fs::read_to_string(self.data.join("postmaster.pid")).unwrap_or_default();
-        // `runuser` passes signals on, but not this one.
+        // Kill the children directly, because `runuser` cannot forward SIGKILL.
         let children = procfs::children(self.patroni.id()).into_iter().map(|pid| pid.to_string());
         let pids = children.chain(pid.lines().next().map(str::to_owned));
         let _ = Command::new("kill").arg("-9").args(pids).stderr(Stdio::null()).status();
@@ -119,7 +119,7 @@ async fn a_database_fails_over_by_what_patroni_writes_to_an_adapter() {
     wait_until("the write is replicated", async || replica.sql(&programs, "select x from t").as_deref() == Some("7"))
         .await;
 
-    // Patroni goes on with the other adapter.
+    // Patroni continues with the other adapter.
     deployment.adapters[0].kill9();
     leader.kill();
     wait_until("the other takes over", async || replica.is("/leader").await).await;

@@ -181,7 +181,7 @@ impl Pair {
         }
     }
 
-    /// The same for output that contains an id chosen by the server, as the word number `word`.
+    /// Like `same`, for output in which the word at index `word` is an id chosen by the server.
     fn chosen(&mut self, args: &[&str], word: usize, common: &str) {
         let outcomes = self.sides.each_mut().map(|side| {
             let (code, out, _) = side.outcome(args, "");
@@ -192,7 +192,7 @@ impl Pair {
         self.compare(args, &outcomes);
     }
 
-    /// Starts a command that keeps running on both sides.
+    /// Starts a long-running command on both sides.
     fn begin(&self, args: &[&str]) -> [RunningCommand; 2] {
         self.sides.each_ref().map(|side| RunningCommand::begin(&side.ctl, args))
     }

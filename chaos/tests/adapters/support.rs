@@ -24,12 +24,12 @@ pub struct Deployment {
 }
 
 impl Deployment {
-    /// One adapter with `--ephemeral`, which keeps everything in itself.
+    /// One adapter with `--ephemeral`, which keeps all data in its own process.
     pub async fn ephemeral() -> Deployment {
         Deployment::ephemeral_with(|_| Vec::new()).await
     }
 
-    /// The same with more flags. The function gets the adapter's first port.
+    /// Like `ephemeral`, with more flags. `flags` receives the adapter's first port.
     pub async fn ephemeral_with(flags: impl Fn(u16) -> Vec<String>) -> Deployment {
         let ports = Ports::claim().unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -44,12 +44,12 @@ impl Deployment {
         Deployment::on(Options::default(), adapters, |_| Vec::new()).await
     }
 
-    /// The same with these options for the cluster, and more flags for the adapters.
+    /// Like `on_a_journal`, with these options for the cluster, and more flags for the adapters.
     pub async fn on(options: Options, adapters: usize, flags: impl Fn(&Cluster) -> Vec<String>) -> Deployment {
         Deployment::on_each(options, adapters, |cluster, _, _| flags(cluster)).await
     }
 
-    /// The same with flags per adapter. The function gets the adapter's name and first port.
+    /// Like `on`, with separate flags for each adapter. `flags` receives the adapter's name and first port.
     pub async fn on_each(
         options: Options,
         adapters: usize,
@@ -116,7 +116,7 @@ fn start(dir: &tempfile::TempDir, number: usize, client: u16, journal: Vec<Strin
     adapter
 }
 
-/// The flags of an adapter that asks its clients for certificates, and shows this one.
+/// The flags of an adapter that requires client certificates, and presents the certificate in `files`.
 pub fn with_certificate_auth(port: u16, files: &CertificateFiles) -> Vec<String> {
     vec![
         format!("--listen-client-urls=https://127.0.0.1:{port}"),
@@ -175,13 +175,13 @@ pub struct Etcdctl {
 }
 
 impl Etcdctl {
-    /// Returns `None`, and reports a skipped test, if it cannot be built.
+    /// Returns `None`, and reports a skipped test, if etcdctl cannot be built.
     pub fn of(adapters: &[Adapter]) -> Option<Etcdctl> {
         let endpoints: Vec<_> = adapters.iter().map(|adapter| adapter.endpoint().to_string()).collect();
         Etcdctl::at(endpoints.join(","))
     }
 
-    /// The same for any server at these endpoints.
+    /// Like `of`, for any server at these endpoints.
     pub fn at(endpoints: String) -> Option<Etcdctl> {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let Some(program) = local_cluster::etcd::etcdctl(repository).unwrap() else {
@@ -191,7 +191,7 @@ impl Etcdctl {
         Some(Etcdctl { program, endpoints, certificate_files: None })
     }
 
-    /// The same with a client certificate.
+    /// A copy of this client that presents a client certificate.
     pub fn with_certificate(&self, files: CertificateFiles) -> Etcdctl {
         Etcdctl { certificate_files: Some(files), ..self.clone() }
     }
@@ -224,8 +224,8 @@ impl Etcdctl {
         error_text(&output)
     }
 
-    /// Adds the user `root`, and `alice` who may read and write what begins with `app/`. Without a password, they need
-    /// certificates.
+    /// Adds the user `root`, and the user `alice`, who may read and write the prefix `app/`. If `password` is `None`,
+    /// both users need certificates.
     pub fn add_users(&self, password: Option<&str>) {
         for name in ["root", "alice"] {
             match password {
@@ -258,7 +258,7 @@ impl Etcdctl {
     }
 }
 
-/// A command that keeps running, and its output line by line.
+/// A long-running command, whose output is read line by line.
 pub struct RunningCommand {
     pub child: Child,
     pub lines: std::sync::mpsc::Receiver<String>,

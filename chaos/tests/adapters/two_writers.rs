@@ -1,4 +1,4 @@
-//! Two adapters on one journal: each shows what the other has acknowledged.
+//! Two adapters on one journal: each serves the writes that the other has acknowledged.
 
 use std::time::Duration;
 

@@ -23,11 +23,11 @@ use crate::support::{append, eventually, skipped};
 
 const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations");
 
-/// Alerts about what happened in the last minutes or hours. They outlast this test.
+/// Alerts about events of the last minutes or hours. Once they fire, they keep firing until this test ends.
 const LASTING: [&str; 3] = ["EtcdAdapterRestarts", "JournalDiskLosesData", "JournalLeaderChanges"];
 
-/// May also fire for half a minute after an outage, because adapters ask each other that rarely whether they could take
-/// over. The shipped rule waits for five minutes.
+/// This alert may keep firing for half a minute after an outage, because that is the interval at which adapters ask
+/// each other whether they could take over. The shipped rule waits five minutes before it fires.
 const SLOW_TO_END: &str = "EtcdAdapterNoStandby";
 
 /// Logical size in bytes at which the adapters refuse writes.
@@ -36,7 +36,7 @@ const QUOTA: usize = 2 << 20;
 /// Longest wait for an alert to begin or to end.
 const ALERT_MAX: Duration = Duration::from_secs(60);
 
-/// Each fault fires exactly its documented alerts, and they end with it.
+/// Each fault fires exactly its documented alerts, and the alerts resolve when the fault ends.
 #[tokio::test]
 async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     let Some(programs) = programs() else { return };
@@ -55,7 +55,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     adapters[1].start().unwrap();
     prometheus.fires("nothing is wrong", &[]).await;
 
-    // The node that is hurt leads nothing, so that its faults cause no elections.
+    // The node that gets the faults leads no journal, so that the faults cause no elections.
     let hurt = cluster.node(2);
     let admin = cluster.client().unwrap().admin();
     let leads_nothing = async || {
@@ -64,7 +64,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     };
     eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
 
-    // These three take ten seconds to end, so they end together.
+    // The alerts of the next three faults take ten seconds to resolve, so the faults are ended together.
     let mut client = client(&adapters[1]);
     for number in 0..QUOTA * 85 / 100 / 40_000 {
         client.put(put(&format!("large/{number}"), vec![7; 40_000])).await.unwrap();
@@ -100,7 +100,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     hurt.kill9();
     prometheus.fires("a node is down", &["JournalNodeDown"]).await;
 
-    // Without the other nodes it cannot repair its entry.
+    // Without the other nodes, this node cannot repair its damaged entry.
     let (file, at) = find(&hurt.dir(), &marked[0]).unwrap();
     flip(&file, at + 100);
     cluster.others(2).for_each(|(_, node)| node.kill9());
@@ -217,14 +217,14 @@ fn load(journal: &Arc<RemoteJournal>, adapters: &[Adapter]) -> JoinSet<()> {
 struct Prometheus {
     address: SocketAddr,
     started: f64,
-    /// Alerts that earlier faults left.
+    /// Alerts that are still firing because of earlier faults.
     lasting: BTreeSet<String>,
     _process: Process,
 }
 
 impl Prometheus {
     fn start(programs: &Path, dir: &Path, cluster: &Cluster, adapters: &[Adapter]) -> Prometheus {
-        // Each condition need hold for one second only. The expressions and their windows are the shipped ones.
+        // Shorten each rule's `for` to one second. The expressions and their windows stay as shipped.
         let rules = docs("alerts.yaml");
         let rules = rules.lines().map(|line| if line.trim().starts_with("for: ") { "        for: 1s" } else { line });
         std::fs::write(dir.join("alerts.yaml"), rules.collect::<Vec<_>>().join("\n")).unwrap();
@@ -238,7 +238,7 @@ impl Prometheus {
              - {{job_name: etcd-adapter, static_configs: [{{targets: {adapters:?}}}]}}\n"
         );
         std::fs::write(dir.join("prometheus.yml"), config).unwrap();
-        // The port of an adapter that does not exist.
+        // Borrow a free port from an adapter that this test does not start.
         let address = SocketAddr::from(([127, 0, 0, 1], cluster.adapter_port(adapters.len(), 0)));
         let mut command = Command::new(programs.join("prometheus"));
         command
@@ -249,7 +249,7 @@ impl Prometheus {
         Prometheus { address, started: now(), lasting: BTreeSet::new(), _process: process }
     }
 
-    /// The result of a call of its API.
+    /// Calls the Prometheus API, and returns the result.
     async fn ask(&self, path: &str, parameters: &[(&str, &str)]) -> Result<Value, String> {
         let parameters: Vec<_> = parameters.iter().map(|(name, value)| format!("{name}={}", encoded(value))).collect();
         let path = format!("/api/v1/{path}?{}", parameters.join("&"));
@@ -258,14 +258,14 @@ impl Prometheus {
         if answer["status"] == "success" { Ok(answer["data"].take()) } else { Err(answer["error"].to_string()) }
     }
 
-    /// The names of the firing alerts. None while it does not answer yet.
+    /// The names of the firing alerts. Empty while Prometheus does not answer yet.
     async fn firing(&self) -> BTreeSet<String> {
         let Ok(alerts) = self.ask("alerts", &[]).await else { return BTreeSet::new() };
         let alerts = alerts["alerts"].as_array().unwrap().iter().filter(|alert| alert["state"] == "firing");
         alerts.map(|alert| alert["labels"]["alertname"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Waits until exactly these alerts fire, beside the lasting ones. Prints how the alerts change meanwhile.
+    /// Waits until exactly these alerts fire, apart from those in `lasting`. Prints how the alerts change meanwhile.
     async fn fires(&mut self, fault: &str, alerts: &[&str]) {
         let begun = Instant::now();
         let mut expected = self.lasting.clone();

@@ -13,7 +13,7 @@ async fn a_single_node_serves_and_can_be_extended() {
     let cluster = Cluster::start(Options { nodes: Some(1), extra_nodes: 1, ..Options::default() }).await.unwrap();
     let journal = cluster.journal("alone").await.unwrap();
     append(&journal, "at once").await.unwrap();
-    // Several times the silence after which a leader with followers gives up leadership.
+    // Wait several times as long as a leader with followers would wait for contact before it steps down.
     sleep(Duration::from_secs(4)).await;
     append(&journal, "later").await.unwrap();
 

@@ -75,7 +75,7 @@ async fn invalid_certificates_are_reported_and_not_used() {
     // New connections still use the old certificate.
     cluster.status(0).await.unwrap();
     append(&journal, "still at work").await.unwrap();
-    // It counts twice if the node also calls another one meanwhile.
+    // The failure is counted twice if the node also connects to another node meanwhile.
     eventually("the node reports the failure", Duration::from_secs(10), async || {
         shown(cluster.node(0), "journal_reload_failures_total").await.is_some_and(|count| count > 0.0)
     })

@@ -1,5 +1,5 @@
-//! Checkpoints on three nodes and a fourth: a journal is trimmed up to them, and every node has what replaces the
-//! trimmed entries.
+//! Checkpoints on three nodes, and on a fourth that joins later: a journal is trimmed up to its checkpoints, and every
+//! node holds the checkpoints that replace the trimmed entries.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -93,7 +93,8 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     let third = checkpoint(&journal, "third").await;
     begins_at(&journal, second.position).await;
 
-    // It missed the trimmed entries, the end of the first checkpoint and both others.
+    // The node that was down missed the trimmed entries, the deletion of the first checkpoint, and both later
+    // checkpoints.
     cluster.node(away).start().unwrap();
     cluster.wait_ready().await.unwrap();
     holds(&cluster, away, &[&second, &third]).await;
@@ -112,7 +113,7 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     begins_at(&journal, third.position).await;
     holds(&cluster, 3, &[&third, &fourth]).await;
 
-    // The new node alone has everything from which the journal's readers can begin.
+    // The new node holds everything that a reader of the journal needs to start, even with the other nodes down.
     cluster.nodes()[..3].iter().for_each(|node| node.kill9());
     let endpoint = new.endpoint().to_string();
     let alone = client_of([endpoint.clone()], Settings::default());

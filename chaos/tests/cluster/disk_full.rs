@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::metrics::shown;
 use crate::support::{append, eventually, skipped};
 
-/// Size of each node's file system, and the space thresholds that fit it.
+/// Size of each node's file system, and the space thresholds that suit this size.
 const DISK: &str = "96m";
 const FLAGS: [&str; 5] =
     ["--segment-size=1MiB", "--space-low=24MiB", "--space-urgent=16MiB", "--space-reserve=12MiB", "--space-floor=2MiB"];
@@ -34,8 +34,8 @@ async fn one_full_disk_does_not_stop_appends() {
     })
     .await;
 
-    // With another node down, every entry needs the full disk. Entries must be refused instead of waiting,
-    // and a trim must still be possible.
+    // With another node down, no entry can commit without the node whose disk is full. Entries must be refused instead
+    // of waiting, and a trim must still be possible.
     cluster.node(third).kill9();
     eventually("ordinary entries are refused", Duration::from_secs(20), async || {
         let answer = timeout(Duration::from_secs(5), append(&journal, "too much")).await;
@@ -89,7 +89,8 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
         .await;
 }
 
-/// Ordinary entries fill the disks. Then only a checkpoint can free space, and must get in all the same.
+/// Ordinary entries fill the disks. Then only a checkpoint can free space, so it must be admitted although the disks
+/// are full.
 #[tokio::test]
 async fn a_checkpoint_frees_disks_that_a_journal_filled() {
     let Some(OnSmallDisks { cluster, .. }) = &cluster_on_small_disks().await else { return };
@@ -107,7 +108,8 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
     let id = journal.begin_checkpoint(None, 4 << 20).await.unwrap();
     let pieces = journal.checkpoint(id);
     let mut end = Position::NONE;
-    // More than urgent entries may take in so short a time would be refused; these are not even urgent.
+    // These pieces are not marked urgent, and they exceed the rate limit for urgent entries. They must still be
+    // admitted.
     for _ in 0..40 {
         end = pieces.append(Entry::new(vec![8; 60 << 10])).await.unwrap().next();
     }
@@ -164,7 +166,7 @@ impl SmallDisk {
         mounted.is_ok_and(|mounted| mounted.status.success()).then_some(SmallDisk(at))
     }
 
-    /// Leaves a few megabytes: less than every threshold except the floor.
+    /// Fills the disk until a few megabytes are left: less than every threshold except the floor.
     pub fn fill(&self) {
         let ballast = std::fs::File::create(self.ballast()).unwrap();
         let free = free_bytes(&self.0);
@@ -175,7 +177,7 @@ impl SmallDisk {
         }
     }
 
-    /// Leaves no space at all.
+    /// Fills the disk completely.
     fn fill_up(&self) {
         let mut ballast = std::fs::File::create(self.ballast()).unwrap();
         std::io::copy(&mut std::io::repeat(0x5a), &mut ballast).unwrap_err();

@@ -14,7 +14,7 @@ use crate::support::{ClusterTest, eventually};
 /// The first bytes of a frame header.
 const FRAME: &[u8] = b"JfRm";
 
-/// Offset of a byte in a frame's header that its checksum covers.
+/// Offset, within a frame's header, of a byte that the header's checksum covers.
 const IN_HEADER: u64 = 100;
 
 #[tokio::test]
@@ -66,7 +66,7 @@ async fn two_damaged_nodes_repair_each_other() {
         let (file, at) = find(&test.cluster.node(*number).dir(), payload).expect("the payload is in a file, unchanged");
         flip(&file, at + 100);
     }
-    // The third node, which has all entries, stays down, so that the two depend on each other.
+    // The third node, which has all entries, stays down, so that the two damaged nodes depend on each other.
     for number in &hurt {
         test.cluster.node(*number).start().unwrap();
     }

@@ -1,4 +1,4 @@
-//! A client that keeps thousands of requests under way, each of which costs the node processor time.
+//! A client that keeps thousands of requests in flight, each of which costs the node CPU time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -114,8 +114,8 @@ async fn damage_that_disappears_is_forgotten() {
     test.same_on(follower).await;
 }
 
-/// The entry right below the trim position is read once more, for the snapshot at that position, and by then
-/// no other node has it. The other nodes do know the part of it that the snapshot needs.
+/// The entry right below the trim position is read once more, for the snapshot at that position, and by then no other
+/// node has it. But the other nodes still know the part of that entry that the snapshot needs.
 #[tokio::test]
 async fn damage_right_below_the_trim_position_is_trimmed() {
     let test = filled(small(&["--scrub-rate=0"])).await;

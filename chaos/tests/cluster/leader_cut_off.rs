@@ -40,8 +40,7 @@ async fn a_leader_that_can_only_send_is_replaced() {
     let deaf = test.leader().await;
     let cut = Instant::now();
     for other in (0..3).filter(|other| *other != deaf) {
-        // Messages from the leader arrive. Messages to it do not, on its own connections and on those of the
-        // others.
+        // Messages from the leader arrive. Messages to the leader are held, whichever side opened the connection.
         test.cluster.link(deaf, other).set(|link| link.back.held = true);
         test.cluster.link(other, deaf).set(|link| link.there.held = true);
     }
@@ -51,6 +50,6 @@ async fn a_leader_that_can_only_send_is_replaced() {
     let (history, _) = test.end().await;
     let gap = history.longest_gap(cut, cut + 3 * FAILOVER_MAX);
     println!("    longest gap: {gap:?}");
-    // Its heartbeats delay the election until it steps down by itself.
+    // The old leader's heartbeats delay the election until it steps down by itself.
     assert!(gap < 2 * FAILOVER_MAX, "{gap:?}");
 }

@@ -1,6 +1,6 @@
-//! The page that every node serves, in a real browser: on a desk and on a phone.
+//! The status page that every node serves, in a real browser, at desktop and at phone width.
 //!
-//! `SCREENSHOTS=DIR` writes what it looks like, after five minutes of load, because the curves need a history.
+//! `SCREENSHOTS=DIR` saves screenshots. They are taken after five minutes of load, because the charts need a history.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -53,7 +53,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     browser.take_screenshot("page.png").await;
 
     let lost = cluster.node(2);
-    // Otherwise the page may show an election, too.
+    // Transfer the node's leaderships first, because the page might otherwise show an election, too.
     let _ = cluster.client().unwrap().admin().transfer_all_leaders(&lost.endpoint().to_string(), None).await;
     lost.kill9();
     browser.open(address, PHONE).await;
@@ -62,7 +62,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     browser.take_screenshot("page-phone.png").await;
 }
 
-/// Appends to a journal and follows it until this is dropped.
+/// Appends to a journal and follows it, until the returned tasks are dropped.
 async fn load(cluster: &Cluster) -> JoinSet<()> {
     let mut load = JoinSet::new();
     let journal = cluster.journal("kubernetes").await.unwrap();
@@ -82,7 +82,7 @@ async fn load(cluster: &Cluster) -> JoinSet<()> {
     load
 }
 
-/// The least number of samples that the page gets for a curve of a node.
+/// The number of samples in the shortest of the per-node charts on the page.
 async fn history(address: SocketAddr) -> u64 {
     let Ok(page) = get(address, "/status.json", Duration::from_secs(5)).await else { return 0 };
     let view: Value = serde_json::from_str(&page.body).unwrap_or_default();
@@ -92,7 +92,7 @@ async fn history(address: SocketAddr) -> u64 {
 
 /// Chromium with one tab, driven by the DevTools protocol. Dropping it kills it.
 struct Browser {
-    /// The tab, once there is one.
+    /// The DevTools session of the tab, once the tab is open.
     session: Option<Value>,
     calls: u64,
     requests: ChildStdin,
@@ -105,7 +105,7 @@ impl Browser {
     async fn start(program: &str) -> Browser {
         let profile = tempfile::tempdir().unwrap();
         let mut process = Command::new("sh")
-            // The browser reads requests from file descriptor 3, and answers at 4.
+            // The browser reads requests from file descriptor 3, and writes responses to descriptor 4.
             .args(["-c", "exec \"$0\" \"$@\" 3<&0 4>&1 </dev/null >/dev/null", program])
             .args(["--headless", "--remote-debugging-pipe", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"])
             .args(["--hide-scrollbars", &format!("--user-data-dir={}", profile.path().display()), "about:blank"])
@@ -124,7 +124,7 @@ impl Browser {
         browser
     }
 
-    /// The result of a call of the protocol.
+    /// Calls a method of the DevTools protocol, and returns the result.
     async fn call(&mut self, method: &str, params: Value) -> Value {
         self.calls += 1;
         let mut request = json!({ "id": self.calls, "method": method, "params": params });

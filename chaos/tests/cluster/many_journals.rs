@@ -1,4 +1,4 @@
-//! As many journals as docs/OPERATIONS.md says that a cluster can have.
+//! A cluster with the maximum number of journals that docs/OPERATIONS.md states.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use local_cluster::{Cluster, Options};
 use crate::support::{append, eventually};
 
 const JOURNALS: usize = 100;
-/// Journals that are created at the same time.
+/// Number of journals that are created concurrently.
 const AT_ONCE: usize = 10;
 
 async fn takes_entries(journal: &RemoteJournal) {
@@ -19,7 +19,7 @@ async fn takes_entries(journal: &RemoteJournal) {
 
 #[tokio::test]
 async fn a_hundred_journals_survive_the_loss_of_a_node() {
-    // Small files, because every node prepares some for each journal.
+    // Small segments, because every node preallocates segment files for each journal.
     let flags = ["--entry-max=64KiB", "--segment-size=1MiB"].map(str::to_owned).into();
     let cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
     let client = cluster.client().unwrap();
@@ -31,7 +31,7 @@ async fn a_hundred_journals_survive_the_loss_of_a_node() {
     }
     let all_take_entries = async || join_all(journals.iter().map(takes_entries)).await;
     all_take_entries().await;
-    // Each journal that this node led elects another leader, and all at once.
+    // All journals that this node led elect new leaders at the same time.
     let node = cluster.node(0);
     node.kill9();
     all_take_entries().await;

@@ -25,7 +25,7 @@ async fn a_cluster_grows_and_shrinks_under_load() {
         assert!(voters(&test).await.contains(&id.0));
     }
     assert_eq!(voters(&test).await.len(), 5);
-    // The leader first, because that is the hardest case.
+    // Remove the leader first, because that is the hardest case.
     let leader = test.leader().await;
     let other = (0..3).find(|other| *other != leader).unwrap();
     for gone in [leader, other] {

@@ -28,15 +28,15 @@ async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTe
     sleep(Duration::from_millis(300)).await;
     let node = test.cluster.node(old);
     node.kill9();
-    // None of them is in the journal, or else `end` would have failed.
+    // None of these entries is in the journal, because `test.end()` would have failed otherwise.
     let mut unshared: Vec<_> = payloads.iter().filter_map(|payload| find(&node.dir(), payload)).collect();
     unshared.sort();
     assert!(!unshared.is_empty(), "the old leader has no entry that the others lack");
     (test, old, unshared)
 }
 
-/// Such an entry cannot have been committed, so the node cuts it instead of waiting for ever. Returns the
-/// node's log.
+/// Checks that the node cuts the damaged entry instead of waiting for a repair for ever, because the entry cannot have
+/// been committed. Returns the node's log.
 async fn cuts_it(test: ClusterTest, old: usize, (file, at): &(PathBuf, u64)) -> String {
     flip(file, at + 100);
     test.cluster.heal();
@@ -55,7 +55,7 @@ async fn a_damaged_entry_that_was_never_committed_is_cut() {
     cuts_it(test, old, &unshared[0]).await;
 }
 
-/// Opening the log trusts the footer of a sealed segment, so that Raft is the first to read the entry.
+/// Opening the log trusts the footer of a sealed segment, so Raft is the first to read the damaged entry.
 #[tokio::test]
 async fn such_an_entry_is_cut_in_a_sealed_segment_too() {
     let sizes = ["--entry-max=64KiB", "--segment-size=1MiB", "--ring-size=64KiB"];

@@ -26,7 +26,7 @@ async fn a_removed_node_reports_it_and_redirects_clients() {
     let now = test.journal.check_tail().await.unwrap().tail;
     let read = async { while tail.next().await.expect("the tail continues").unwrap().to <= now {} };
     tokio::time::timeout(Duration::from_secs(10), read).await.expect("the reader is stuck at the removed node");
-    // A client that knows only this node gets the reason.
+    // A client that knows only this node is refused, with the removal as the reason.
     refuses_everything(&test.cluster, &address).await;
     test.end().await;
 }

@@ -11,8 +11,8 @@ use crate::support::{ClusterTest, append, eventually, skipped};
 /// The longest interruption that one bad disk may cause with the default configuration.
 const INTERRUPTION_MAX: Duration = Duration::from_secs(15);
 
-/// A higher threshold, because the real disk below all three nodes has slow moments of its own, which must
-/// not trigger the fault handling.
+/// A higher threshold, because the real disk that all three nodes share is sometimes slow itself, and that must not
+/// trigger the fault handling.
 const TOLERANT: [&str; 1] = ["--disk-degraded=700ms"];
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn a_node_with_a_hung_disk_exits() {
     let gap = history.longest_gap(gone + Duration::from_secs(1), gone + Duration::from_secs(3));
     println!("    longest gap afterwards: {gap:?}");
     assert!(gap < Duration::from_millis(500), "the other nodes do not continue: {gap:?}");
-    // With the default thresholds it would have exited seven seconds later.
+    // With the default thresholds, the node would have exited seven seconds later.
     let gap = history.longest_gap(begun, gone + Duration::from_secs(3)) + Duration::from_secs(7);
     assert!(gap < INTERRUPTION_MAX, "a leader with a hung disk delays appends for too long: {gap:?}");
 }
@@ -90,7 +90,8 @@ async fn a_node_with_a_hung_disk_exits() {
 #[tokio::test]
 async fn when_all_disks_hang_no_node_exits() {
     let Some((disks, mut test)) = with_slow_disks(&STRICT).await else { return };
-    // Longer than a single node would tolerate, and long enough for each node to learn of the others' disks.
+    // The disks stay slow for longer than a single node would tolerate, and long enough for each node to learn that the
+    // other disks are slow, too.
     (0..3).for_each(|number| disks.slow_down(&test, number, Duration::from_secs(8)));
     eventually("a disk counts as failed", Duration::from_secs(20), async || {
         let pages = test.cluster.nodes().iter().map(|node| node.page("/readyz?verbose"));

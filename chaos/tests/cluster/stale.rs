@@ -32,7 +32,7 @@ async fn a_stale_node_does_not_deny_a_new_journal() {
     let mut tail = journal.tail_at(Position(1), TailFrom::Node(endpoints[stale].clone())).await.unwrap();
     while tail.next().await.unwrap().unwrap().to <= position {}
     admin.delete(&name).await.unwrap();
-    // A deleted journal is denied by a node that knows of the deletion.
+    // A node that knows of a deletion answers that the journal does not exist.
     let again = admin.delete(&name).await;
     assert!(matches!(&again, Err(Error::Refused(why)) if why.reason == Reason::NoSuchJournal), "{again:?}");
     cluster.heal();

@@ -11,8 +11,7 @@ use crate::support::{append, linked};
 
 #[tokio::test]
 async fn streams_continue_after_a_full_inflight_budget() {
-    // A leader without contact to its followers accepts entries for the election timeout, so this must be
-    // long.
+    // A leader without contact to its followers accepts entries for one election timeout, so that timeout must be long.
     let flags = ["--inflight-max=96MiB", "--election-min=5s", "--election-max=10s"];
     let flags = flags.map(str::to_owned).into();
     let cluster = Cluster::start(Options { links: true, flags, ..Options::default() }).await.unwrap();
@@ -24,7 +23,7 @@ async fn streams_continue_after_a_full_inflight_budget() {
     }
     let leader = cluster.leader_of(id).await.unwrap();
     cluster.isolate(leader);
-    // More than the node accepts from all clients together, while each client still has entries to send.
+    // Send more than the node accepts from all clients together, so that each client still has entries to send.
     let payload = bytes::Bytes::from(vec![7; 2 << 20]);
     let appends = writers.iter().flat_map(|writer| [(); 45].map(|()| writer.append(Entry::new(payload.clone()))));
     let healed = async {

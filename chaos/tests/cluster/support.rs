@@ -116,8 +116,8 @@ pub fn client_of(endpoints: impl IntoIterator<Item = String>, settings: Settings
     journal_client::Cluster::new(endpoints, connector, settings).unwrap()
 }
 
-/// Connects from another address than all other clients of a test. Without TLS a node tells clients apart by their
-/// addresses, and those that share one also share its limits.
+/// Connects from a different address than all other clients of a test. Without TLS, a node identifies clients by
+/// address, and clients that share an address also share its limits.
 pub struct FromAnotherAddress;
 
 #[async_trait]

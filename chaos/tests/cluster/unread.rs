@@ -58,8 +58,8 @@ const MESSAGE_BYTES: usize = 4 << 20;
 #[tokio::test]
 async fn unread_answers_do_not_hold_the_shared_budget() {
     let (cluster, journal, leader) = linked("shared").await;
-    // While nothing commits, the first messages of the clients use up the node's budget, and their second
-    // ones wait for it.
+    // While nothing commits, the clients' first messages use up the node's inflight budget, and their second messages
+    // wait for it.
     cluster.isolate(leader);
     let payload = Bytes::from(vec![7; MESSAGE_BYTES - (64 << 10)]);
     let unread = (0..MESSAGES + 8).map(async |_| {

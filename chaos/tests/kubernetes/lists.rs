@@ -24,7 +24,7 @@ async fn a_consistent_list_after_a_write_is_fast() {
     stack.stop(vec![server]).await;
 }
 
-/// Has no assertion about our code: it prints the figure to compare the one above with.
+/// Asserts nothing about our code. It prints etcd's figure, as the baseline for the test above.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn the_same_list_on_etcd_for_comparison() {

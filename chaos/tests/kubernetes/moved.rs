@@ -1,5 +1,5 @@
-//! The storage below an API server is replaced while the API server and its clients go on: by adapters, by etcd, and by an
-//! earlier state.
+//! An API server's storage is replaced while the API server and its clients keep running: by adapters, by etcd, and by
+//! an earlier state.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -26,8 +26,8 @@ fn run(program: &Path, args: &[&str]) -> Vec<u8> {
     output.stdout
 }
 
-/// Each storage takes the address of the one before. The load fails if an acknowledged write is lost, or if a watch skips a
-/// resource version.
+/// Each storage takes over the address of the previous one. The load fails if an acknowledged write is lost, or if a
+/// watch skips a resource version.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
@@ -50,7 +50,8 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     stack.add("a2", stack.cluster.adapter_port(1, 0), &[]).await;
     stack.drive(&[&server], "caches", &[]).await;
 
-    // The API server writes nothing from now on, and a linearizable read waits for what it has written.
+    // Without this adapter the API server can write nothing more. A linearizable read then waits until the other
+    // adapter has applied all of its writes.
     drop(stack.adapters.remove(0));
     let other = stack.adapters[0].endpoint().to_string();
     run(&etcdctl, &["--endpoints", &other, "get", "any"]);
@@ -68,7 +69,7 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     etcd.stop().await;
 }
 
-/// They remember resource versions that the earlier state does not have.
+/// API servers and their clients remember resource versions that the earlier state does not have.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn api_servers_and_their_clients_list_anew_after_a_restore() {
@@ -107,7 +108,7 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     stack.stop(vec![server]).await;
 }
 
-/// A second API server on `etcd-archive serve` runs beside that of the cluster.
+/// A second API server, backed by `etcd-archive serve`, runs beside the cluster's own.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn kubectl_shows_an_earlier_moment_beside_the_present() {

@@ -30,7 +30,7 @@ impl Stack {
         Stack::start_with(adapters, |_, _| Vec::new()).await
     }
 
-    /// The same with more flags for each adapter. The function gets the adapter's directory and a free port.
+    /// Like `start`, with more flags for each adapter. `flags` receives the adapter's directory and a free port.
     pub async fn start_with(adapters: usize, flags: impl Fn(&Path, u16) -> Vec<String>) -> Stack {
         let plane = plane();
         let cluster = Cluster::start(Options::default()).await.unwrap();
@@ -65,7 +65,7 @@ impl Stack {
         self.dir.path().join(self.adapters[number].name())
     }
 
-    /// The free port that was passed to the function for its flags.
+    /// The free port that `start_with` passed to `flags` for this adapter.
     pub fn free_port(&self, number: usize) -> u16 {
         spare_port(&self.cluster, number)
     }
@@ -96,8 +96,7 @@ impl Stack {
             for bad in ["panic:", "consistency check failed"] {
                 assert!(!log.contains(bad), "{} logged {bad:?}", component.name());
             }
-            // An API server waits for its watchers for as long as for its longest request, so this may end in
-            // a kill.
+            // An API server waits for its watchers for up to its longest request timeout, so it may have to be killed.
             component.stop(Duration::from_secs(20)).await;
         }
         for adapter in &self.adapters {
@@ -112,7 +111,7 @@ impl Stack {
 
 /// Starts an adapter with these flags.
 fn adapter(dir: &TempDir, cluster: &Cluster, name: &str, client_port: u16, mut flags: Vec<String>) -> Adapter {
-    // As kubeadm configures etcd, so that caches of unchanged resources also get progress.
+    // kubeadm sets the same interval for etcd, so that caches of unchanged resources also get progress notifications.
     flags.insert(0, "--watch-progress-notify-interval=5s".to_owned());
     let adapter = Adapter::prepare(AdapterOptions {
         name: name.to_owned(),

@@ -13,7 +13,7 @@ use crate::support::{Stack, TIMEOUT};
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn two_api_servers_survive_killed_adapters() {
-    // As many checkpoints as possible. With the default, the load is too short for any.
+    // Write checkpoints as often as possible. With the default, the load is too short to cause any.
     let stack = Stack::start_with(2, |_, _| vec!["--checkpoint-tail-bytes=100000".into()]).await;
     let first = stack.plane.api_server(0, &stack.storage(0), &Intervals::default()).unwrap();
     stack.plane.ready(&first).await.unwrap();
@@ -23,7 +23,7 @@ async fn two_api_servers_survive_killed_adapters() {
 
     let load = stack.plane.driver(&both, "load", &["--for=70s", "--within=5m"]).unwrap();
     load.wait_for("loading", TIMEOUT).await.unwrap();
-    // An adapter can start with an empty directory at any time, also where the journal has lost its first entries.
+    // An adapter can start with an empty directory at any time, even after the journal has been trimmed.
     let journal = stack.cluster.journal("kubernetes").await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     while !journal.describe().await.is_ok_and(|description| description.start > Position(1)) {
@@ -64,7 +64,7 @@ async fn an_api_server_fails_over_to_the_other_adapter() {
         let child = adapter.child().expect("the adapter process is running").to_string();
         assert!(std::process::Command::new("kill").args(["-9", &child]).status().unwrap().success());
         sleep(Duration::from_secs(5)).await;
-        // As for an upgrade: its clients fail over, and return.
+        // Restart the adapter as for an upgrade: its clients fail over, and return.
         adapter.send(Signal::HangUp);
         sleep(Duration::from_secs(14)).await;
     }

@@ -1,5 +1,5 @@
-//! The simulation with adapters: random worlds, scenarios and planted bugs. SIM_ADAPTER_SEEDS is the number
-//! of random worlds, SIM_FIRST the first seed. Half of them have two adapters, half have three.
+//! The simulation with adapters: random worlds, scenarios and planted bugs. SIM_ADAPTER_SEEDS is the number of random
+//! worlds, SIM_FIRST the first seed. Half of the worlds have two adapters, half have three.
 
 use super::{number, sim, text, trace_of};
 

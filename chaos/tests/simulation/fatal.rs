@@ -1,5 +1,5 @@
-//! Scenarios with dangerous interleavings, by name. Each runs many times, and the seed decides the open
-//! details; `chaos sim --scenario NAME --seed N --trace` prints a single run.
+//! Named scenarios with dangerous interleavings. Each runs many times, and the seed decides the details that the
+//! scenario leaves open; `chaos sim --scenario NAME --seed N --trace` prints a single run.
 
 use super::{sim, text};
 

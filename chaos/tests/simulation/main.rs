@@ -82,7 +82,7 @@ fn planted_bugs_are_found() {
     }
 }
 
-/// Checks that the page-cache scenario can fail: it does if a start syncs nothing.
+/// Checks that the page-cache scenario can fail: it must fail if a node syncs nothing at startup.
 #[test]
 fn a_start_without_a_sync_is_found() {
     let output = sim(&["--scenario", "page-cache", "--seeds", "0..60", "--bug", "cache-trusted", "--timeout", "30"]);

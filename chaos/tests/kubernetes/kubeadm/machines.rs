@@ -14,7 +14,7 @@ const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kubernetes/kubead
 
 /// Some machines, and the network between them.
 pub struct Machines {
-    /// Dropped first, and all processes of the machines with them.
+    /// Dropped first, which ends all processes of the machines.
     machines: Vec<Machine>,
     network: Process,
     dir: Option<tempfile::TempDir>,
@@ -23,14 +23,14 @@ pub struct Machines {
 pub struct Machine {
     pub name: String,
     pub address: String,
-    /// The process that its namespaces belong to.
+    /// The process that owns the machine's namespaces.
     first: u32,
     _process: Process,
 }
 
 impl Machines {
-    /// Starts `cp1`, `cp2` and so on. They have the addresses 10.0.0.11, 10.0.0.12 and so on, those of API servers
-    /// and adapters on the pages, and 10.0.0.1, 10.0.0.2 and so on, those of journal nodes.
+    /// Starts `cp1`, `cp2` and so on. Each has two addresses, as in the docs: 10.0.0.11, 10.0.0.12 and so on for the
+    /// API server and the adapter, and 10.0.0.1, 10.0.0.2 and so on for the journal node.
     pub fn start(count: usize, programs: &[PathBuf]) -> Machines {
         let dir = tempfile::Builder::new().prefix("journal-machines-").tempdir().unwrap();
         let mut network = Command::new("unshare");
@@ -66,7 +66,7 @@ impl Machines {
         let linked =
             Command::new("nsenter").args([&format!("--net=/proc/{network}/ns/net"), "sh", "-c", &link]).status();
         assert!(linked.unwrap().success(), "{} has no network", machine.name);
-        // kubeadm takes the address of the default route.
+        // kubeadm uses the address of the default route.
         machine.run(&format!(
             "ip link set lo up; ip link set eth0 up
              ip address add {}/24 dev eth0; ip address add 10.0.0.{number}/24 dev eth0
@@ -106,7 +106,7 @@ impl Machine {
         output
     }
 
-    /// Repeats them until they succeed.
+    /// Repeats shell commands until they succeed.
     pub fn wait_for(&self, commands: &str) -> String {
         let since = Instant::now();
         while since.elapsed() < TIMEOUT && !self.shell(commands).0 {
@@ -144,7 +144,7 @@ impl Page {
         Page { name, text }
     }
 
-    /// The first code that contains `words`: a block, or else what stands between backticks in a sentence.
+    /// The first code that contains `words`: a code block, or else inline code between backticks.
     pub fn code(&self, words: &str) -> String {
         let spans =
             self.text.split('`').skip(1).step_by(2).map(|span| span.split_whitespace().collect::<Vec<_>>().join(" "));
@@ -152,7 +152,7 @@ impl Page {
         found.unwrap_or_else(|| panic!("{} has no code with {words:?}", self.name))
     }
 
-    /// All blocks of code: those between fences, and those that are indented by four or more.
+    /// All code blocks: fenced, or indented by four or more spaces.
     fn blocks(&self) -> Vec<String> {
         let mut blocks = vec![String::new()];
         let mut fenced = false;

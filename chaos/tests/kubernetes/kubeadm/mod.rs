@@ -1,4 +1,4 @@
-//! `docs/operations/kubeadm.md`, followed by the real kubeadm.
+//! Follows `docs/operations/kubeadm.md` with the real kubeadm.
 //!
 //! Commands, configuration, units and manifests are read from the docs, so a page that is wrong fails a test. There
 //! are no containers and no systemd: `systemctl` and `chaos/peers/kubernetes/kubelet.go` start the command of a unit
@@ -30,7 +30,7 @@ fn kubeadm_makes_and_upgrades_a_cluster_on_adapters() {
         machine.run(&page.code("enable --now etcd-adapter\n"));
     }
 
-    // An older version, so that there is something to upgrade. The programs are the same.
+    // Declare an older version, so that there is something to upgrade. The binaries stay the same.
     first.write("kubeadm.yaml", &(page.code("kind: ClusterConfiguration") + "kubernetesVersion: v1.36.2"));
     let output = kubeadm(first, &page.code("kubeadm init --config"));
     let join = output.split("\n\n").find(|text| text.contains("--certificate-key")).expect("a command for the others");
@@ -44,7 +44,8 @@ fn kubeadm_makes_and_upgrades_a_cluster_on_adapters() {
         let manifest = addressed(&document("etcd-adapter.pod.yaml"), machine);
         let file = "/etc/kubernetes/manifests/etcd-adapter.yaml";
         machine.write(file, &manifest);
-        // The manifest has the name of the first machine.
+        // The manifest contains the name of the first machine, so the adapter on another machine exits until the name
+        // is corrected.
         if machine.name != "cp1" {
             machine.wait_for("grep 'etcd-adapter-cp2 ended: exit status 3' /var/log/kubelet.log");
             first.run("curl http://127.0.0.1:2381/readyz");
@@ -107,12 +108,12 @@ fn a_cluster_of_kubeadm_moves_from_etcd_to_an_adapter() {
     assert_eq!(first.wait_for(&format!("kubectl {READ}")), "etcd");
 }
 
-/// Runs a command of kubeadm, with a flag for what these machines lack.
+/// Runs a kubeadm command, with a flag to skip the preflight checks that these machines cannot pass.
 fn kubeadm(machine: &Machine, command: &str) -> String {
     machine.run(&format!("{} {IGNORED}", command.trim().replace("\\\n", " ")))
 }
 
-/// The same unit or manifest with the addresses of this machine.
+/// Returns a unit or manifest with its addresses replaced by those of this machine.
 fn addressed(text: &str, machine: &Machine) -> String {
     text.replace("urls=https://10.0.0.11", &format!("urls=https://{}", machine.address))
 }
@@ -122,7 +123,7 @@ fn document(name: &str) -> String {
     std::fs::read_to_string(repository().join("docs").join(name)).unwrap()
 }
 
-/// Three machines with journal nodes, made as `install.md` says.
+/// Three machines with journal nodes, set up as `install.md` describes.
 struct Site {
     machines: Machines,
     page: Page,
@@ -168,7 +169,7 @@ impl Site {
         self.machines.all()[0].run(&format!("cd {}\n{commands}", self.authority));
     }
 
-    /// Those of API servers and adapters.
+    /// Creates the certificates of the API servers and the adapters.
     fn make_certificates(&self, first: &Machine, second: &Machine) {
         first.run(&self.page.code("kubeadm init phase certs etcd-ca"));
         let archive = self.machines.dir().join("copied.tar").display().to_string();
