@@ -116,7 +116,7 @@ async fn compactions_due_together_are_swept_once() {
     assert_eq!((times(compaction), times(compaction_pause)), (1, 2));
 }
 
-/// One step a round would take minutes for millions of keys, while writes wait for the freed space.
+/// Forgetting only one step per round would take minutes for millions of keys, while writes wait for the freed space.
 #[tokio::test(start_paused = true)]
 async fn forgetting_pauses_while_entries_arrive() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("forgetting")));
@@ -137,7 +137,7 @@ async fn forgetting_pauses_while_entries_arrive() {
     assert_eq!(left(&applier), (keys, false));
 }
 
-/// A store must hold what compactions left, and not all that was ever written.
+/// After a replay, the store must hold only the rows that survived compaction, not all rows that were ever written.
 #[tokio::test(start_paused = true)]
 async fn a_replay_drops_compacted_rows() {
     let journal = MemoryJournal::new("replaying");
@@ -181,7 +181,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         applier.apply(vec![run(Position(3), &payloads[2..])]).unwrap();
         applier.store.flush().unwrap();
         applier.chores().unwrap();
-        // Only now the task looks which versions there were.
+        // The task determines only now which versions existed at the snapshot's position.
         let mut snapshot = opening.await.unwrap();
         assert_eq!((snapshot.position, snapshot.revision), (Position(3), KEYS as i64 + 1));
         assert_eq!(snapshot.versions(), KEYS, "the index has forgotten some");
@@ -227,7 +227,7 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     assert!(led.elapsed() >= GRACE, "it ended {:?} after", led.elapsed());
 }
 
-/// Otherwise this adapter would turn clients away for as long as the other one is gone.
+/// Otherwise this adapter would refuse clients for as long as the other adapter is gone.
 #[tokio::test]
 async fn a_producer_that_left_no_longer_disputes() {
     let mut applier = applier(Arc::new(Memory::new()));
@@ -267,7 +267,7 @@ async fn after_two_replays_in_vain_an_adapter_stays_up_disputed() {
         let mut applier = applier(Arc::new(Memory::new()));
         applier.replays = replays.clone();
         applier.apply(vec![run(Position(1), &payloads([]))]).unwrap();
-        // This adapter is the oldest, which rebuilds its store in a tie.
+        // This adapter is the oldest, so it rebuilds its store in a tie.
         applier.own = Some(Position::NONE);
         let hash = if hash == 0 { applier.apply_status.lock().hash } else { hash };
         let status_report = StatusReport {
@@ -296,8 +296,8 @@ async fn after_two_replays_in_vain_an_adapter_stays_up_disputed() {
     assert_eq!(told(7), (true, true), "it helped in between");
 }
 
-/// Two adapters of a new version and two of an old one would otherwise replay for ever: each agrees with the first one
-/// that reports.
+/// Two adapters of a new version and two of an old version would otherwise replay for ever, because each agrees with
+/// the first adapter that reports.
 #[tokio::test]
 async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     let mut applier = applier(Arc::new(Memory::new()));
@@ -387,7 +387,8 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
     }
 }
 
-/// A journal without space makes an adapter begin another producer every second, and only a checkpoint ends that.
+/// While the journal has no space, an adapter begins a new producer every second, and only a checkpoint frees the
+/// space.
 #[tokio::test]
 async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("confirming")));
@@ -429,8 +430,8 @@ async fn sent(proposer: &Proposer, entries: usize) {
     }
 }
 
-/// Apply once notified the proposer with each of these entries that their producer is gone. The proposer then forgot
-/// all but the first, and proposed them again once the next producer had started.
+/// Regression test: for each of these entries, apply used to notify the proposer that the producer was gone. The
+/// proposer then forgot all entries but the first, and proposed them again once the next producer had started.
 #[tokio::test(start_paused = true)]
 async fn applied_entries_are_answered_when_their_producer_ends() {
     let journal = Arc::new(MemoryJournal::new("applying"));
@@ -461,7 +462,7 @@ async fn applied_entries_are_answered_when_their_producer_ends() {
     assert!(bodies.all(|body| body.commands.is_empty()));
 }
 
-/// With a fixed wait, an entry that takes longer than that would never arrive.
+/// With a fixed timeout for the tail stream, an entry whose transfer takes longer would never arrive.
 #[tokio::test(start_paused = true)]
 async fn an_empty_tail_is_left_later_each_time() {
     let journal = Arc::new(MemoryJournal::new("slow"));
@@ -517,7 +518,7 @@ async fn a_new_leader_is_asked_at_once_after_the_old_one_had_no_room() {
     assert!(proposer.propose(put("admitted"), None).await.is_ok());
 }
 
-/// Raising an alarm that is raised already is no news, and each refused write does it.
+/// Each refused write raises the alarm again, which must not be logged again.
 #[tokio::test]
 async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("alarms")));
@@ -536,7 +537,7 @@ async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
     assert!(lines[1].contains("ended"), "{lines:?}");
 }
 
-/// A restore leaves one at each position that the old journal used for itself, and there may be thousands.
+/// A restore leaves an empty entry at each position that the old journal used internally, and there may be thousands.
 #[tokio::test]
 async fn only_entries_of_other_programs_are_logged() {
     let mut applier = applier(Arc::new(Memory::new()));

@@ -20,13 +20,13 @@ mod checkpoint;
 
 type Event = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
-/// A data directory in memory, and what happens to it.
+/// A data directory in memory, with faults and events to inject.
 #[derive(Default)]
 struct Kept {
     store: InMemory,
     /// An error that is returned once instead of opening the store.
     trouble: Mutex<Option<StoreError>>,
-    /// Happens once, when a checkpoint is about to be loaded.
+    /// Runs once, when a checkpoint is about to be loaded.
     meanwhile: Event,
 }
 
@@ -133,8 +133,8 @@ async fn a_damaged_or_foreign_store_is_filled_anew() {
     assert_eq!(begins(damaged, &journal_now).await, Ok(1));
 }
 
-/// A restore may have lost the newest entries, which clients of the old journal have seen. Their cluster stays the
-/// same.
+/// A restore may have lost the newest entries, which clients of the old journal have seen. The cluster id that clients
+/// see stays the same.
 #[tokio::test]
 async fn a_restored_journal_accepts_no_old_store() {
     let journal = journal("a", 9).await;
@@ -178,7 +178,7 @@ async fn what_is_left_of_a_store_that_was_deleted_half_way_is_none() {
     let journal = journal("a", 9).await;
     fill(Arc::new(data_directory()), &journal).await.flush().unwrap();
     assert_eq!(begins(Arc::new(data_directory()), &journal).await, Ok(10));
-    // The file that is deleted first.
+    // Deleting a store removes this file first.
     std::fs::remove_file(dir.path().join("store/CURRENT")).unwrap();
     assert_eq!(begins(Arc::new(data_directory()), &journal).await, Ok(1));
 }
@@ -252,7 +252,8 @@ fn rewrite(pieces: &mut Vec<bytes::Bytes>, change: Change) {
 /// These checkpoints can be read to their end, so only the loader's comparison of the hashes refuses them.
 #[tokio::test]
 async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
-    // No state hash covers the overwritten version, and the manifest fits the rest. Only the registered hash differs.
+    // No state hash covers the overwritten version, and the manifest matches the remaining rows. Only the registered
+    // hash differs.
     let omit_past_row: Change = |rows, manifest| {
         manifest.content_hash = manifest.content_hash.wrapping_sub(ContentHash::of_row(&rows.remove(0)));
     };
@@ -277,7 +278,7 @@ async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
     }
 }
 
-/// The cluster keeps two checkpoints, so a slow start may find that its own is deleted.
+/// The cluster keeps only two checkpoints, so the one that a slow start is loading may be deleted.
 #[tokio::test(start_paused = true)]
 async fn a_checkpoint_deleted_while_loading_leads_to_the_newest() {
     let journal = journal("a", 3).await;
@@ -296,10 +297,10 @@ async fn a_checkpoint_deleted_while_loading_leads_to_the_newest() {
     assert_eq!(begins(data_directory, &journal).await, Ok(found.recv().unwrap()));
 }
 
-/// A store below a directory whose process dies, or whose file system is full, at one step.
+/// A store in a directory. At one step, its process dies or its file system is full.
 struct Failing {
     directory: Directory,
-    /// Happens once, after a new store was opened.
+    /// Runs once, after a new store was opened.
     on_new: Event,
     dies: bool,
 }
@@ -319,7 +320,7 @@ impl DataDirectory for Failing {
 
     fn replace(&self) -> io::Result<()> {
         if self.dies {
-            // The file that is deleted first.
+            // Deleting a store removes this file first.
             std::fs::remove_file(Path::new(&self.place()).join("CURRENT"))?;
             return Err(io::ErrorKind::Interrupted.into());
         }
@@ -385,7 +386,7 @@ async fn a_useless_store_is_deleted_if_there_is_no_room_beside_it() {
     let new = dir.path().join("store.new");
     let full = Failing {
         directory: Directory::below(dir.path()),
-        // A file that cannot be written.
+        // Simulate a file that cannot be written.
         on_new: Mutex::new(Some(Box::new(move || std::fs::remove_dir_all(new).unwrap()))),
         dies: false,
     };

@@ -49,7 +49,7 @@ impl World {
         world
     }
 
-    /// Applies an entry, and makes its changes readable. They are not handed out yet.
+    /// Applies an entry, and makes its changes readable. They are not published to watchers yet.
     fn apply(&mut self, body: EntryBody) -> Vec<Row> {
         let mut content = self.content.write();
         let (position, mut batch) = (content.applied(), Batch::default());
@@ -90,7 +90,7 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     session.create(0, WatchOptions { progress: true, ..WatchOptions::plain(keys("a/", "a0")) });
     session.take();
 
-    // Only the first list had to wait for it.
+    // Two lists prompt for the same revision, but only the first one causes a progress notification.
     hub.prompt(&keys("a/", "a0"), 1);
     hub.prompt(&keys("a/", "a0"), 1);
     assert!(matches!(session.take()[..], [Item::Progress { revision: 1, .. }]));
@@ -115,7 +115,7 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     assert!(session.take().is_empty());
 }
 
-/// The client may have read a revision that is not handed out yet, and waits for the events after it.
+/// The client may have read a revision that is not published to watchers yet, and waits for the events after it.
 #[test]
 fn a_watcher_from_now_gets_no_earlier_event() {
     let mut world = World::new(Pool::new(usize::MAX));
@@ -144,7 +144,7 @@ fn a_watcher_from_now_gets_no_earlier_event() {
     assert_eq!(events.iter().map(|event| event.row.at.main).collect::<Vec<_>>(), [3]);
 }
 
-/// Clients that wait for a lock or an election do this. They must never miss the end of what they wait for.
+/// Clients that wait for a lock or an election use such watchers. They must never miss the event that ends their wait.
 #[test]
 fn a_newest_only_watcher_is_told_about_a_gap() {
     let World { hub, .. } = World::new(Pool::new(usize::MAX));
@@ -167,7 +167,7 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
     assert!(!missed && matches!(items[..], [Item::Events { .. }]));
 }
 
-/// A deletion is small, but together with the version before it, it is as large as that version.
+/// A deletion is small, but together with its previous version it is as large as that version.
 #[test]
 fn versions_before_are_counted_with_the_events_that_keep_them() {
     const BYTES: usize = 500 << 10;
@@ -188,7 +188,7 @@ fn versions_before_are_counted_with_the_events_that_keep_them() {
     assert!(queued <= QUEUE_BYTES_MAX / BYTES + 1 && world.hub.counts().1 == 1, "{queued} are queued");
 }
 
-/// One client that does not read must cost neither memory nor events.
+/// A client that does not read must neither exhaust the memory nor lose events.
 #[test]
 fn events_above_the_budget_are_read_again_by_slow_watchers() {
     const BYTES: usize = 100 << 10;
@@ -218,7 +218,7 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
         }));
     }
     assert!(read.into_iter().eq((2..1000).filter(|main| main % 30 == 29)));
-    // A slow session goes on where its queue ends, whichever part of it was dropped.
+    // A slow session resumes where its queue ends, whichever part of the queue was dropped.
     let events = |item: &Item| if let Item::Events { events, .. } = item { events.len() } else { 0 };
     let queued: usize = sessions[2].take().iter().map(events).sum();
     let slow = WatcherKey { session: 3, id: 0 };
@@ -245,7 +245,8 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     assert_eq!(behind(&hub), [(WatcherKey { session: 2, id: 0 }, At::start_of(2))]);
 }
 
-/// All its events would have to be in memory before apply could go on, with a read of the store for each.
+/// Otherwise, all events of the revision would have to be in memory before apply could continue, at the cost of one
+/// store read for each.
 #[test]
 fn a_very_large_revision_is_read_from_the_store() {
     let mut world = World::new(Pool::new(RING_BYTES_MAX));
@@ -276,7 +277,7 @@ fn a_very_large_revision_is_read_from_the_store() {
 #[test]
 fn a_blocked_session_is_skipped_and_resumes() {
     const CHANGES: usize = 200;
-    // The ring has a quarter of this, and so the oldest changes are only in the log.
+    // The ring gets a quarter of this budget, so the oldest changes are only in the log.
     let mut world = World::new(Pool::new(32 << 20));
     let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&world.hub));
     for _ in 0..CHANGES {
@@ -346,7 +347,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// What a watcher is to get, and what it got.
+/// The events that a watcher should receive, and those that it has received.
 struct Told {
     keys: Keys,
     from: Revision,
@@ -354,7 +355,7 @@ struct Told {
     ended: bool,
 }
 
-/// A client that checks what its stream takes.
+/// A client that checks everything that its stream delivers.
 struct Client {
     session: Session,
     /// Watchers that are not announced yet.
@@ -365,7 +366,7 @@ struct Client {
 }
 
 impl Client {
-    /// Takes what is queued, and returns whether that was something.
+    /// Consumes the queued items, and returns whether there were any.
     fn take(&mut self, rows: &[Row]) -> bool {
         let items = self.session.take();
         for item in &items {
@@ -411,7 +412,7 @@ impl Told {
         wanted.map(|row| row.at).collect()
     }
 
-    /// Whether it got the first events that it wants, without a gap and none twice.
+    /// Whether the watcher has received a prefix of its expected events, without gaps or duplicates.
     fn is_right(&self, rows: &[Row]) -> bool {
         self.wanted(rows).starts_with(&self.got)
     }
@@ -469,7 +470,8 @@ proptest! {
                 Act::ReadRound => drop(world.reader.turn().unwrap()),
             }
         }
-        // Both, because what the clients take makes room for the reader.
+        // Run both in each round (`|`, not `||`), because the clients free memory for the reader when they consume
+        // events.
         while (world.reader.turn().unwrap() != ReadRound::Idle)
             | (clients.iter_mut().filter_map(|client| client.take(&world.rows).then_some(())).count() > 0)
         {}
