@@ -16,7 +16,7 @@ const KEYS: u64 = 1_000_000;
 const BATCH: u64 = 100;
 
 fn key(n: u64) -> Bytes {
-    // Distributed like names with random suffixes.
+    // The keys are distributed like names with random suffixes.
     format!("/registry/pods/namespace-{:03}/pod-{:016x}", n % 200, n.wrapping_mul(0x9e3779b97f4a7c15)).into()
 }
 

@@ -1,6 +1,7 @@
 //! Benchmark of a start without a store: `cargo run --release -p etcd-adapter --example cold_start -- DIR [OBJECTS]`.
-//! DIR should be on a tmpfs. The journal has one checkpoint with objects of 1 KiB, and a tail of 100,000 entries. The
-//! memory is exact with `_RJEM_MALLOC_CONF=dirty_decay_ms:0,muzzy_decay_ms:0`, and the time is not.
+//! DIR should be on a tmpfs. The journal has one checkpoint with objects of 1 KiB, and a tail of 100,000 entries.
+//! Setting `_RJEM_MALLOC_CONF=dirty_decay_ms:0,muzzy_decay_ms:0` makes the memory figures exact, but distorts the
+//! times.
 
 #![allow(clippy::unwrap_used)]
 
@@ -26,12 +27,12 @@ const TAIL: u64 = 100_000;
 const BATCH: u64 = 100;
 const VALUE_BYTES: usize = 1024;
 
-/// Distributed like names with random suffixes.
+/// The keys are distributed like names with random suffixes.
 fn key(n: u64) -> Bytes {
     format!("/registry/pods/namespace-{:03}/pod-{:016x}", n % 200, n.wrapping_mul(0x9e3779b97f4a7c15)).into()
 }
 
-/// Compresses to about a third, as objects of Kubernetes do.
+/// The values compress to about a third, as Kubernetes objects do.
 fn value(n: u64) -> Bytes {
     let mut value = Vec::with_capacity(VALUE_BYTES + 100);
     let mut seed = n;
@@ -66,7 +67,7 @@ fn processor() -> f64 {
     fields.map(|ticks| ticks.parse::<f64>().unwrap() / 100.0).sum()
 }
 
-/// Memory of this process that is not in files, in MiB.
+/// Resident memory of this process that is not file-backed, in MiB.
 fn resident() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("RssAnon")).unwrap();
@@ -98,7 +99,7 @@ async fn main() {
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", dir.path().to_str().unwrap()];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
     let config = Config::load(args, Default::default()).unwrap();
-    // Lets background work of the maker of checkpoints end, which holds its memory.
+    // Let the background work of `Checkpoints` finish, because it still holds memory.
     tokio::time::sleep(Duration::from_millis(100)).await;
     let before = resident();
     let peak = Arc::new(AtomicU64::new(0));

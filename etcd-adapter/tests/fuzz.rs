@@ -1,8 +1,8 @@
-//! Fuzz tests of what clients send, and of the readers of etcd's files: whole conversations over HTTP/2, requests of the
-//! JSON gateway, databases. Each target gets seeded mutations, and every input that was ever found to break it.
+//! Fuzz tests of what clients send, and of the readers of etcd's files: whole conversations over HTTP/2, requests of
+//! the JSON gateway, databases. Each target gets seeded mutations, and every input that was ever found to break it.
 //! `chaos/fuzz/` has the same targets for libFuzzer.
 
-// A test that cannot go on says why by failing.
+// `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ fn no_json_brings_the_gateway_down_or_changes_its_meaning() {
 fn no_bytes_bring_a_reader_of_etcds_files_down() {
     let recorded = |file: &[u8]| zstd::stream::decode_all(file).unwrap();
     let mut saved = recorded(include_bytes!("oracle/etcd-3.5/snapshot.zst"));
-    // Without the checksum at the end, which any change would violate.
+    // Remove the trailing checksum, because any mutation would invalidate it.
     saved.truncate(saved.len() - 32);
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
@@ -44,7 +44,7 @@ fn no_bytes_bring_a_reader_of_etcds_files_down() {
     run("etcd_file", vec![saved, database, recorded(include_bytes!("oracle/etcd-3.5/log.zst")), request], 1, read);
 }
 
-/// Gives a target the corpus, the inputs that were found, and mutations: `times` as many as a test has cases.
+/// Runs a target on the corpus, on the inputs that broke it in the past, and on `times` times `FUZZ_CASES` mutations.
 fn run(target: &str, mut corpus: Vec<Vec<u8>>, times: u64, run: fn(&[u8]) -> &'static str) {
     let found = Path::new(env!("CARGO_MANIFEST_DIR")).join("../chaos/fuzz/found").join(target);
     if let Ok(found) = std::fs::read_dir(found) {
@@ -86,7 +86,8 @@ fn mutated(corpus: &[Vec<u8>], seed: u64) -> Vec<u8> {
                 let more: Vec<u8> = (0..len).map(|_| rng.random()).collect();
                 input.splice(at..at, more);
             }
-            // Repeats the end of the conversation. The next case continues with another conversation.
+            // This arm repeats the end of the conversation. The last arm replaces the end with that of another
+            // conversation.
             5 => {
                 let again = input[at..].to_vec();
                 input.extend(again);

@@ -59,7 +59,7 @@ async fn some(world: &World, name: &str) {
 /// Keeps a call open whose answer is not read.
 type Unread = Box<dyn std::any::Any + Send>;
 
-/// The same over the JSON gateway. The client reads the beginning of the answer at most.
+/// Like `ask_and_do_not_read`, over the JSON gateway. The client reads at most the beginning of the answer.
 async fn ask_in_json_and_do_not_read(address: &str) -> Unread {
     let mut socket = TcpStream::connect(address).await.unwrap();
     let body = r#"{"key":"YmlnLw==","range_end":"YmlnMA=="}"#;
@@ -123,7 +123,7 @@ async fn unread_answers_are_bounded_in_memory_and_time() {
     println!("{most} bytes at most, {slowest:?} for a small get, {:?} for the reader", began.elapsed());
     assert!((2 * BIG..=BUDGET).contains(&most), "{most}");
     assert!(slowest < Duration::from_millis(500), "{slowest:?}");
-    // The reader is answered although other clients before it read nothing, and before any request would time out.
+    // The reader is answered before any request would time out, although the clients ahead of it read nothing.
     assert_eq!(reader.await.unwrap().unwrap().kvs.len(), BIG / MIB);
     assert!(gauge(&world, "adapter_answers_lost_total").await > 0);
     drop(unread);
@@ -176,7 +176,7 @@ async fn the_list_of_all_leases_takes_memory_of_the_budget() {
     const LEASES: i64 = 2500;
     let world = World::new().await;
     let (shared, client) = (&world.adapter.shared, Credentials::default());
-    // The higher its ID, the sooner a lease ends.
+    // The higher its ID, the sooner a lease expires.
     let grants = (1..=LEASES).map(|id| shared.grant(&client, id, 100_000 - 10 * id));
     for granted in futures::future::join_all(grants).await {
         granted.unwrap();
@@ -218,7 +218,8 @@ async fn an_answer_larger_than_the_budget_goes_out_alone() {
     assert_eq!(gauge(&world, ANSWERS).await, 0);
 }
 
-/// A small request may ask for more than the memory, again and again, because clients retry when the process dies.
+/// A small request may ask for more data than fits in memory. It would do so again and again, because clients retry
+/// when the process dies.
 #[tokio::test]
 async fn an_answer_above_the_budget_is_refused_or_streamed() {
     let mut world = world(BIG / 4).await;
@@ -234,7 +235,7 @@ async fn an_answer_above_the_budget_is_refused_or_streamed() {
     assert_eq!(gauge(&world, ANSWERS).await, 0);
 }
 
-/// A read keeps its request for as long as the journal does not answer, and so may very many others.
+/// A read keeps its request in memory until the journal answers, and very many reads may be waiting at once.
 #[tokio::test]
 async fn reads_with_long_keys_have_a_share_of_the_memory() {
     const BYTES: usize = MIB / 2;

@@ -15,14 +15,15 @@ use crate::world::{World, bytes, config};
 
 /// Bytes that the client sends of each kind of frame.
 const BYTES: usize = 10_000_000;
-/// Bytes that it sends together.
+/// Bytes that the client sends in one write.
 const PIECE_BYTES: usize = 64 << 10;
-/// The memory budget of the adapter. Connections have a quarter of it, and one connection a quarter of what is free.
+/// The memory budget of the adapter. All connections together may use a quarter of it, and one connection a quarter of
+/// the part that is still free.
 const MEMORY_BYTES: usize = 128 << 20;
 const CONNECTION_BYTES_MAX: usize = MEMORY_BYTES / 4 / 4;
 const HELD: &str = "adapter_memory_bytes{part=\"connections\"}";
 
-/// Appends frames of one kind. No stream has used the id yet.
+/// Appends frames of one kind to `out`. `stream` is a stream id that has not been used yet.
 type Frames = fn(stream: u32, out: &mut Vec<u8>);
 
 const KINDS: [(&str, Frames); 8] = [
@@ -47,7 +48,7 @@ fn data(stream: u32, out: &mut Vec<u8>) {
     (0..60_000).for_each(|_| fuzz::write(kind::DATA, 0, stream, b"x", out));
 }
 
-/// A put with long headers, of which no message arrives.
+/// A put with long headers, whose message never arrives.
 fn headers(stream: u32, out: &mut Vec<u8>) {
     let mut block = fuzz::request("/etcdserverpb.KV/Put");
     (0..14).for_each(|_| hpack::write_header(b"x", &[b'y'; 4000], &mut block));
@@ -60,12 +61,12 @@ fn headers(stream: u32, out: &mut Vec<u8>) {
     }
 }
 
-/// Sends frames of one kind, on another connection whenever the adapter ends the last one.
+/// Sends frames of one kind, and reconnects whenever the adapter closes the connection.
 async fn attack(address: String, frames: Frames) {
     let mut sent = 0;
     while sent < BYTES {
         let (mut read, mut write) = TcpStream::connect(&address).await.unwrap().into_split();
-        // It reads all answers, because the adapter stops reading from a client that reads none.
+        // Read all answers, because the adapter stops reading from a client that reads none.
         let answers = tokio::spawn(async move { tokio::io::copy(&mut read, &mut tokio::io::sink()).await });
         let mut out = PREFACE.to_vec();
         frame::write_settings(&[], &mut out);

@@ -1,4 +1,4 @@
-//! Requests during a drain: what clients are answered when they are sent to another adapter, and that no write
+//! Requests during a drain: which responses clients get when they are sent to another adapter, and that no write
 //! happens twice.
 
 use std::collections::BTreeMap;
@@ -79,7 +79,7 @@ async fn what_was_not_begun_is_refused_and_what_was_sent_is_answered() {
     }
 }
 
-/// A standby adapter serves the clients of this one, which knows of entries that it has not applied.
+/// A standby adapter serves this adapter's clients while this adapter knows of entries that it has not applied.
 #[tokio::test]
 async fn clients_return_only_to_an_adapter_that_caught_up() {
     let journal = MemoryJournal::new("away");
@@ -137,7 +137,7 @@ async fn a_failover_ends_lock_waiters_and_watches_cleanly() {
     while world.range(read("l/2")).await.unwrap().count == 0 {
         sleep(MOMENT).await;
     }
-    // Of another key, because the lock's may be deleted before or after this stream ends.
+    // Watch an unrelated key, because the lock's key may be deleted before or after this stream ends.
     let mut watching = world.watch().await;
     watching.create(from("quiet", 0)).await;
     world.adapter.begin_failover();

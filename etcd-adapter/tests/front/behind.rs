@@ -19,7 +19,7 @@ use tonic::transport::Endpoint;
 use crate::faulty_journal::Way;
 use crate::world::{Watching, bytes, from};
 
-/// Resources of a Kubernetes API server, each with a watch stream.
+/// Number of resource kinds of a Kubernetes API server. Each has its own watch stream.
 const KINDS: usize = 59;
 /// The last key that changes below each prefix before the streams reopen.
 const MARKER: &[u8] = b"marker";
@@ -28,7 +28,7 @@ fn prefix(kind: usize) -> String {
     format!("/registry/kind-{kind:02}/")
 }
 
-/// The kind that the change of this number belongs to. The first kinds change most, as leases and pods do.
+/// The kind that change number `change` belongs to. The first kinds change most often, as leases and pods do.
 fn kind_of(change: usize) -> usize {
     let drawn = (change.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as f64 / (1 << 24) as f64;
     ((KINDS as f64 + 1.0).powf(drawn) - 1.0) as usize
@@ -38,7 +38,7 @@ fn runtime(name: &str) -> Runtime {
     Builder::new_multi_thread().worker_threads(2).thread_name(name).enable_all().build().unwrap()
 }
 
-/// Processor time of this process's threads so far, by their names without numbers.
+/// CPU time of this process's threads so far, grouped by thread name without its number.
 fn processor() -> BTreeMap<String, Duration> {
     let mut times = BTreeMap::new();
     for thread in std::fs::read_dir("/proc/self/task").unwrap().flatten() {
@@ -84,7 +84,7 @@ async fn reopen(endpoint: Endpoint, kind: usize, revision: i64) -> usize {
     }
 }
 
-/// Prints what it costs when all streams of an API server reopen this many revisions behind: `BEHIND=50000`.
+/// Prints the cost of reopening all streams of an API server in the past. `BEHIND=50000` sets by how many revisions.
 #[test]
 #[ignore = "a benchmark"]
 fn cost_of_streams_that_reopen_in_the_past() {

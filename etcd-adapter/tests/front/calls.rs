@@ -16,7 +16,7 @@ use crate::world::{World, bytes, from};
 /// The HTTP status, the gRPC status code and the gRPC message.
 type Answered = (u16, Option<i32>, String);
 
-/// Sends a call and reads how it ends. With `open`, the client does not end its side of the stream.
+/// Sends a call and returns its final status. With `open`, the client does not close its side of the stream.
 async fn call(world: &World, request: http::request::Builder, body: &[u8], open: bool) -> Answered {
     let socket = TcpStream::connect(&world.adapter.addresses[0]).await.unwrap();
     let (mut client, connection) = h2::client::handshake(socket).await.unwrap();

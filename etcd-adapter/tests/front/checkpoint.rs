@@ -26,12 +26,12 @@ impl Checkpoints {
         Checkpoints { journal: journal.clone(), store, applier }
     }
 
-    /// Registers a checkpoint that covers all that the journal has now. Returns the position of the last entry in it.
+    /// Registers a checkpoint that covers all current entries of the journal. Returns the position of the last one.
     pub async fn register(&mut self) -> Position {
         self.register_changed(|_| ()).await
     }
 
-    /// The same with pieces that `change` has changed.
+    /// Like `register`, but lets `change` modify the pieces first.
     pub async fn register_changed(&mut self, change: impl FnOnce(&mut Vec<Bytes>)) -> Position {
         let tail = self.journal.check_tail().await.unwrap().tail;
         self.applier.catch_up(&self.journal, tail).await.unwrap();
@@ -44,7 +44,7 @@ impl Checkpoints {
         let mut pieces = Vec::new();
         let mut held = self.store.hold().unwrap();
         for (key, record) in held.records().unwrap() {
-            // One record of the store is not the state's.
+            // Skip the one record of the store that is not part of the replicated state.
             if let Ok(key) = MetaKey::from_bytes(&key) {
                 encoder.record(key, &record).unwrap();
             }

@@ -1,5 +1,5 @@
-//! Checkpoints: they hold the state at their position, the journal is trimmed up to them, and no adapter that ends or
-//! has a wrong state can register a bad one.
+//! Checkpoints: they hold the state at their position, the journal is trimmed up to them, and an adapter that stops
+//! midway or has a wrong state cannot register a bad checkpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ async fn registered(journal: &MemoryJournal) -> Vec<Registered> {
     checkpoints(journal).await.into_iter().filter_map(|checkpoint| checkpoint.registered).collect()
 }
 
-/// The state that a checkpoint holds, its rows, and what it says of itself.
+/// The state that a checkpoint holds, its rows, and its manifest.
 async fn restore(journal: &MemoryJournal, checkpoint: &Checkpoint) -> (State, Vec<Row>, Manifest) {
     let pieces = journal.checkpoint(checkpoint.id);
     let mut tail = pieces.tail(Position(1)).await.unwrap();
@@ -73,7 +73,7 @@ async fn restore(journal: &MemoryJournal, checkpoint: &Checkpoint) -> (State, Ve
     }
 }
 
-/// Puts, deletes and leases of one client, without end.
+/// Runs one client that puts, deletes and uses leases in an endless loop.
 async fn work(channel: Channel) {
     let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
     for n in 0.. {
@@ -114,7 +114,7 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     )
     .await;
     workers.iter().for_each(|worker| worker.abort());
-    // No further one is registered, which would delete the older.
+    // Prevent further checkpoints, because registering one would delete the older checkpoint.
     ways.iter().for_each(|way| way.hold(true));
     let found = checkpoints(&journal).await;
     let older = found[0].registered.unwrap();
@@ -162,7 +162,7 @@ impl Simulated {
     }
 }
 
-/// Waits until a condition holds. In simulated time that takes a moment.
+/// Waits until a condition holds. Time is simulated, so the wait takes almost no real time.
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let began = Instant::now();
     while !holds().await {
@@ -184,7 +184,7 @@ async fn an_uploader_may_die_at_any_step() {
         let first = registered(&journal).await;
         let shown = two.adapter.shared.checkpoints.lock().registered;
         assert_eq!((first.len(), shown), (1, 1), "{step:?}");
-        // What the first one was about to do is refused now.
+        // The step that the first adapter was about to take is refused now.
         one.way.hold(false);
         until("it gives up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
         assert_eq!(registered(&journal).await.first().map(|it| it.hash), first.first().map(|it| it.hash));
@@ -193,7 +193,7 @@ async fn an_uploader_may_die_at_any_step() {
     }
 }
 
-/// No state hash covers such a version, so nothing else would notice before the journal is trimmed.
+/// State hashes do not cover old versions, so nothing else would detect a wrong one before the journal is trimmed.
 #[tokio::test(start_paused = true)]
 async fn a_disputed_checkpoint_is_not_registered() {
     let journal = MemoryJournal::new("checkpoints");
@@ -244,7 +244,7 @@ async fn no_checkpoint_is_registered_while_state_hashes_differ() {
         Simulated::start(&journal, "one", Arc::default()).await,
         Simulated::start(&journal, "two", Arc::default()).await,
     ];
-    // Shorter than the silence after which a producer is declared gone.
+    // The delay is shorter than the silence after which a producer is declared gone.
     adapters.iter().for_each(|one| one.way.slow_down(Duration::from_secs(1)));
     adapters[0].put("k", 30_000).await;
     until("a checkpoint is begun", async || !checkpoints(&journal).await.is_empty()).await;
@@ -260,7 +260,7 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
     let journal = MemoryJournal::new("checkpoints");
     let one = Simulated::start(&journal, "one", Arc::default()).await;
     one.way.end_at(Step::Piece);
-    // More than the task reads at once.
+    // Write more than the checkpoint task reads at once.
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
@@ -271,7 +271,7 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
     until("it begins anew", async || !registered(&journal).await.is_empty()).await;
 }
 
-/// The rest of the time is for clients, whatever disks the nodes have.
+/// The rest of the disks' time is left for clients, however fast or slow the disks are.
 #[tokio::test(start_paused = true)]
 async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
     const PIECE: Duration = Duration::from_secs(1);
@@ -304,6 +304,6 @@ async fn an_idle_cluster_does_not_grow() {
         most = most.max(journal.describe().await.unwrap().disk_bytes + kept);
     }
     let entries = journal.check_tail().await.unwrap().tail.0;
-    // Two checkpoints, and the journal behind the older one.
+    // The limit allows for two checkpoints, and the entries after the older one.
     assert!(entries > 100_000 && most < 3 * 20_000, "{most} bytes after {entries} entries");
 }

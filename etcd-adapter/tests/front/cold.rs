@@ -1,5 +1,4 @@
-//! Cold starts: an adapter without a usable store begins with a checkpoint, where the journal has lost its first
-//! entries.
+//! Cold starts: if the journal has been trimmed, an adapter without a usable store starts from a checkpoint.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -103,7 +102,7 @@ async fn a_start_from_a_checkpoint_serves_all_revisions() {
     put(&second, "k1", "from the other", 0).await;
     assert_eq!(get(&first, "k1").await.unwrap(), "from the other");
 
-    // The store that was filled is an ordinary one.
+    // A store that was loaded from a checkpoint behaves like any other store.
     other.shutdown().await;
     checkpoints.register().await;
     let (other, second) = start(&Way::to(&journal), dirs[1].path(), "other").await;
@@ -113,7 +112,7 @@ async fn a_start_from_a_checkpoint_serves_all_revisions() {
     assert_eq!(get(&second, "k1").await.unwrap(), "from the other");
 }
 
-/// For example an adapter whose network was away for longer than two checkpoints last.
+/// This happens, for example, when an adapter is disconnected while two more checkpoints are registered.
 #[tokio::test]
 async fn a_running_adapter_reloads_after_a_trim_gap() {
     let journal = MemoryJournal::new("cold");
@@ -127,7 +126,7 @@ async fn a_running_adapter_reloads_after_a_trim_gap() {
         put(&first, "k", value, 0).await;
         checkpoints.register().await;
     }
-    // The tail stream holds one run that it has read before.
+    // The tail stream still holds one run that it read earlier, so silence the stream.
     deaf.silence_tails();
     deaf.deafen(false);
     let error = timeout(TIMEOUT, other.failed()).await.expect("it meets the gap");
@@ -136,7 +135,7 @@ async fn a_running_adapter_reloads_after_a_trim_gap() {
     assert_eq!(get(&second, "k").await.unwrap(), "3");
 }
 
-/// It had to wait for the journal between the checkpoint and the replay.
+/// The journal is trimmed while the adapter waits for it, between loading the checkpoint and the replay.
 #[tokio::test]
 async fn a_replay_that_meets_a_gap_begins_anew_with_a_checkpoint() {
     let journal = MemoryJournal::new("cold");
@@ -162,7 +161,7 @@ async fn a_replay_that_meets_a_gap_begins_anew_with_a_checkpoint() {
     assert_eq!(get(&second, "k").await.unwrap(), "3");
 }
 
-/// Otherwise, a restart would turn a cluster that is read-only into one that is down.
+/// Otherwise, a restart would turn a read-only cluster into an unavailable one.
 #[tokio::test]
 async fn an_adapter_that_the_journal_has_no_room_for_serves_reads() {
     let way = Way::to(&MemoryJournal::new("cold"));
@@ -188,7 +187,7 @@ async fn an_adapter_that_the_journal_has_no_room_for_serves_reads() {
     timeout(TIMEOUT, written).await.expect("it goes on once there is room");
 }
 
-/// The checkpoint has the state that most adapters had, whatever this program makes of the entries before it.
+/// The checkpoint has the state that most adapters had, however this build interprets the entries before it.
 #[tokio::test]
 async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
     let journal = MemoryJournal::new("cold");
@@ -202,7 +201,7 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
     };
     journal.append(Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap();
     for seq in 1..=3 {
-        // This adapter had another state than a replay leads to.
+        // The report shows a different state hash than a replay produces.
         let status_report = StatusReport {
             applied: Position(seq + 1),
             hash: 7,
@@ -252,7 +251,8 @@ async fn a_restored_journal_refuses_old_revisions() {
     assert!(raised > seen + 1_000_000_000, "{seen}, then {raised}");
 }
 
-/// An operator finds that the moment was too late, and restores an earlier one. Clients remember both clusters.
+/// An operator finds that the restored point in time was too late, and restores an earlier one. Clients remember
+/// revisions of both clusters.
 #[tokio::test]
 async fn the_second_restore_of_a_past_has_the_higher_revisions() {
     let mut seen = 0;

@@ -19,7 +19,7 @@ const ACCEPTED: &[(&str, &str)] = &[
     ("http2/5.3.1", ""),
     // The adapter forwards no requests, and gRPC messages carry their own length.
     ("http2/8.1.2.6", ""),
-    // The stream may be answered and closed before these frames come.
+    // The stream may be answered and closed before these frames arrive.
     ("http2/6.9", "Sends a WINDOW_UPDATE frame with a flow control window increment of 0 on a stream"),
     (
         "http2/6.9.1",
@@ -54,7 +54,7 @@ async fn h2spec_finds_no_failure_that_is_not_accepted() {
         }
         return;
     }
-    // It opens as many streams as it may, so there has to be a limit.
+    // h2spec opens as many streams as it may, so there has to be a limit.
     let adapter = start(&["--max-concurrent-streams", "100"], "http://127.0.0.1:0").await;
     let port = adapter.addresses[0].rsplit(':').next().unwrap().to_owned();
     let folder = tempfile::tempdir().unwrap();

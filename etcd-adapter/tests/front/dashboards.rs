@@ -180,7 +180,7 @@ async fn srv_3_metrics_of_the_stock_dashboards_exist() {
     let ours = page.types.keys().filter(|name| name.starts_with("adapter_"));
     let unlisted: Vec<_> = ours.filter(|name| !handbook.contains(&format!("`{name}`"))).collect();
     assert!(unlisted.is_empty(), "not in docs/OPERATIONS.md: {unlisted:?}");
-    // An alert on a metric that no adapter exports would never fire, and a panel stay empty.
+    // An alert on a metric that no adapter exports would never fire, and a panel would stay empty.
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations");
     let texts =
         ["alerts.yaml", "grafana/etcd-adapter.json"].map(|text| std::fs::read_to_string(docs.join(text)).unwrap());

@@ -1,5 +1,5 @@
-//! Divergence: an adapter whose state differs from what the journal says is found and rebuilds its store, and the
-//! other adapters are not affected.
+//! Divergence: an adapter whose state does not match the journal is detected and rebuilds its store, and the other
+//! adapters are not affected.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -108,10 +108,10 @@ async fn a_diverged_adapter_of_three_is_replayed() {
     assert_eq!(three.get("k").await, "misheard", "it did not really diverge");
     let shows = async |replica: &Replica| replica.page("/metrics").await.contains("adapter_disagrees 1\n");
     until("the others show it", async || shows(&one).await && shows(&two).await).await;
-    // These two are the majority, and go on serving.
+    // These two are the majority, and keep serving.
     assert!(one.is_ready().await && two.is_ready().await);
 
-    // The majority goes on, and the rebuilt adapter must also have what is written meanwhile.
+    // The majority keeps accepting writes, and the rebuilt adapter must have those writes, too.
     let (three, ()) = tokio::join!(three.begin_anew(), async {
         one.put("meanwhile", "v").await;
         assert_eq!(two.get("meanwhile").await, "v");
@@ -132,8 +132,8 @@ async fn of_two_the_older_is_replayed_first() {
     wrong.way.mishear_a_put();
     right.put("k", "said").await;
     assert_eq!(wrong.get("k").await, "misheard");
-    // With one against one there is no majority. The older adapter is rebuilt first, because it loses nothing but
-    // time.
+    // With one against one there is no majority. The older adapter is rebuilt first, which costs only time if it was
+    // right.
     let right = right.begin_anew().await;
     assert_eq!(right.get("k").await, "said");
     let wrong = wrong.begin_anew().await;
@@ -141,8 +141,8 @@ async fn of_two_the_older_is_replayed_first() {
     until("both are ready", async || right.is_ready().await && wrong.is_ready().await).await;
 }
 
-/// Either the program interprets an old entry differently now, or the adapter was wrong for as long as it lived.
-/// Clients hold revisions of that history, so an operator has to accept the replay.
+/// Either this build interprets an old entry differently, or the adapter was wrong for its whole lifetime. Clients hold
+/// revisions of the old history, so an operator has to accept the replay.
 #[tokio::test]
 async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     let journal = MemoryJournal::new("divergence");
@@ -174,13 +174,13 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
 
     let flag = format!("--accept-replay={}", told.into_inner().unwrap());
     let accepted = tokio::time::timeout(Duration::from_secs(10), start(&[&flag])).await.unwrap().unwrap();
-    // The status reports of this adapter count for the next one, which needs no flag.
+    // The next adapter needs no flag, because the status reports of this adapter confirm its replay.
     let two = tokio::time::timeout(Duration::from_secs(10), Replica::start(&journal, "two")).await.unwrap();
     assert_eq!(two.get("k").await, "said");
     accepted.shutdown().await;
 }
 
-/// The store may be right, and could not be rebuilt, because the first entries are no longer in the journal.
+/// The store is kept, because it may be right, and it cannot be rebuilt from a journal whose first entries are trimmed.
 #[tokio::test]
 async fn a_replay_is_skipped_where_the_journal_was_trimmed() {
     let journal = MemoryJournal::new("divergence");

@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 
 use crate::world::{World, bytes};
 
-/// How often an adapter without calls asks the journal for its tail within a second.
+/// Counts how often an adapter asks the journal for its tail in one second without client calls.
 async fn questions_in_a_second(world: &World) -> u64 {
     let count = async || {
         let metrics = crate::transport::ask_http1(&world.adapter.addresses[0], "/metrics").await;

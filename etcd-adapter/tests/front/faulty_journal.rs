@@ -1,5 +1,5 @@
-//! Fault injection: a journal that one adapter receives wrongly or not at all, to test what happens to it and to the
-//! others.
+//! Fault injection: one adapter receives the journal's entries corrupted or not at all, to test the effect on that
+//! adapter and on the others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,19 +23,19 @@ use tokio::time::sleep;
 #[derive(Clone)]
 pub struct Way {
     journal: Arc<dyn Journal>,
-    /// From this step of a checkpoint on, nothing passes.
+    /// All traffic is held once the adapter reaches this step of a checkpoint.
     ends_at: Arc<Mutex<Option<Step>>>,
     /// How long the nodes' disks take to write a piece of a checkpoint.
     piece_takes: Arc<Mutex<Duration>>,
-    /// The next piece of a checkpoint is stored with a flipped bit, and with a checksum that fits.
+    /// The next piece of a checkpoint is stored with a flipped bit, and with a matching checksum.
     corrupts: Arc<AtomicBool>,
-    /// The next put arrives with another value than was written.
+    /// The next put arrives with a different value than was written.
     mishears: Arc<AtomicBool>,
     /// How often the open tail streams were silenced.
     silenced: watch::Sender<u64>,
-    /// Nothing passes in either direction. What was sent meanwhile arrives later.
+    /// Traffic is held in both directions, and delivered once the hold ends.
     held: watch::Sender<bool>,
-    /// Appends pass, but no entries arrive.
+    /// Appends reach the journal, but no entries reach the adapter.
     deaf: watch::Sender<bool>,
     /// No entries arrive after the next run.
     hears_one: Arc<AtomicBool>,
@@ -43,11 +43,11 @@ pub struct Way {
     shorter: Arc<AtomicBool>,
     /// The journal was not created for adapters, so all of its users may trim it.
     free: Arc<AtomicBool>,
-    /// The journal has no room for any entry.
+    /// The journal has no space for any entry.
     full: Arc<AtomicBool>,
 }
 
-/// A call of an adapter that writes a checkpoint.
+/// A step in writing a checkpoint: one call from the adapter to the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Begin,
@@ -113,7 +113,7 @@ impl Way {
         self.silenced.send_modify(|times| *times += 1);
     }
 
-    /// Holds everything as soon as this adapter comes to this step of a checkpoint.
+    /// Holds all traffic as soon as this adapter reaches this step of a checkpoint.
     pub fn end_at(&self, step: Step) {
         *self.ends_at.lock() = Some(step);
     }
@@ -122,7 +122,7 @@ impl Way {
         *self.piece_takes.lock() = piece_takes;
     }
 
-    /// Whether it has come to that.
+    /// Whether the adapter has reached the step that was passed to `end_at`.
     pub fn has_ended(&self) -> bool {
         *self.held.borrow()
     }
@@ -158,7 +158,7 @@ impl Way {
 
 #[async_trait]
 impl Journal for Way {
-    /// Adapters append the pieces of checkpoints this way, and nothing else.
+    /// Adapters use this method only for the pieces of checkpoints.
     async fn append(&self, mut entry: Entry) -> Result<Position, AppendError> {
         let is_manifest = Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
         self.pass(if is_manifest { Step::Manifest } else { Step::Piece }).await;

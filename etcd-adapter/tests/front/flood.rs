@@ -53,7 +53,7 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
     let mut responses = Responses { stream: answer.await.unwrap().into_body(), read: BytesMut::new() };
     assert!(responses.next().await.created);
 
-    // As fast as flow control permits.
+    // Send progress requests as fast as flow control permits.
     let flood = Bytes::from(enveloped(RequestUnion::ProgressRequest(WatchProgressRequest {})).repeat(2000));
     tokio::spawn(async move {
         loop {

@@ -1,4 +1,4 @@
-//! An adapter goes on where an etcd ended: with its keys, revisions and leases.
+//! Import: an adapter continues from an etcd's last state, with its keys, revisions and leases.
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
@@ -26,7 +26,7 @@ fn recorded(file: &[u8]) -> Vec<u8> {
 /// A journal that was created for an import.
 async fn empty_journal() -> MemoryJournal {
     let journal = MemoryJournal::new("imported");
-    // Its first leader takes the first position.
+    // As in a real journal, the first leader's own entry occupies the first position.
     (0..FIRST.0).for_each(|_| journal.change_leader());
     journal.trim(FIRST).await.unwrap();
     journal
@@ -54,7 +54,8 @@ struct Imported {
 }
 
 impl Imported {
-    /// Compares with what etcd told: its last compaction, and some hashes, the last one of its last revision.
+    /// Compares the adapter with the values that etcd reported: its compact revision, and its hashes at some revisions.
+    /// The last hash is that of etcd's last revision.
     async fn check(&self, compact_revision: i64, told: &[(i64, u32)]) {
         let mut maintenance = MaintenanceClient::new(self.channel.clone());
         for (revision, hash) in told {
@@ -74,7 +75,7 @@ impl Imported {
     }
 }
 
-/// The hashes are those that etcd 3.5.21 told when the files were recorded.
+/// etcd 3.5.21 reported these hashes when the files were recorded.
 #[tokio::test]
 async fn mt_11_an_adapter_goes_on_from_a_snapshot_of_etcd() {
     let imported = import(include_bytes!("../oracle/etcd-3.5/snapshot.zst"), |_| None::<Tail<&[u8]>>).await;
@@ -91,7 +92,7 @@ async fn mt_11_an_adapter_goes_on_from_the_files_of_a_stopped_etcd() {
     imported.check(60, &[(60, 1_776_115_385), (152, 1_094_868_989), (162, 3_327_125_440)]).await;
 }
 
-/// Otherwise it would serve an empty cluster to clients that expect theirs.
+/// Otherwise the adapter would serve an empty cluster to clients that expect their data.
 #[tokio::test]
 async fn an_unfinished_import_is_not_started_as_a_new_journal() {
     let journal = empty_journal().await;

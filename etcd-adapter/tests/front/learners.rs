@@ -95,7 +95,7 @@ impl Node {
         MaintenanceClient::new(self.channel.clone()).status(StatusRequest {}).await.unwrap().into_inner()
     }
 
-    /// The error with which the adapter ends by itself.
+    /// Waits until the adapter exits by itself, and returns its error.
     async fn ended(mut self) -> String {
         let ended = tokio::time::timeout(Duration::from_secs(5), self.adapter.failed()).await;
         ended.expect("it goes on").to_string()
@@ -151,7 +151,7 @@ async fn cl_5_a_learner_serves_serializable_reads_and_status() {
     refused("Unlock", LockClient::new(channel()).unlock(UnlockRequest::default()).await);
     refused("Leader", ElectionClient::new(channel()).leader(LeaderRequest::default()).await);
     refused("Check", HealthClient::new(channel()).check(HealthCheckRequest::default()).await);
-    // A snapshot is the one stream that a learner serves, so it must not be refused for being one.
+    // A snapshot is the only stream that a learner serves, so the learner must not refuse it like other streams.
     let snapshot = MaintenanceClient::new(channel()).snapshot(SnapshotRequest {}).await;
     assert!(snapshot.err().is_none_or(|status| status.message() != REFUSED));
 
@@ -243,7 +243,7 @@ async fn cl_3_a_member_that_is_removed_ends() {
     assert_eq!(learner.ended().await, "this member was removed from the cluster");
 }
 
-/// Otherwise it would go on serving clients as the member that it no longer is.
+/// Otherwise the adapter would keep serving clients under a membership that it has lost.
 #[tokio::test]
 async fn cl_3_5_a_replaced_member_returns_as_the_learner() {
     let journal = MemoryJournal::new("learners");
@@ -297,7 +297,7 @@ async fn cl_3_a_learner_that_lags_is_promoted_once_it_has_caught_up() {
     let added = one.add_learner().await;
     let way = Way::to(&journal);
     let _two = Node::start(&way, "two", PEER_URL, "existing").await;
-    // The learner's status reports pass, but it receives no entries.
+    // The learner's status reports reach the journal, but it receives no entries.
     way.deafen(true);
     for number in 0..1500 {
         one.put("k", &number.to_string()).await.unwrap();

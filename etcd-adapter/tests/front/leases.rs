@@ -1,4 +1,4 @@
-//! etcd's rules of Lease.
+//! Tests of the rules of etcd's Lease service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ async fn ls_3_an_unknown_lease_gets_ttl_zero_on_an_open_stream() {
     }
 }
 
-/// Like a client with many leases, which repeats a renewal that is not answered within half a second.
+/// Models a client with many leases, which repeats a renewal that is not answered within half a second.
 #[tokio::test]
 async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
     let journal = MemoryJournal::new("leases");
@@ -75,7 +75,7 @@ async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
     assert!(entries < 20, "{entries} entries for 100 renewals");
 }
 
-/// etcd's client gives up a lease after any other error of a renewal.
+/// etcd's client gives up a lease if a renewal fails with any code other than `Unavailable`.
 #[tokio::test]
 async fn a_renewal_that_finds_no_room_is_unavailable() {
     let way = Way::to(&MemoryJournal::new("leases"));
@@ -85,8 +85,8 @@ async fn a_renewal_that_finds_no_room_is_unavailable() {
     let mut lease = LeaseClient::new(channel.clone());
     lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
     way.hold(true);
-    // A put that keeps its value counts like a long one, because that value may be long. So each of these Txns takes
-    // all the room that commands under way have, and a few more take all the room of those that wait.
+    // A put with `ignore_value` is counted as large, because the existing value may be large. So each of these Txns
+    // uses the whole budget for commands in flight, and a few more use the whole budget for waiting commands.
     let put = |key: u32| {
         let put = PutRequest { key: bytes(&key.to_string()), ignore_value: true, ..Default::default() };
         RequestOp { request: Some(request_op::Request::RequestPut(put)) }

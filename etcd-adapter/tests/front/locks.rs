@@ -21,7 +21,7 @@ async fn world() -> World {
     world
 }
 
-/// Returns once the key is there, and then once it is gone.
+/// Waits until the key exists, and then until it is deleted.
 async fn comes_and_goes(world: &mut World, key: &str) {
     let began = Instant::now();
     let read = RangeRequest { key: bytes(key), ..Default::default() };

@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::faulty_journal::Way;
 use crate::world::{World, bytes, from};
 
-/// Keys that a command changes or a read finds: enough for many steps. `LONG_KEYS` sets another number.
+/// Number of keys that a command changes or a read finds: enough for many steps. `LONG_KEYS` overrides it.
 fn keys() -> usize {
     std::env::var("LONG_KEYS").map_or(40_000, |keys| keys.parse().unwrap())
 }
@@ -42,7 +42,8 @@ async fn start(data_directory: &Arc<InMemory>) -> (Adapter, KvClient<Channel>) {
     (adapter, KvClient::new(channel))
 }
 
-/// The supervisor's link, proposals and reads once shared a thread with apply, and stalled with it.
+/// Regression test: the link to the supervisor, proposals and reads used to share a thread with apply, and stalled with
+/// it.
 #[tokio::test]
 async fn an_entry_that_takes_long_stops_no_other_task() {
     const STALL: Duration = Duration::from_secs(1);
@@ -69,7 +70,7 @@ async fn an_entry_that_takes_long_stops_no_other_task() {
     adapter.shutdown().await;
 }
 
-/// An adapter with one thread for all connections, and [`keys`] of this lease.
+/// An adapter with one thread for all connections, and with [`keys`] keys attached to this lease.
 async fn filled(lease: i64) -> World {
     let mut world = World::with(&["--serving-threads=1", "--max-txn-ops=1000"]).await;
     if lease != 0 {
@@ -88,7 +89,8 @@ fn everything() -> (bytes::Bytes, bytes::Bytes) {
     (bytes("k/"), bytes("k0"))
 }
 
-/// Gets a key over a separate connection until the other task has ended. Returns the number of gets, and the longest.
+/// Gets a key over a separate connection until `task` has finished. Returns the number of gets, and the duration of the
+/// slowest.
 async fn gets_during<T>(world: &World, task: &tokio::task::JoinHandle<T>) -> (usize, Duration) {
     let endpoint = Endpoint::from_shared(format!("http://{}", world.adapter.addresses[0])).unwrap();
     let mut kv = KvClient::new(endpoint.connect().await.unwrap());

@@ -74,7 +74,7 @@ async fn version_of(channel: &Channel, key: &str) -> i64 {
     response.kvs.first().map_or(0, |kv| kv.version)
 }
 
-/// A backup may be needed most when the journal is lost.
+/// A backup matters most when the journal is unavailable.
 #[tokio::test]
 async fn mt_10_a_snapshot_can_be_saved_without_the_journal() {
     let way = Way::to(&MemoryJournal::new("lost"));
@@ -219,7 +219,7 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     let mut request = Request::new(LeaderRequest { name: bytes("nobody") });
     request.metadata_mut().insert("hasleader", "true".parse().unwrap());
     let mut observing = ElectionClient::new(channel.clone()).observe(request).await.unwrap().into_inner();
-    // And a stream that does not require a leader.
+    // Also open a stream that does not require a leader.
     let (mut request, _patient) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
     request.metadata_mut().remove("hasleader");
     let mut patient = lease.lease_keep_alive(request).await.unwrap().into_inner();
@@ -318,7 +318,7 @@ async fn timeouts_and_cancellations_have_different_codes() {
     }
 }
 
-/// Its state holds entries that other adapters never receive, or receive differently.
+/// The adapter's state then includes entries that other adapters never receive, or receive with different content.
 #[tokio::test]
 async fn an_adapter_stops_if_its_journal_lost_entries() {
     let way = Way::to(&MemoryJournal::new("silence"));

@@ -2,7 +2,7 @@
 //!
 //! Names that begin with an id (`w_7`, `kv_r2`) are rules of etcd's surface.
 
-// A test that cannot go on says why by failing.
+// `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
 mod answers;

@@ -1,4 +1,4 @@
-//! etcd's rules of Cluster and Maintenance, and those that belong to no single service.
+//! Tests of the rules of etcd's Cluster and Maintenance services, and of rules that belong to no single service.
 
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -103,7 +103,7 @@ async fn cl_3_the_only_member_that_answers_cannot_be_removed() {
     let mut cluster = ClusterClient::new(world.channel.clone());
     let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
     let add = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: false };
-    // A member that was added but has not started does not count as one that answers.
+    // A member that was added but has not started does not count as responsive.
     let added = cluster.member_add(add).await.unwrap().into_inner().member.unwrap();
     let refused = cluster.member_remove(MemberRemoveRequest { id: list.members[0].id }).await.unwrap_err();
     let words = "etcdserver: re-configuration failed due to not enough started members";

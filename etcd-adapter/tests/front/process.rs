@@ -14,7 +14,7 @@ use crate::transport::{Authority, ask, ask_http1, start_secured};
 use crate::world::{World, bytes};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_etcd-adapter");
-/// The promised time from start to ready. Debug builds, on a machine that is busy with other things, get more.
+/// The promised time from start to ready. Debug builds get more time, because they run on busy machines.
 const READY_WITHIN: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 50 });
 
 async fn hash(args: Vec<String>) -> Output {
@@ -126,7 +126,7 @@ async fn an_adapter_that_keeps_everything_in_itself_is_ready_at_once() {
     assert!(best < READY_WITHIN, "ready after {best:?}");
 }
 
-/// Otherwise the store could open no further file, and the adapter would end.
+/// Otherwise the store could not open another file, and the adapter would exit.
 #[tokio::test]
 async fn connections_leave_open_files_for_the_store_and_health_checks() {
     const FILES_MAX: usize = 160;
@@ -152,7 +152,7 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
             let answer = ask(UnixStream::connect(&socket).await.unwrap(), "/health").await;
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         }
-        // The first client has a connection, and the next one gets it.
+        // The first client's connection was accepted. Once it closes, the next client gets its file descriptor.
         assert!(ask(clients.remove(0), "/health").await.starts_with("HTTP/1.1 200"));
         drop(clients);
         assert!(ask_http1(&address, "/health").await.starts_with("HTTP/1.1 200"));
@@ -161,7 +161,7 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
 }
 
 /// controller-runtime's envtest and Kubernetes' integration tests start a program called `etcd`, each with its own
-/// flags. A variable is the only way to say that there is no journal.
+/// flags. So an environment variable is the only way to configure the adapter to run without a journal.
 #[tokio::test]
 async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
     let dir = tempfile::tempdir().unwrap();

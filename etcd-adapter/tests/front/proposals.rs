@@ -82,7 +82,7 @@ async fn every_write_once(seed: u64) {
             2 => journal.next(Fate::UnknownAndGone),
             3 => journal.change_leader(),
             _ => {
-                // One after the other, and both ways at once.
+                // Several unknown outcomes in a row: some entries are in the journal, and some are not.
                 journal.next(Fate::UnknownAndThere);
                 journal.next(Fate::UnknownAndGone);
                 journal.next(Fate::UnknownAndThere);
@@ -191,7 +191,7 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
     let mut kv = KvClient::new(channel.clone());
     let put = PutRequest { key: bytes("a"), ..Default::default() };
     kv.put(put.clone()).await.unwrap();
-    // The rejection may also hit a status report. Whatever it hits is refused once.
+    // The rejection may also hit a status report. Only the entry that it hits is refused, and only once.
     journal.next(Fate::Rejected(Reason::OutOfSpace));
     use proto::etcd::request_op::Request;
     let op = |request| proto::etcd::RequestOp { request: Some(request) };
@@ -261,7 +261,7 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
     // Linearizable reads fail, because other adapters have acknowledged more than this one can apply.
     let refused = kv.range(RangeRequest { key: bytes("a"), ..Default::default() }).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: request timed out");
-    // Background work goes on: what the compaction left is flushed and dropped.
+    // Background work continues: the rows that the compaction made obsolete are flushed and dropped.
     let deadline = Instant::now() + Duration::from_secs(15);
     let swept = format!("adapter_swept_revision {revision}\n");
     while !page("/metrics").await.contains(&swept) {

@@ -24,7 +24,7 @@ use crate::world::bytes;
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// A file beside the store says how many of 1,000,000 bytes are free.
+/// Fake disk space: a file beside the store contains how many of 1,000,000 bytes are free.
 fn said(dir: &Path) -> io::Result<Space> {
     let free = std::fs::read_to_string(dir.join("free"))?.trim().parse().map_err(io::Error::other)?;
     Ok(Space { total: 1_000_000, free })
@@ -145,7 +145,7 @@ async fn an_alarm_disarmed_too_early_is_raised_again() {
     assert_eq!(one.alarms().await, 1);
 }
 
-/// The alarm would stop writes on all adapters because of data that cannot be read any more.
+/// Otherwise the alarm would stop writes on all adapters because of data that can no longer be read.
 #[tokio::test]
 async fn garbage_is_swept_before_nospace_is_raised() {
     let journal = MemoryJournal::new("space");
@@ -228,7 +228,7 @@ async fn a_compaction_and_a_disarm_end_the_quota_alarm() {
     assert_eq!(refused.expect("the quota ends it").message(), NO_SPACE);
     one.make_room("k").await;
     one.disarm().await;
-    // API servers go on writing meanwhile, and old versions are dropped only after the reads that were under way.
+    // API servers keep writing meanwhile, and old versions are dropped only after the reads in flight have finished.
     let mut refused = 0;
     while let Err(status) = one.put("k", &value).await {
         assert_eq!(status.message(), NO_SPACE);
@@ -279,7 +279,7 @@ async fn a_full_journal_refuses_commands_as_a_whole() {
     }
 }
 
-/// Otherwise a backup over a slow line would keep the store from dropping old rows, until all writes end.
+/// Otherwise a backup over a slow link would keep the store from dropping old rows, until all writes are refused.
 #[tokio::test]
 async fn mt_10_a_slow_snapshot_ends_when_space_is_needed() {
     let journal = MemoryJournal::new("space");

@@ -57,7 +57,7 @@ async fn the_store_is_reopened_and_only_what_came_since_is_replayed() {
     assert!(applied.parse::<u32>().unwrap() < 50, "{applied} entries were applied");
 }
 
-/// Another process with this name would wait for 3.5 s whether the first one still runs.
+/// A different adapter with this name would wait 3.5 s to find out whether the first one still runs.
 #[tokio::test]
 async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
     let journal = MemoryJournal::new("starts");

@@ -104,7 +104,7 @@ async fn a_unix_socket_serves_as_a_port_does() {
     start(&[], &format!("unix://{}", path.display())).await;
 }
 
-/// Permissions are given to it.
+/// Permissions are granted to this common name.
 #[tokio::test]
 async fn a_connection_has_the_common_name_that_its_client_proved() {
     let authority = Authority::new();
@@ -145,7 +145,7 @@ impl Authority {
         Identity { cert: self.path(&format!("{file}.pem")), key: self.path(&format!("{file}.key")) }
     }
 
-    /// Writes a certificate of this host and common name, and its key.
+    /// Writes a certificate with `name` as both host name and common name, and its key.
     pub fn issue(&self, file: &str, name: &str) {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(vec![name.to_owned()]).unwrap();
@@ -186,7 +186,7 @@ pub async fn start_secured(authority: &Authority, flags: &[&str]) -> Adapter {
     start(&flags, "https://127.0.0.1:0").await
 }
 
-/// A client that expects the server to have this name, and shows this certificate or none.
+/// A client that expects the server to have this name, and presents this certificate or none.
 pub async fn secured(
     address: &str,
     ca: &Path,
@@ -242,7 +242,7 @@ async fn certificates_are_demanded_and_replaced_without_a_restart() {
     reads(good).await.unwrap();
 }
 
-/// Alerts fire before a certificate ends, and when its successor cannot be used.
+/// Alerts fire before a certificate expires, and when its replacement cannot be used.
 #[tokio::test]
 async fn the_end_of_certificates_and_failures_of_tls_are_reported() {
     let authority = Authority::new();
@@ -294,7 +294,7 @@ async fn srv_5_revoked_and_unlisted_certificates_are_refused() {
     let adapter = start_secured(&authority, &[revoked.as_str(), names]).await;
     let lets_in = async |file: &str| client(&adapter, file).await;
     assert!(lets_in("first").await && lets_in("second").await && !lets_in("other").await);
-    // In DER, as etcd requires, and past its next update: revoked certificates stay revoked.
+    // The list is in DER, as etcd requires. It is past its next-update time, but revoked certificates stay revoked.
     std::fs::write(&list, authority.revoke(&["server", "first"]).der()).unwrap();
     assert!(!lets_in("first").await && lets_in("second").await);
 

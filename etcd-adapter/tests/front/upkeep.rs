@@ -1,4 +1,5 @@
-//! Maintenance: automatic compaction by the adapter that leads, defragmentation, which has nothing to do, and snapshots.
+//! Maintenance: automatic compaction by the adapter that leads, defragmentation, which has nothing to do, and
+//! snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,7 +56,7 @@ async fn kv_c5_only_the_adapter_that_leads_compacts_by_itself() {
     panic!("it was compacted to {}", compact_revision(&first).await);
 }
 
-/// The member that this adapter takes for the leader, and the term.
+/// The member that this adapter considers the leader, and the term.
 async fn leader(channel: &Channel) -> (u64, u64) {
     let status = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await.unwrap().into_inner();
     (status.leader, status.raft_term)

@@ -1,4 +1,5 @@
-//! Users, roles, tokens and certificates, as clients see them. The rules themselves are tested as tables in `etcd-state`.
+//! Users, roles, tokens and certificates, as clients see them. The rules themselves are tested as tables in
+//! `etcd-state`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,7 +48,7 @@ async fn certified(adapter: &Adapter, authority: &Authority, file: &str) -> Clie
 }
 
 impl Client {
-    /// Calls a method, by the path of gRPC without the package.
+    /// Calls a method, given by its gRPC path without the package.
     async fn ask<A: Message + Default + 'static>(
         &self,
         method: &str,
@@ -63,7 +64,7 @@ impl Client {
         grpc.unary(request, path, tonic_prost::ProstCodec::default()).await.map(tonic::Response::into_inner)
     }
 
-    /// The error of a call, or nothing if it succeeds.
+    /// The error message of a call, or an empty string if it succeeds.
     async fn told(&self, method: &str, request: impl Message + 'static) -> String {
         self.ask::<()>(method, request).await.err().map_or(String::new(), |status| status.message().to_owned())
     }
@@ -76,7 +77,7 @@ impl Client {
         self.told("KV/Range", RangeRequest { key: bytes(key), ..Default::default() }).await
     }
 
-    /// The same for a put through the JSON gateway.
+    /// Like `told`, for a put through the JSON gateway.
     async fn put_as_json(&self, key: &str) -> String {
         let mut request = http::Request::post("http://localhost/v3/kv/put");
         if let Some(token) = &self.token {
@@ -102,8 +103,8 @@ impl Client {
         self.ask::<()>("Auth/UserGrantRole", request).await.unwrap();
     }
 
-    /// Adds `root`, and `alice` who may read and write what begins with `a/`, and enables authentication. Returns both,
-    /// logged in.
+    /// Adds `root`, and `alice`, who may read and write the prefix `a/`, and enables authentication. Returns a
+    /// logged-in client for each.
     async fn protect(&self) -> (Client, Client) {
         self.ask::<()>("Auth/RoleAdd", AuthRoleAddRequest { name: "a".into() }).await.unwrap();
         let (key, range_end) = (bytes("a/"), bytes("a0"));
@@ -200,7 +201,7 @@ async fn au_8_a_login_needs_the_right_password() {
     }
 }
 
-/// They are in no quota, and every adapter has all of them in memory.
+/// Users and roles count towards no quota, and every adapter keeps all of them in memory.
 #[tokio::test]
 async fn users_and_roles_have_a_limited_size() {
     let world = World::with(&[CHEAP]).await;
@@ -238,7 +239,7 @@ async fn au_12_a_certificates_common_name_is_the_user() {
     assert_eq!(wrong.put("b").await, INVALID);
 }
 
-/// Kamaji keeps the API servers of many tenants in one etcd. These are its calls when a tenant comes and goes.
+/// Kamaji stores the data of many tenants' API servers in one etcd. These are its calls to create and delete a tenant.
 #[tokio::test]
 async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
     let authority = Authority::new();
@@ -257,7 +258,7 @@ async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
     assert_eq!(user, "etcdserver: user name not found");
     let role = root.told("Auth/RoleGet", AuthRoleGetRequest { role: name() }).await;
     assert_eq!(role, "etcdserver: role name not found");
-    // Its range ends at a backslash and a zero, which are two characters.
+    // Kamaji's range end is two characters, a backslash and the digit zero, not a NUL byte.
     let perm = Permission { perm_type: Type::Readwrite.into(), key: bytes("/tenant/"), range_end: bytes("\\0") };
     let options = Some(UserAddOptions { no_password: true });
     let made = [
@@ -291,7 +292,7 @@ async fn au_9_a_token_is_valid_on_every_adapter() {
     let (_, alice) = connect(&one).protect().await;
     assert_eq!(Client { channel: connect(&two).channel, ..alice }.put("a/1").await, "");
 
-    // The other adapter hears of the next login only after the client has come.
+    // The other adapter applies the next login only after the client's request has arrived.
     way.deafen(true);
     let alice = connect(&one).log_in("alice", "alice").await.unwrap();
     let there = Client { channel: connect(&two).channel, ..alice };
@@ -366,7 +367,7 @@ async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
     assert_eq!(root.told("Auth/UserList", AuthUserListRequest {}).await, "", "root manages on");
 }
 
-/// The journal decides, and not what the adapter that serves the client knows.
+/// The order in the journal decides, not the state that the serving adapter had when it received the write.
 #[tokio::test]
 async fn au_11_a_write_sent_before_auth_enable_is_refused_after_it() {
     let journal = MemoryJournal::new("users");

@@ -1,4 +1,4 @@
-//! etcd's rules of Watch.
+//! Tests of the rules of etcd's Watch service.
 
 use std::time::{Duration, Instant};
 
@@ -112,7 +112,7 @@ async fn w_9_10_a_revision_is_one_response_in_order() {
     assert_eq!((kv.create_revision, kv.version, kv.lease), (0, 0, 0), "a deletion says its key and revision only");
 }
 
-/// Clients tell from the header what a response covers, and from its length whether the watch keeps up.
+/// Clients infer from the header which revisions a response covers, and from its length whether the watch keeps up.
 #[tokio::test]
 async fn w_9_only_responses_of_the_past_merge_revisions() {
     let mut world = World::new().await;
@@ -152,7 +152,7 @@ async fn w_11_the_version_before_comes_along_if_it_is_asked_for() {
     assert_eq!(events[1].prev_kv.clone().unwrap().value, "1");
     let before_deletion = events[2].prev_kv.clone().unwrap();
     assert_eq!((before_deletion.value, before_deletion.mod_revision), (bytes("2"), second));
-    // The same for events of the past.
+    // The same holds for past events.
     let mut past = world.watch().await;
     past.create(WatchCreateRequest { prev_kv: true, ..from("a", second) }).await;
     assert_eq!(past.next().await.events[0].prev_kv.clone().unwrap().value, "1");
@@ -178,11 +178,11 @@ async fn w_11_a_recreated_key_has_no_previous_value() {
     assert_eq!((events[2].kv.clone().unwrap().version, events[2].prev_kv.clone()), (1, None));
 }
 
-/// What a compaction hides stays in the store and in memory for a while.
+/// Compacted versions stay in the store and in memory for a while.
 #[tokio::test]
 async fn w_11_a_watch_from_the_compaction_hides_older_values() {
     let mut world = World::new().await;
-    // This one makes the adapter keep the versions before.
+    // This watcher makes the adapter keep previous values.
     let mut other = world.watch().await;
     other.create(WatchCreateRequest { prev_kv: true, ..from("a", 0) }).await;
     let mut revisions = Vec::new();
@@ -237,7 +237,7 @@ async fn w_13_large_responses_are_fragmented_if_it_is_asked_for() {
     assert_eq!(shapes[1], [(2, false); 6]);
 }
 
-/// It would have to be in memory as a whole, with all versions before, for each client that is slow to take it.
+/// Without fragments, the whole revision and all its previous values would have to stay in memory for each slow client.
 #[tokio::test]
 async fn w_13_fragments_of_a_revision_are_contiguous() {
     const KEYS: usize = 20;
@@ -363,7 +363,7 @@ async fn w_18_a_slow_watcher_delays_no_one_and_misses_no_event() {
     let mut quick = world.watch().await;
     slow.create(from("s/", 0)).await;
     quick.create(from("s/", 0)).await;
-    // Far more than windows, queues and the ring hold.
+    // Far more events than the flow-control windows, the queues and the ring can hold.
     const COUNT: usize = 600;
     let value = "v".repeat(100_000);
     let mut last = 0;
@@ -415,7 +415,7 @@ async fn a_watch_of_the_past_goes_over_into_the_present_without_a_gap() {
     assert_eq!(revisions, (first..first + 600).collect::<Vec<_>>());
 }
 
-/// etcd tells no progress between its ticks unless a client asks for it.
+/// etcd sends no progress notification between its ticks unless a client requests one.
 #[tokio::test]
 async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     let mut world = World::new().await;
@@ -473,7 +473,7 @@ async fn one_stream_cannot_fill_the_memory_with_watchers() {
     assert!(!greedy.create(from("a", 0)).await.canceled);
 }
 
-/// Otherwise, a client that reads its events slowly would end the watches that others begin.
+/// Otherwise, a client that reads its events slowly would cause other clients' new watches to be canceled.
 #[tokio::test]
 async fn watches_can_be_created_while_events_fill_the_memory() {
     let world = World::new().await;
@@ -485,7 +485,7 @@ async fn watches_can_be_created_while_events_fill_the_memory() {
     }
 }
 
-/// Otherwise, watchers that are behind would get one piece of the log in three seconds.
+/// Otherwise, watchers that are behind would get only one piece of the log every three seconds.
 #[tokio::test]
 async fn the_watchers_of_many_streams_leave_memory_for_events() {
     let config = Config { memory_bytes: 32 << 20, ..config(&[], "http://127.0.0.1:0") };

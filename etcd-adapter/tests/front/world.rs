@@ -82,7 +82,7 @@ pub fn bytes(text: &str) -> Bytes {
     Bytes::from(text.to_owned())
 }
 
-/// This many bytes, which cannot be compressed.
+/// Returns `bytes` bytes of incompressible data.
 pub fn noise(bytes: usize) -> Bytes {
     let mut n = 1u64;
     let next = |_| {
@@ -154,7 +154,7 @@ impl Watching {
         next.expect("one more response").unwrap().expect("the stream goes on")
     }
 
-    /// The status with which the stream ends. That may take as long as the drain.
+    /// Waits for the stream to end, which may take as long as the drain, and returns its status.
     pub async fn end(&mut self) -> Status {
         let end = tokio::time::timeout(Duration::from_secs(15), self.responses.message()).await;
         end.expect("an end").expect_err("nothing more comes")
@@ -165,7 +165,7 @@ impl Watching {
         tokio::time::timeout(Duration::from_millis(200), self.responses.message()).await.is_err()
     }
 
-    /// This many events, from as many responses as it takes, each with its key, value and revision.
+    /// Reads `count` events, from as many responses as needed. Returns the key, value and revision of each.
     pub async fn events(&mut self, count: usize) -> Vec<(String, String, i64)> {
         let mut events = Vec::new();
         while events.len() < count {

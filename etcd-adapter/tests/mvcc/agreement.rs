@@ -1,4 +1,4 @@
-//! Apply and reads against the model: answers, events, revisions, reads at every revision.
+//! Compares apply and reads with the model: answers, events, revisions, and reads at every revision.
 
 use etcd_state::command::{Command, Range, Txn};
 use etcd_state::mvcc::{Outcome, Refusal};

@@ -101,8 +101,8 @@ fn restore(records: &Records, rows: &[Row]) -> Result<State, Unusable> {
     restore.finish()
 }
 
-/// Apply may continue between the steps of a content hash, as long as the index forgets nothing that belongs to the
-/// hash.
+/// Apply may continue between the steps of a content hash, as long as the index forgets no version that the hash
+/// covers.
 #[test]
 fn a_content_hash_in_steps_is_of_the_moment_when_it_began() {
     let (mut replica, _memory) = Replica::memory();
@@ -225,7 +225,7 @@ proptest! {
         commands.push(vec![Command::Put(extra)]);
         let (_, with) = run(&journal(commands), None);
         let (without, with) = (without.last().unwrap(), with.last().unwrap());
-        // The two differ in one put: so do the hashes, unless the put was refused.
+        // The two replicas differ in one put, so their hashes differ, unless the put was refused.
         prop_assert_eq!(without.hash == with.hash, with.replies[0].result.is_err());
     }
 }

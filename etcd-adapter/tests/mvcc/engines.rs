@@ -123,7 +123,7 @@ fn a_row_that_is_not_there_is_missed_however_it_is_looked_for() {
         }
         let found = replica.store.rows(&[at(300), at(2), at(150)]).unwrap();
         assert_eq!(found.iter().map(|row| &row.value[..]).collect::<Vec<_>>(), [b"298", &b"0"[..], b"148"]);
-        // One revision may have more rows than an iterator should pass over, so it must seek.
+        // One revision may have more rows than an iterator should step through, so the iterator must seek.
         let wide = (0..300).map(|n| {
             etcd_state::command::Op::Put(etcd_state::command::Put {
                 key: format!("wide{n}").into(),
@@ -205,7 +205,7 @@ fn a_sweep_deletes_only_forgotten_rows() {
     replica.store.flush().unwrap();
     replica.forget(usize::MAX);
     let left = all_rows(&replica.store);
-    // Ten keys as they were at 380, and the 21 changes since.
+    // Ten keys as they were at revision 380, and the 21 changes since.
     assert_eq!(left.len(), 31);
     assert!(left.iter().all(|row| replica.state.read().index().knows(&row.key, row.at)));
     let (_, state) = replica.store.load().unwrap().unwrap();
@@ -263,8 +263,8 @@ fn rows_are_dropped_without_a_look_at_the_index() {
     }
 }
 
-/// A damaged store is deleted and filled anew. Any other error of the engine may be temporary, and is no reason to
-/// delete the store.
+/// A damaged store is deleted and rebuilt. Any other error of the engine may be temporary, and is no reason to delete
+/// the store.
 #[test]
 fn a_damaged_store_differs_from_an_unreadable_one() {
     let dir = tempfile::tempdir().unwrap();

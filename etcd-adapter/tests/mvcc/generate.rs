@@ -145,7 +145,7 @@ fn name() -> impl Strategy<Value = String> {
     prop_oneof![Just("root"), Just("one"), Just("two")].prop_map(str::to_owned)
 }
 
-/// A client that is identified, or not, at a revision that may be old.
+/// An anonymous or authenticated caller, with an auth revision that may be outdated.
 pub fn caller() -> impl Strategy<Value = Caller> {
     prop_oneof![1 => Just(Caller::default()), 9 => (name(), 1..20u64).prop_map(|(user, revision)| Caller { user, revision })]
 }

@@ -44,7 +44,7 @@ fn a_comparison_skips_deleted_keys() {
     }
 }
 
-/// Other clients may ask for as much while a scan of millions of keys goes on.
+/// Otherwise, other clients could claim the same memory while a scan of millions of keys is running.
 #[test]
 fn a_long_read_claims_memory_for_all_its_keys_at_once() {
     const KEYS: usize = 4000;
@@ -69,7 +69,7 @@ fn a_long_read_claims_memory_for_all_its_keys_at_once() {
     });
 }
 
-/// All other connections of the thread wait for each step, and a thread that does not move for long ends the process.
+/// All other connections of the thread wait for each step, and the process exits if a thread is blocked for long.
 #[test]
 fn a_sort_by_value_reads_the_values_in_steps() {
     const KEYS: usize = 10_000;
@@ -96,7 +96,7 @@ fn a_sort_by_value_reads_the_values_in_steps() {
     assert!(with_values >= of_keys + KEYS / 1000, "{with_values} steps, and {of_keys} without values");
 }
 
-/// Otherwise, a client that compacts all the time would keep all long reads from ending.
+/// Otherwise, a client that compacts all the time would keep all long reads from finishing.
 #[test]
 fn a_long_read_goes_on_after_a_compaction() {
     const KEYS: usize = 4000;
@@ -209,7 +209,7 @@ fn an_event_survives_a_compaction_of_its_previous_value() {
     assert_eq!(view.broken(), None);
 }
 
-/// Each call publishes a new revision together with its compaction, and a reader may run between the two stores.
+/// Each call publishes a new revision together with its compaction, and a reader may run between the two atomic writes.
 #[test]
 fn what_is_current_is_never_compacted() {
     let (replica, _memory) = Replica::memory();
@@ -230,7 +230,8 @@ fn what_is_current_is_never_compacted() {
     });
 }
 
-/// The memory limit for watchers' rows counts the size of the rows, and an entry may be ten thousand times as large.
+/// The memory limit for watchers' rows counts only the size of the rows, but a row's entry may be ten thousand times as
+/// large.
 #[test]
 fn a_small_value_does_not_keep_its_entry_in_memory() {
     struct Entry {

@@ -57,11 +57,11 @@ const COMMANDS: u8 = 2;
 const BREAKS_MAX: u8 = 2;
 const HELLOS_MAX: u64 = 3;
 
-/// One adapter with some commands to place, its streams to the journal, and the journal.
+/// One adapter with some commands to propose, its streams to the journal, and the journal.
 #[derive(Clone)]
 struct World {
     state: State,
-    /// The journal, as far as the adapter matters.
+    /// The journal, reduced to the entries that concern this adapter.
     journal: Vec<EntryBody>,
     /// The entries in flight on each stream, in order. Only the last stream is open. The adapter has given up the
     /// others, but the network may still deliver their entries.
@@ -239,7 +239,7 @@ fn no_interleaving_applies_a_command_twice_or_out_of_order() {
         }
         worlds.extend(next.into_iter().filter(|world| seen.insert(world.key())));
     }
-    // The exploration must not be trivial, and some of its ends must have every command applied.
+    // The exploration must not be trivial, and some of its final states must have every command applied.
     assert!(seen.len() > 1000 && ended > 10, "{} worlds, {ended} ends", seen.len());
     assert!(effective.contains_key(&(COMMANDS as usize)), "{effective:?}");
 }
@@ -434,7 +434,7 @@ fn each_change_of_the_leading_producer_begins_a_term() {
     let gone = Command::Gone { producer: Position(2), last_entry: Position(2) };
     run(&mut state, &entry(Position(1), 4, vec![gone]));
     assert_eq!((state.leader(), state.term()), (one, 3));
-    // A process that was restarted leads no more, if there is another one.
+    // A restarted adapter loses the leadership if another adapter is running.
     run(&mut state, &hello("two", 3, Position::NONE));
     run(&mut state, &hello("one", 4, Position(1)));
     assert_eq!((state.leader(), state.term(), state.next_leader()), (two, 4, one));
@@ -475,7 +475,7 @@ fn the_level_rises_when_every_live_producer_has_announced_it() {
     assert_eq!(state.next_level(), None);
 }
 
-// --- alarms, and what panics --------------------------------------------------------------------
+// --- alarms and panics --------------------------------------------------------------------------
 
 #[test]
 fn alarms_refuse_growth_or_every_write() {
@@ -521,7 +521,7 @@ fn an_alarm_ends_when_exactly_it_is_cleared() {
     assert!(answer(5, put(1)).is_ok());
 }
 
-/// A store that panics. It stands for any bug in the deciding part.
+/// A store that panics. It stands for any bug in the code that decides a command's outcome.
 struct Bug;
 
 impl Values for Bug {
@@ -535,7 +535,7 @@ fn a_panic_fails_the_command_and_changes_no_state() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &entry(Position(1), 1, vec![put(1)]));
-    // The Txn has a delete as well as the bug: it must take effect as a whole or not at all.
+    // The Txn contains a delete as well as the operation that panics. It must take effect as a whole or not at all.
     let delete = DeleteRange { key: Bytes::from_static(b"\0"), range_end: Bytes::from_static(b"\0"), prev_kv: false };
     let keep = Put { key: vec![b'k', 1].into(), ignore_value: true, ..Put::default() };
     let poison = Command::Txn(Txn { success: vec![Op::Put(keep), Op::DeleteRange(delete)], ..Txn::default() });

@@ -167,7 +167,7 @@ impl Recorder {
         self.say_for(name, commands, vec![]);
     }
 
-    /// The same, with the callers of the commands.
+    /// Like `say`, with a caller for each command.
     fn say_for(&mut self, name: &'static str, commands: Vec<Command>, callers: Vec<Option<Caller>>) {
         let lives = |recorder: &Recorder| {
             let (producer, _) = recorder.producers.get(name)?;

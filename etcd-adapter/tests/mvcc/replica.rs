@@ -1,4 +1,4 @@
-//! A replica, driven as the applier does it: state, store, one batch at a time.
+//! A replica (state and store), driven one batch at a time, as the applier drives it.
 
 use std::sync::Arc;
 
@@ -66,8 +66,8 @@ impl Replica {
         applied
     }
 
-    /// Like `apply`, in steps of `keys` keys. Checks between the steps that what readers were shown does not change,
-    /// and that leases have all their keys or are not shown.
+    /// Like `apply`, in steps of `keys` keys. Checks between the steps that the data visible to readers does not
+    /// change, and that a lease is visible either with all its keys or not at all.
     pub fn apply_in_steps(&mut self, position: Position, body: &EntryBody, keys: usize) -> Applied {
         let shown = self.state.read().revision();
         self.state.write().show(shown);

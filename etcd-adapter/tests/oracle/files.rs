@@ -1,5 +1,5 @@
-//! etcd's files, in both directions: a real etcd continues from what an adapter saved, and what real etcds wrote is read
-//! with the same revisions, leases and hashes.
+//! etcd's files, in both directions: a real etcd starts from a snapshot that an adapter saved, and files that real
+//! etcds wrote are read with the same revisions, leases and hashes.
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read, Seek};
@@ -28,7 +28,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::{peer, skipped};
 
-/// A member of its own cluster. Its addresses are sockets in its directory, so no other program can have them.
+/// A single-member etcd. It listens on Unix sockets in its directory, so its addresses cannot collide with other
+/// programs'.
 struct Etcd {
     process: Child,
     channel: Channel,
@@ -90,8 +91,8 @@ async fn grant(channel: &Channel, id: i64, ttl: i64) {
     LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap();
 }
 
-/// A history with everything that a database can hold: several levels of pages, values of several pages, deletions, keys
-/// that were created again, leases, and revisions with many changes.
+/// A history with everything that a database can hold: several levels of pages, values of several pages, deletions,
+/// keys that were created again, leases, and revisions with many changes.
 async fn write(channel: &Channel) {
     for (id, ttl) in [(7, 1000), (8, 2000), (9, 3000)] {
         grant(channel, id, ttl).await;
@@ -125,8 +126,9 @@ async fn add_users(channel: &Channel) {
     }
 }
 
-/// `HashKV` at each revision from the last compaction on, and all leases with the TTLs that they were granted. An etcd
-/// that has compacted remembers the hash from before that at the revision itself, until it restarts. That is left out.
+/// Returns `HashKV` at each revision from the last compaction on, and all leases with their granted TTLs. For the
+/// compact revision itself, etcd returns a cached hash from before the compaction until it restarts. Such a hash is
+/// left out.
 async fn told(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeMap<i64, i64>) {
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let latest = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
@@ -152,7 +154,7 @@ fn run(program: &Path, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// etcd's programs. Nothing, and the reason told, where they cannot be built.
+/// etcd's programs. Prints the reason and returns `None` if they cannot be built.
 fn programs() -> Option<(PathBuf, PathBuf)> {
     let programs = peer("etcd").and(peer("etcdctl")).zip(peer("etcdutl"));
     if programs.is_none() {
@@ -161,7 +163,7 @@ fn programs() -> Option<(PathBuf, PathBuf)> {
     programs
 }
 
-/// The history of [`write`], compacted, and users. Returns the last revision.
+/// Writes the history of [`write`], compacts it, and adds users. Returns the last revision.
 async fn write_all(channel: &Channel) -> i64 {
     write(channel).await;
     let deleted = delete(channel, "/k/3", "/k/4").await;
@@ -170,7 +172,7 @@ async fn write_all(channel: &Channel) -> i64 {
     put(channel, "/after".into(), b"v".into(), 9).await
 }
 
-/// What [`write_all`] has left: all keys, the roles of a user, and the permissions of the role.
+/// Reads back the data of [`write_all`]: all keys, the roles of a user, and the permissions of the role.
 async fn content(channel: &Channel) -> (Vec<KeyValue>, Vec<String>, Vec<Permission>) {
     let everything = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let kvs = KvClient::new(channel.clone()).range(everything).await.unwrap().into_inner().kvs;
@@ -180,12 +182,12 @@ async fn content(channel: &Channel) -> (Vec<KeyValue>, Vec<String>, Vec<Permissi
     (kvs, user.roles, role.perm)
 }
 
-/// Saves a snapshot, and starts an etcd from what `etcdutl` restores from it to `dir`.
+/// Saves a snapshot, restores it to `dir` with `etcdutl`, and starts an etcd there.
 async fn restored(programs: &(PathBuf, PathBuf), endpoint: String, latest: i64, dir: &Path) -> Etcd {
     let (etcdctl, etcdutl) = programs.clone();
     let [saved, data] = ["saved", "data"].map(|name| dir.join(name).to_str().unwrap().to_owned());
     let file = saved.clone();
-    // The server may run in this thread.
+    // Block on another thread, because the server may run on this one.
     let saving = move || run(&etcdctl, &["--endpoints", &endpoint, "snapshot", "save", &file]);
     tokio::task::spawn_blocking(saving).await.unwrap();
     // This checks the order and the references of all pages.
@@ -213,7 +215,7 @@ async fn mt_10_a_real_etcd_goes_on_from_what_an_adapter_saved() {
     let etcd = restored(&programs, address, latest, dir.path()).await;
     assert_eq!((told(&etcd.channel).await, content(&etcd.channel).await), before);
 
-    // An etcd with the same history saves a file from which the same is restored.
+    // A snapshot of an etcd with the same history must restore to the same content.
     let source = Etcd::start(own.path(), &[]).await;
     assert_eq!(write_all(&source.channel).await, latest);
     let endpoint = format!("unix://{}/client", own.path().display());
@@ -222,7 +224,7 @@ async fn mt_10_a_real_etcd_goes_on_from_what_an_adapter_saved() {
     source.kill();
     reference.kill();
 
-    // It must be able to change all pages, too.
+    // The restored etcd must also be able to modify all pages.
     for number in 0..100 {
         put(&etcd.channel, format!("/k/{number}"), vec![1; 500], 0).await;
     }
@@ -272,7 +274,7 @@ impl Content {
         Content { state: restore.finish().unwrap(), rows }
     }
 
-    /// Applies what follows the database in its log. Returns how many commands that were.
+    /// Applies the entries of etcd's log that the database lacks. Returns the number of commands applied.
     fn follow<R: Read>(&mut self, tail: &mut Tail<R>) -> usize {
         let name = "importer".to_owned();
         let (peer_urls, client_urls, replaces) = (Vec::new(), Vec::new(), Position::NONE);
@@ -302,7 +304,7 @@ impl Content {
         HashKv::new(revision, self.state.compact_revision()).over(self.state.index(), self.rows.0.values()).hash
     }
 
-    /// Compares everything that an etcd has [`told`].
+    /// Compares this content with the hashes and leases that [`told`] read from an etcd.
     fn check(&self, (hashes, leases): &(BTreeMap<i64, u32>, BTreeMap<i64, i64>)) {
         assert_eq!(hashes.last_key_value().map(|(revision, _)| *revision), Some(self.state.revision()));
         assert_eq!(
@@ -347,7 +349,7 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     assert_eq!((state.index().live(), raised.rows.0.len()), (saved.state.index().live(), saved.rows.0.len()));
 }
 
-/// The database is as old as its last commit, and a killed member leaves the rest in its log.
+/// The database holds only the changes up to its last commit. A killed member has the later changes only in its log.
 #[tokio::test]
 async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     if programs().is_none() {
@@ -362,7 +364,7 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     let mut database = Reader::open(&member.join("snap/db")).unwrap();
     let mut tail = Tail::open(&member.join("wal"), &database).unwrap();
     let mut content = Content::read(&mut database);
-    // The last thing that etcd writes at once is the end of a lease.
+    // The last change that etcd commits to its database immediately is the end of a lease; the rest is in the log.
     assert!(content.follow(&mut tail) > 600);
     drop(database);
     let etcd = Etcd::start(dir.path(), &[]).await;
@@ -370,10 +372,11 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     etcd.kill();
 }
 
-/// The last compaction, and the hashes at some revisions, the last one among them.
+/// The compact revision, and the hashes at some revisions, including the last revision.
 type Told<'a> = (i64, &'a [(i64, u32)]);
 
-/// Reads a snapshot, and the database and the log of a killed member. The log has this many commands.
+/// Reads a snapshot, and the database and the log of a killed member. `commands` is the expected number of commands in
+/// the log.
 fn check_recorded([snapshot, database, log]: [&[u8]; 3], saved: Told<'_>, commands: usize, left: Told<'_>) {
     let open = |file| Reader::new(Cursor::new(zstd::stream::decode_all(file).unwrap())).unwrap();
     let check = |content: Content, (compacted, hashes): Told<'_>| {
@@ -393,7 +396,7 @@ fn check_recorded([snapshot, database, log]: [&[u8]; 3], saved: Told<'_>, comman
     check(member, left);
 }
 
-/// etcd 3.5.21 wrote these files, and told the hashes. The database was copied to pages of 1 KiB.
+/// etcd 3.5.21 wrote these files, and reported the hashes. The database was copied into one with pages of 1 KiB.
 #[test]
 fn files_of_etcd_3_5_keep_their_hashes() {
     check_recorded(
@@ -408,7 +411,7 @@ fn files_of_etcd_3_5_keep_their_hashes() {
     );
 }
 
-/// etcd 3.6.17 wrote these files, and told the hashes, when `record` ran it.
+/// etcd 3.6.17 wrote these files, and reported the hashes, when `record` ran it.
 #[test]
 fn files_of_etcd_3_6_keep_their_hashes() {
     check_recorded(

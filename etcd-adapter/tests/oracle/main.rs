@@ -1,12 +1,12 @@
-//! The differential oracle: the named cases of etcd's surface and drawn sequences, played against an
-//! adapter and against etcd itself, with every answer compared.
+//! The differential oracle: named cases of etcd's API surface and random sequences run against an adapter and against
+//! etcd itself, and every answer is compared.
 //!
-//! The program is in `chaos/peers/oracle`. It runs etcd within itself, starts the adapters that it
-//! needs, and prints what it takes to see a failure again.
+//! The program is in `chaos/peers/oracle`. It embeds etcd, starts the adapters that it needs, and prints how to
+//! reproduce a failure.
 //!
-//! `files.rs` is about etcd's files, with etcd's own programs.
+//! `files.rs` tests etcd's file formats, with etcd's own programs.
 
-// A test that cannot go on says why by failing.
+// `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
 mod files;
@@ -21,7 +21,7 @@ fn oracle() -> Option<PathBuf> {
     peer("oracle")
 }
 
-/// A program of `chaos/peers`, built if it is not there yet. Nothing, and the reason told, where that cannot be done.
+/// A program of `chaos/peers`, built if it is missing. Prints the reason and returns `None` if it cannot be built.
 fn peer(name: &str) -> Option<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("chaos/peers").join(name).join("build");
     let built = Command::new(script).stderr(Stdio::inherit()).output().unwrap();
@@ -29,7 +29,7 @@ fn peer(name: &str) -> Option<PathBuf> {
     (!path.is_empty()).then(|| path.into())
 }
 
-/// Says that there is no result, and leaves a line in the file that `make test` counts by.
+/// Reports a skipped test, and appends a line to the file from which `make test` counts skipped tests.
 fn skipped(why: &str) {
     println!("    SKIPPED: {why}");
     if let Some(list) = std::env::var_os("SKIPPED_LIST") {
@@ -38,7 +38,7 @@ fn skipped(why: &str) {
     }
 }
 
-/// Clients compare the words, and act on the code.
+/// Clients compare the text of an error, and act on its code.
 #[test]
 fn er_1_every_error_has_etcds_text_and_code() {
     let Some(oracle) = oracle() else {
@@ -54,7 +54,8 @@ fn er_1_every_error_has_etcds_text_and_code() {
     assert!(child.wait().unwrap().success());
 }
 
-/// Over gRPC, and through the JSON gateways of both. `ORACLE_SEQUENCES` asks for more, and `ORACLE_SEED` for others.
+/// Compares over gRPC, and through both JSON gateways. `ORACLE_SEQUENCES` sets the number of random sequences, and
+/// `ORACLE_SEED` their seed.
 #[test]
 fn an_adapter_cannot_be_told_from_etcd() {
     let Some(oracle) = oracle() else {

@@ -17,7 +17,7 @@ use crate::world::World;
 
 pub struct Client {
     requests: SendRequest<Full<Bytes>>,
-    /// Ends the connection with this client.
+    /// Closes the connection when this client is dropped.
     _connection: JoinSet<()>,
 }
 
@@ -47,7 +47,7 @@ impl Client {
         timeout(Duration::from_secs(10), self.requests.send_request(request)).await.expect("an answer").unwrap()
     }
 
-    /// The HTTP status and the body. Without a body of its own, the request is a GET.
+    /// Sends a request, and returns the HTTP status and the response body. If `body` is empty, the request is a GET.
     pub async fn ask(&mut self, path: &str, body: &str) -> (u16, Value) {
         self.ask_with(&[], path, body).await
     }
@@ -64,7 +64,7 @@ impl Client {
     }
 }
 
-/// The HTTP status and the body. Several lines are an array, and what is not JSON is a string.
+/// Returns the HTTP status and the body. A body of several lines becomes an array, and text that is not JSON a string.
 pub async fn read(response: Response<Incoming>) -> (u16, Value) {
     let status = response.status().as_u16();
     let text = response.into_body().collect().await.unwrap().to_bytes();
@@ -84,7 +84,7 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// The next line. Clients take what they have read for whole lines once it ends with a line feed.
+    /// The next line. Like real clients, this treats the data read so far as whole lines once it ends with a line feed.
     pub async fn next(&mut self) -> Value {
         let mut line = Vec::new();
         while !line.ends_with(b"\n") {

@@ -1,5 +1,5 @@
-//! The requests of two clients that speak only JSON, with what each reads of the answers: Patroni's driver `etcd3`, and
-//! APISIX with lua-resty-etcd.
+//! The requests of two JSON-only clients, and the parts of the answers that each one reads: Patroni's driver `etcd3`,
+//! and APISIX with lua-resty-etcd.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +12,7 @@ fn encoded(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-/// Asks, and expects success.
+/// Sends a request, and expects success.
 async fn ask(client: &mut Client, path: &str, body: Value) -> Value {
     let (status, answer) = client.ask(path, &body.to_string()).await;
     assert_eq!(status, 200, "{path} {body}: {answer}");
@@ -25,7 +25,7 @@ async fn gw_8_patroni_finds_the_cluster_takes_the_lead_and_watches() {
     let mut client = Client::of(&world).await;
     let (_, version) = client.ask("/version", "").await;
     assert!(["etcdserver", "etcdcluster"].iter().all(|name| version[*name].as_str().unwrap().starts_with("3.")));
-    // Patroni goes on without a token after exactly this error.
+    // Patroni continues without a token after exactly this error.
     let login = json!({"name": "patroni", "password": "secret"}).to_string();
     let refused = json!({"code": 9, "message": "etcdserver: authentication is not enabled"});
     assert_eq!(client.ask("/v3/auth/authenticate", &login).await, (400, refused));
@@ -55,7 +55,7 @@ async fn gw_8_patroni_finds_the_cluster_takes_the_lead_and_watches() {
     assert_eq!((&event["kv"]["lease"], event.get("type")), (&json!(lease), None));
     assert_eq!(event["kv"]["mod_revision"], taken["header"]["revision"]);
 
-    // The response to a keep-alive must end with the request.
+    // The response stream of a keep-alive must end when the request ends.
     let renewed = ask(&mut client, "/v3/lease/keepalive", json!({"ID": lease})).await;
     assert_eq!(renewed["result"]["TTL"], "30");
     // The leader moves its key to another lease, or creates it if it is gone.
@@ -81,7 +81,7 @@ async fn gw_9_apisix_prepares_its_folders_reads_them_and_watches() {
     let folder = encoded("/apisix/routes/");
     let body = format!(r#"{{"value":"{}", "key":"{folder}"}}"#, encoded("init_dir"));
     let (_, answer) = client.ask("/v3/kv/put", &body).await;
-    // It looks for these words in the text.
+    // APISIX searches the response text for these words.
     assert!(!answer.to_string().contains("error") && !answer.to_string().contains("404 page not found"), "{answer}");
 
     let end = encoded("/apisix/routes0");
@@ -92,7 +92,7 @@ async fn gw_9_apisix_prepares_its_folders_reads_them_and_watches() {
     assert_eq!((&found["count"], &found["kvs"][0]["value"]), (&json!("1"), &json!(encoded("init_dir"))));
     let revision: i64 = found["header"]["revision"].as_str().unwrap().parse().unwrap();
 
-    // It reads pieces of the response until one ends with a line feed, and takes these for whole lines.
+    // APISIX reads chunks of the response until one ends with a line feed, and treats the data as whole lines.
     let create = json!({"key": folder, "range_end": end, "start_revision": revision + 1});
     let watch = Client::of(&world).await;
     let mut events = watch.open("/v3/watch", &json!({"create_request": create}).to_string()).await;

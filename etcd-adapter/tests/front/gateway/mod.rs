@@ -33,7 +33,7 @@ async fn gw_4_a_watch_gets_one_line_per_response() {
     assert_eq!(next["result"]["events"][0]["kv"]["value"], "MQ==");
     world.put("b", "2").await;
     assert_eq!(lines.next().await["result"]["events"][0]["kv"]["key"], "Yg==");
-    // A value that needs several pieces.
+    // A value so large that the response needs several chunks.
     world.put("b", &"x".repeat(1 << 20)).await;
     let value = lines.next().await["result"]["events"][0]["kv"]["value"].as_str().unwrap().to_owned();
     assert_eq!(value, STANDARD.encode("x".repeat(1 << 20)));
@@ -104,7 +104,7 @@ async fn gw_6_unlisted_origins_and_hosts_are_refused() {
     assert_eq!(Client::of(&without).await.ask("/v3/kv/range", range).await.0, 404);
 }
 
-/// Clients send a whole request before they read the answer, so that an early answer would be lost.
+/// Clients send a whole request before they read the answer, so an early answer would be lost.
 #[tokio::test]
 async fn gw_3_requests_above_the_limit_are_refused() {
     let world = World::new().await;
@@ -116,7 +116,7 @@ async fn gw_3_requests_above_the_limit_are_refused() {
     };
     assert_eq!(put(1_500_000).await, (200, String::new()));
     assert_eq!(put(1_600_000).await, (400, "etcdserver: request is too large".into()));
-    // The numbers are etcd's, too.
+    // The numbers in the message match etcd's, too.
     let larger = "grpc: received message larger than max (2100008 vs. 2097152)";
     assert_eq!(put(2_100_000).await, (429, larger.into()));
     let (status, told) = put(8_000_000).await;
@@ -133,7 +133,7 @@ async fn gw_1_json_is_served_over_http2_as_well() {
     tokio::spawn(connection);
     let request = http::Request::post("http://adapter/v3/kv/put").header("content-type", "application/json");
     let (answer, mut send) = client.send_request(request.body(()).unwrap(), false).unwrap();
-    // Longer than a window of HTTP/2.
+    // The body is larger than an HTTP/2 flow-control window.
     let body = json!({ "key": "YQ==", "value": STANDARD.encode(vec![b'x'; 500_000]) }).to_string();
     send.send_data(body.into(), true).unwrap();
     let mut answer = answer.await.unwrap();

@@ -33,7 +33,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("kv/range/", "{}"),
     ("kv/range", ""),
     ("kv/rangestream", "{}"),
-    // Errors in texts of our own.
+    // Errors whose messages differ from etcd's.
     ("kv/range", "[]"),
     ("kv/range", r#"{"key":5}"#),
     ("kv/range", r#"{"key":"YQ==="}"#),
@@ -96,7 +96,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("auth/authenticate", r#"{"name":"root","password":"secret"}"#),
 ];
 
-/// Fields whose values differ between clusters, or are different things here.
+/// Fields whose values differ between clusters, or have a different meaning in an adapter.
 const VARYING: [&str; 13] = [
     "cluster_id",
     "member_id",
@@ -130,7 +130,7 @@ fn blank(value: &mut Value) {
     }
 }
 
-/// Plays all requests, and returns the answers as they are recorded.
+/// Sends all requests, and returns the answers in the format of `recorded.txt`.
 async fn play(address: &str) -> String {
     let mut client = Client::connect(address).await;
     let mut answers = String::new();
@@ -141,7 +141,7 @@ async fn play(address: &str) -> String {
         assert_eq!(headers["access-control-allow-origin"], "*", "{path}");
         let (status, mut value) = client::read(response).await;
         blank(&mut value);
-        // Texts about malformed JSON are the parser's own.
+        // Error messages about malformed JSON depend on the parser.
         let told = value["message"].as_str().unwrap_or_default();
         if status == 400 && value["code"] == 3 && !told.starts_with("etcdserver: ") && told != "unexpected EOF" {
             value["message"] = "malformed".into();
