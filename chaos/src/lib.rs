@@ -1,8 +1,8 @@
 //! Tests of clusters under faults, and checkers for what their clients observed.
 //!
 //! [`local_cluster`], a crate of its own, starts real processes and injects faults into them. [`check`] records what
-//! clients saw, and compares it with the journal. [`sim`] runs whole clusters in one thread, with simulated time, network
-//! and disks. [`mod@bench`] makes load, and measures the figures in `docs/performance`.
+//! clients saw, and compares it with the journal. [`sim`] runs whole clusters in one thread, with simulated time,
+//! network and disks. [`mod@bench`] generates load, and measures the figures in `docs/performance`.
 //!
 //! Nothing here is part of a production system. Everything here runs the same code as production.
 

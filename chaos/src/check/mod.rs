@@ -37,7 +37,7 @@ pub enum Violation {
         position: Position,
         why: String,
     },
-    /// An append that got a lower position than one that was acknowledged before the call.
+    /// An append got a lower position than another append that was acknowledged before this one was called.
     BeforeItsTime {
         id: EntryId,
         position: Position,
@@ -88,7 +88,7 @@ pub fn check(history: &History, entries: &[(Position, impl AsRef<[u8]>)]) -> Res
     check_from(history, Position::NONE, entries)
 }
 
-/// The same for a journal that was trimmed below `start`: entries below it may be missing.
+/// Like `check`, for a journal that was trimmed below `start`. Entries below `start` may be missing.
 pub fn check_from(
     history: &History,
     start: Position,
@@ -191,7 +191,7 @@ fn check_times(history: &History, places: &BTreeMap<EntryId, Vec<Position>>, vio
     }
 }
 
-/// Checks that no tail is below one that was answered before its call.
+/// Checks that no tail read returns less than a read that was answered before it began.
 fn check_tails(history: &History, violations: &mut Vec<Violation>) {
     let mut checks = history.tail_checks.clone();
     checks.sort_by_key(|check| check.answered);

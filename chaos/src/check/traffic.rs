@@ -16,14 +16,14 @@ use crate::check::history::{Append, EntryId, History, Outcome, TailCheck};
 /// The parameters of the traffic.
 #[derive(Debug, Clone)]
 pub struct Load {
-    /// Number of appenders that wait for each answer, then rest.
+    /// Number of appenders that wait for each answer and then pause for `rest`.
     pub appenders: u32,
     pub rest: Duration,
-    /// Number of appenders with a stream of their own, with `in_flight` entries in flight at once.
+    /// Number of appenders that each have their own stream and keep `in_flight` entries in flight.
     pub streamers: u32,
     pub in_flight: usize,
     pub entry_bytes: usize,
-    /// Whether a task reads the linearizable tail, with the same rest.
+    /// Whether a task also reads the linearizable tail, pausing for `rest` between reads.
     pub tail_checks: bool,
 }
 
@@ -84,8 +84,8 @@ pub struct OpenLoop {
 }
 
 impl OpenLoop {
-    /// Sends `rate` entries per second. Each counts as a different appender, because they have no order among
-    /// themselves.
+    /// Sends `rate` entries per second. Each entry has its own appender id, because the entries are not ordered
+    /// relative to each other.
     pub fn start(journal: Arc<dyn Journal>, rate: u64, entry_bytes: usize) -> OpenLoop {
         let stop = CancellationToken::new();
         let pacer = tokio::spawn(pace(journal, rate, entry_bytes, stop.clone()));

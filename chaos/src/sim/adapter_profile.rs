@@ -1,4 +1,4 @@
-//! The random choices for adapters and their clients.
+//! The seed's random choices for adapters and their clients.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub enum Kind {
     /// The adapter's connections to a node are reset.
     Reset,
     Slow,
-    /// The adapter that writes the next checkpoint is killed at some step of that.
+    /// The adapter that writes the next checkpoint is killed at some step of the upload.
     KillUploader,
 }
 
@@ -84,7 +84,7 @@ impl AdapterProfile {
         }
     }
 
-    /// A profile without random faults.
+    /// Switches to a profile without random faults.
     pub fn calm(&mut self) {
         self.kinds.clear();
         self.clients = 3;

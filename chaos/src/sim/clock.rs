@@ -1,9 +1,9 @@
 //! Time and randomness for the whole process while it simulates.
 //!
-//! Our own code draws from injected sources and reads tokio's paused clock. Libraries below it do not:
-//! `HashMap` keys come from `getrandom`, `std::time::Instant` from `clock_gettime`. A program may define both
-//! functions itself. `chaos` does (`interpose.rs` next to its `main`) and answers from here once [`begin`]
-//! was called, so that one seed decides everything in the process.
+//! Our own code draws from injected sources and reads tokio's paused clock. Libraries below it do not: `HashMap` keys
+//! come from `getrandom`, `std::time::Instant` from `clock_gettime`. A program may define both functions itself.
+//! `chaos` does (`interpose.rs` next to its `main`) and returns this module's values once [`begin`] was called, so that
+//! one seed decides everything in the process.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -16,7 +16,8 @@ static CHANCE: AtomicU64 = AtomicU64::new(0);
 pub fn begin(seed: u64) {
     SKIPPING.store(true, Ordering::Relaxed);
     SIMULATING.store(true, Ordering::Relaxed);
-    // This compares the processor's clock with the system's and waits for the latter to advance.
+    // Creating the metrics handle calibrates the processor's clock against the system clock, and so waits for the
+    // system clock to advance.
     journal_server::process::metrics::handle();
     SKIPPING.store(false, Ordering::Relaxed);
     NOW_MS.store(0, Ordering::Relaxed);

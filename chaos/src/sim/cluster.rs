@@ -73,7 +73,7 @@ impl TestCluster {
         })
     }
 
-    /// Starts the clients that append, as the profile defines.
+    /// Starts the appending clients that the profile specifies.
     pub fn load(&mut self) {
         let profile = &self.world.profile;
         let load = Load {
@@ -137,7 +137,7 @@ impl TestCluster {
         let Some(groups) = self.world.node(host).server().and_then(|server| server.groups()) else {
             return DiskState::Unknown;
         };
-        // No other node holds the data any more that this one needs.
+        // No other node still has the data that this node needs.
         if groups.closed().values().any(|reason| reason.contains("must be replaced")) {
             return DiskState::Unrepairable;
         }
@@ -152,8 +152,8 @@ impl TestCluster {
         loop {
             let members = self.world.members();
             if !self.operator.is_busy() && !members.changing {
-                // If a disk lost synced data and nothing on it proves that the data had existed, the node is
-                // fenced as one that lost acknowledged entries. That is correct, so replace it as an operator
+                // If a disk lost synced data and nothing on the disk proves that the data existed, the node is fenced
+                // for having lost acknowledged entries. This is correct behaviour, so replace the node as an operator
                 // would.
                 let bad = *self.world.bad_disk.lock();
                 let fenced = |(id, host, _): &&(_, Host, _)| members.fenced.contains(id) && bad == Some(*host);
@@ -243,7 +243,7 @@ async fn compare(
         while at < tail {
             let entries = match log.read_blocking(at, tail, 1 << 20) {
                 Ok(entries) => entries,
-                // This node carries out an earlier trim only now.
+                // This node has only now applied an earlier trim.
                 Err(LogError::Purged { first }) if first > at => {
                     at = first;
                     continue;

@@ -36,7 +36,7 @@ impl Faults {
         Faults { world, rng, journal, operator, outages: JoinSet::new(), healing: CancellationToken::new() }
     }
 
-    /// Injects as many faults as the profile says.
+    /// Injects the number of faults that the profile specifies.
     pub async fn run(&mut self) {
         let profile = self.world.profile.clone();
         for _ in 0..profile.faults {
@@ -79,7 +79,7 @@ impl Faults {
 
     /// A random machine that is in use.
     fn any(&mut self) -> Host {
-        // Prefer the leader, because faults of the leader find the most.
+        // Prefer the leader, because faults of the leader expose the most bugs.
         if self.rng.random_bool(0.4)
             && let Some(leader) = self.leader()
         {
@@ -216,8 +216,8 @@ impl Faults {
         self.after(outage, move |world| world.node(host).want(true));
     }
 
-    /// Ends all processes at once. Each machine comes back after a time of its own. Some are stopped in the
-    /// middle of a disk operation.
+    /// Ends all processes at once. Each machine restarts after its own random delay. Some are stopped in the middle of
+    /// a disk operation.
     fn end_all(&mut self, kind: Kind, outage: Duration) {
         self.log(format_args!("{kind:?}"));
         for host in self.operator.used() {
@@ -238,8 +238,8 @@ impl Faults {
         self.after(outage, move |world| links.iter().for_each(|(a, b)| world.wire.mend(*a, *b)));
     }
 
-    /// Pauses a machine: its traffic in both directions and its disk wait. (Its timers continue. Otherwise
-    /// all would fire at once.)
+    /// Pauses a machine's disk and its traffic in both directions. Its timers keep running, because otherwise they
+    /// would all fire at once.
     fn freeze(&mut self, outage: Duration) {
         let host = self.any();
         self.log(format_args!("{host} is paused for {outage:?}"));

@@ -1,10 +1,9 @@
 //! Bit flips on a bad disk.
 //!
-//! If nothing on a disk proves that the last batch before a process was killed had been synced, damage there
-//! looks like an unfinished write, and the next start cuts it. The node has then lost entries that it
-//! acknowledged, and the other nodes have to have them. Together with the other faults of a simulation that
-//! could be one loss too many, so [`anywhere`] leaves that place alone. A scenario tests that case separately
-//! with [`last`].
+//! Suppose that nothing on a disk proves that the last batch before a kill was synced. Damage in that batch then looks
+//! like a torn write, and recovery cuts it. The node has lost entries that it acknowledged, and depends on the other
+//! nodes for them. Combined with the other faults of a simulation, this could lose every copy, so [`anywhere`] never
+//! damages that batch. A scenario tests the case separately with [`last`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +24,8 @@ const DRAWS: usize = 16;
 pub fn anywhere(disk: &FaultDisk, data_dir: &Path, rng: &mut StdRng) -> Option<(PathBuf, u64)> {
     let groups = disk.files(&data_dir.join("groups"));
     let mut files: Vec<PathBuf> = groups.iter().flat_map(|group| disk.files(group)).collect();
-    // One of its copies may be lost, and not both before a start has restored the first.
+    // The node file survives the loss of one of its two copies. Damage it only while both are intact, because a start
+    // must restore the first copy before the second is lost.
     let node = data_dir.join("node");
     let is_whole = |file: NodeFile| disk.durable_bytes(&node) == Some(file.encode());
     if NodeFile::load(&*disk.fork().mount(), &node).is_ok_and(is_whole) {
@@ -97,7 +97,7 @@ fn ids(disk: &FaultDisk, data_dir: &Path) -> anyhow::Result<Ids> {
     Ok(Ids { cluster, node: node.node_id.0, group: 0 })
 }
 
-/// The torn ends that a start would cut.
+/// The torn writes that recovery would cut.
 fn torn(disk: &FaultDisk, data_dir: &Path, groups: &[PathBuf]) -> anyhow::Result<Vec<Finding>> {
     let (fs, ids) = (disk.fork().mount(), ids(disk, data_dir)?);
     let mut torn = Vec::new();

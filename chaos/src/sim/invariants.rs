@@ -1,8 +1,8 @@
 //! Invariants that are checked while the cluster runs.
 //!
-//! The answers that clients got are checked at the end, by [`crate::check`]. These can be checked at once:
-//! every reader receives the same entry at a position, for ever. All nodes agree about the term of a
-//! committed position. A term has one leader. A durable vote is found again after a restart.
+//! The answers that clients got are checked at the end, by [`crate::check`]. The following can be checked immediately.
+//! Every reader always receives the same entry at a given position. All nodes agree on the term of a committed
+//! position. A term has one leader. A durable vote survives a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ struct State {
     violations: Vec<String>,
 }
 
-/// Whether a node that had the vote `old` may have the vote `new` later. Within a term a node votes once, and
-/// only the record that the candidate won may follow.
+/// Whether a node that had the vote `old` may have the vote `new` later. A node votes once per term. Within that term,
+/// the vote may change only to record that the candidate won.
 fn may_follow(old: &Vote, new: &Vote) -> bool {
     new.term > old.term || new == old || (new.term == old.term && new.committed && !old.committed)
 }
@@ -97,7 +97,7 @@ impl Invariants {
         }
     }
 
-    /// The end of what readers received.
+    /// The position after the last one that any reader received.
     pub fn reached(&self) -> Position {
         Position(self.0.state.lock().shown.keys().next_back().map_or(0, |last| last + 1))
     }

@@ -1,9 +1,9 @@
-//! One node of the simulated cluster: a machine with a disk, and the server processes that run on it one
-//! after the other.
+//! One node of the simulated cluster: a machine with a disk, and the server processes that run on it one after the
+//! other.
 //!
-//! The server is the real one. A process ends by a clean stop, by its own fatal error, or from outside. In
-//! the last case its disk handle and its network stop working in the same moment, so that whatever is left of
-//! it in memory cannot have any effect; then the rest is shut down. A supervisor starts the next process.
+//! The server is the production code. A process stops cleanly, exits with a fatal error, or is killed. If it is killed,
+//! its disk handle and its network stop working at the same moment, so that its remaining tasks can have no effect.
+//! Those tasks are then shut down, and a supervisor starts the next process.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -29,11 +29,11 @@ use super::wire::{EndOf, Host, Wire};
 /// How a process is ended from outside.
 #[derive(Debug, Clone, Copy)]
 pub enum End {
-    /// `kill -9`: what was written stays in the page cache.
+    /// `kill -9`: unsynced writes stay in the page cache.
     Kill,
-    /// The power fails. Any part of what was not synced is lost.
+    /// The power fails. An arbitrary part of the unsynced writes is lost.
     Power,
-    /// The power fails. All of what was not synced is lost.
+    /// The power fails. All unsynced writes are lost.
     PowerAll,
 }
 
@@ -63,7 +63,7 @@ struct State {
     /// The disk is replaced before the next start.
     wipe_due: bool,
     last_exit: Option<ExitReason>,
-    /// The newest feature level that the program in the next life knows.
+    /// The newest feature level that the node's next process supports.
     level: u32,
 }
 
@@ -150,12 +150,12 @@ impl SimNode {
         self.speed.lock().1 = speed;
     }
 
-    /// From its next start on, the node knows one feature level more than this build.
+    /// From its next start on, the node supports one feature level more than this build does.
     pub fn upgrade(&self) {
         self.state.lock().level = LEVEL + 1;
     }
 
-    /// Whether the server should run. If so, it is started again whenever it ended.
+    /// Sets whether the server should run. If so, it is restarted whenever it exits.
     pub fn want(&self, wanted: bool) {
         self.state.lock().wanted = wanted;
     }
@@ -217,7 +217,7 @@ impl SimNode {
             rng: Rng::from_seed(seed),
             drive: Drive::Tasks,
             pace: Pace::new(move || speed.lock().next()),
-            // Clocks are wrong by up to an hour, and set whenever a node starts.
+            // Each start sets the node's clock to a new time that is wrong by up to an hour.
             wall_clock: WallClock::new({
                 let (started, at) = (Instant::now(), 1_800_000_000_000 + seed % 3_600_000);
                 move || at + started.elapsed().as_millis() as u64
@@ -233,7 +233,7 @@ impl SimNode {
             }
             Err(failure) => {
                 self.trace.event(format_args!("{} cannot start: {}", self.name, failure.why));
-                // What is left of this attempt must not write to the disk of the next one.
+                // The remaining tasks of this failed start must not write to the disk during the next start.
                 self.wire.end(self.host, EndOf::Process);
                 fatal_error.fail(ExitReason::Start, failure.why);
                 let stopping = self.state.lock().stopping.take();
@@ -268,7 +268,7 @@ impl SimNode {
         self.disk().heal();
     }
 
-    /// The machine stops during one of the next disk operations. Then the process ends as `end` says.
+    /// Stops the machine during one of the next disk operations. The process then ends in the way that `end` specifies.
     pub fn stop_within(&self, steps: u64, end: End) {
         self.state.lock().stopping = Some(end);
         self.disk().stop_after(steps);
@@ -322,7 +322,7 @@ impl SimNode {
         self.state.lock().ending = false;
     }
 
-    /// Flips a random bit of some group's files. Only while no process runs on the disk.
+    /// Flips a random bit of some group's files. Call only while no process uses the disk.
     pub fn flip(&self) {
         let mut rng = StdRng::seed_from_u64(self.state.lock().rng.next_u64());
         if let Some((path, at)) = flip::anywhere(&self.disk(), Path::new(DATA_DIR), &mut rng) {
@@ -330,8 +330,8 @@ impl SimNode {
         }
     }
 
-    /// Flips a bit of what was written last for a group, and returns whether anything on the disk proves that
-    /// it had been synced. Only while no process runs on the disk.
+    /// Flips a bit of a group's last write, and returns whether anything on the disk proves that the write was synced.
+    /// Call only while no process uses the disk.
     pub fn flip_last(&self, group: u64) -> anyhow::Result<bool> {
         let mut rng = StdRng::seed_from_u64(self.state.lock().rng.next_u64());
         let proven = flip::last(&self.disk(), Path::new(DATA_DIR), group, &mut rng)?;
@@ -339,8 +339,8 @@ impl SimNode {
         Ok(proven)
     }
 
-    /// Damages an entry and then, as an operator would by hand, cuts the log before it. Only while no process
-    /// runs on the disk.
+    /// Damages an entry and then, as an operator would by hand, cuts the log before it. Call only while no process uses
+    /// the disk.
     pub fn give_up(&self, group: u64, payload: &[u8]) -> anyhow::Result<()> {
         flip::give_up(&self.disk(), Path::new(DATA_DIR), group, payload)?;
         self.trace.event(format_args!("{}: the end of group {group} is cut by hand", self.name));
@@ -369,7 +369,7 @@ impl Draw for (StdRng, DiskSpeed) {
     }
 }
 
-/// Shuts down what is left of a process in memory. Its disk and network do not work any more.
+/// Shuts down the remaining tasks of an ended process, whose disk and network no longer work.
 async fn take_down(server: Arc<Server>) {
     if let Some(groups) = server.groups() {
         let _ = tokio::time::timeout(Duration::from_secs(5), groups.close()).await;
@@ -388,7 +388,7 @@ fn config(name: &str, host: Host, members: &[(String, Host)], sizes: Sizes) -> C
     flags.push(format!("--ring-size={}", sizes.ring_bytes));
     flags.push("--join=true".to_owned());
     if sizes.disk_bytes < DISK_BYTES {
-        // The defaults are more than such a disk has.
+        // The default thresholds exceed the size of a small simulated disk.
         let thresholds = [("low", 20), ("urgent", 14), ("reserve", 8), ("floor", 2)];
         flags.extend(thresholds.map(|(level, percent)| format!("--space-{level}={percent}%")));
     }

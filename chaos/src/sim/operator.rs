@@ -1,6 +1,6 @@
-//! The simulated operator: adds, promotes, removes and replaces nodes, one change after the other, and puts
-//! new disks into machines that lost theirs. It repeats every change until it is done, and never wipes a
-//! second disk before the first node is replaced.
+//! The simulated operator: adds, promotes, removes and replaces nodes, one change after the other, and puts new disks
+//! into machines whose disk was lost. It retries every change until it is done, and never wipes a second disk before
+//! the first node is replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ enum Task {
     /// Adds a machine as a voter.
     Grow(Host),
     Remove(Host),
-    /// Replaces the node on the first machine by one on the second. Both are the same machine if its disk was
-    /// lost.
+    /// Replaces the node on the first machine with a new node on the second. The two machines are the same if only the
+    /// disk was lost.
     Replace(NodeId, Host, Host),
 }
 
@@ -112,7 +112,7 @@ impl Operator {
         true
     }
 
-    /// Another machine is to take this node's place. Not while anything else is under way.
+    /// Begins to replace this node with a node on a spare machine. Does nothing while another change is in progress.
     pub fn replace_by_spare(&self, host: Host) -> bool {
         let spare = self.world.nodes.iter().map(|node| node.host).find(|host| !self.is_used(*host));
         let (Some(id), Some(spare), false) = (self.id_of(host), spare, self.is_busy()) else { return false };
@@ -179,7 +179,7 @@ impl Operator {
         }
     }
 
-    /// Stops and empties the machine, so that it can be added again.
+    /// Stops the machine and wipes its disk, so that it can be added again.
     fn retire(&self, host: Host) {
         let node = self.world.node(host);
         node.want(false);

@@ -44,7 +44,7 @@ impl AsyncRead for End {
                 _ if cut => {}
                 Some(arrival) if arrival <= Instant::now() => {
                     let mut copied = 0;
-                    // Take everything that has arrived and fits into the buffer.
+                    // Read all bytes that have arrived, up to the size of the buffer.
                     while let Some((arrival, bytes)) = pipe.chunks.front_mut() {
                         let take = bytes.len().min(buf.remaining());
                         if take == 0 || *arrival > Instant::now() {
@@ -120,8 +120,8 @@ impl Drop for End {
     fn drop(&mut self) {
         let mut switch = self.wire.lock();
         let alive = switch.pipes.get(&self.writes).is_some_and(|pipe| switch.runs(pipe.from));
-        // Only a live process closes its connections. Otherwise its machine has reset them already, or has no
-        // power.
+        // Only a live process closes its connections. If the process is dead, its machine has already reset them or has
+        // no power.
         if alive && let Some(pipe) = switch.pipes.get_mut(&self.writes) {
             pipe.fin = true;
             wake(&mut pipe.reader);
@@ -132,7 +132,7 @@ impl Drop for End {
             pipe.bytes = 0;
             wake(&mut pipe.writer);
         }
-        // Remove the pipes together with the last of the two ends.
+        // Remove the pipes when the second of the two ends is dropped.
         for number in [self.reads, self.writes] {
             if let Some(pipe) = switch.pipes.get_mut(&number) {
                 pipe.ends -= 1;

@@ -1,5 +1,5 @@
-//! Deliberate bugs that show that the simulation can fail: mostly disks that report a sync as done without
-//! doing it, as real disks and the code above them have done.
+//! Deliberate bugs that prove that the simulation can find bugs. Most are disks that report a sync as done without
+//! doing it, as real disks and storage software have done.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,21 +13,21 @@ use journal_log::disk::{File, Fs, Space};
 pub enum PlantedBug {
     /// A file sync reports success and does nothing.
     NothingSynced,
-    /// The same, but only for segments, so that the node keeps its identity.
+    /// Like `NothingSynced`, but only for segments, so that the node keeps its identity.
     SegmentsNotSynced,
-    /// Data found in the page cache at the start is taken for synced.
+    /// Data found in the page cache at startup is treated as synced.
     CacheTrusted,
     /// A sync of a directory does nothing.
     NamesNotSynced,
     /// A failed sync or write is reported as done.
     FailuresHidden,
-    /// An adapter takes the entries that it has received for the whole journal and never checks the tail.
+    /// An adapter treats the entries that it has received as the whole journal, and never checks the tail.
     UnaskedTail,
     /// An adapter gives commands new numbers when it sends them again.
     Renumbered,
     /// An adapter skips an entry of its tail.
     LostEntry,
-    /// Adapters take their own content hash for that of all others.
+    /// Adapters assume that all other adapters reported the same content hash as they did.
     ContentUnchecked,
 }
 
@@ -45,7 +45,7 @@ impl PlantedBug {
     ];
 }
 
-/// The disk with the bug on top of it.
+/// Wraps the file system so that it has the bug.
 pub fn fs(bug: Option<PlantedBug>, fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
     match bug {
         None => fs,
@@ -117,7 +117,7 @@ impl Fs for FaultyFs {
     }
 }
 
-/// The number of syncs that a start makes on a segment that it finds, and a few more.
+/// The number of times that recovery syncs an existing segment, plus a margin.
 const RECOVERY_SYNCS: u8 = 6;
 
 impl FaultyFile {

@@ -1,6 +1,6 @@
-//! The kind of cluster that a seed simulates, drawn once at the start: each seed has some kinds of faults and
-//! not others, and is fast or slow, calm or busy. Many small, different clusters find more than one that has
-//! every fault at once.
+//! The kind of cluster that a seed simulates, drawn once at the start: each seed has some kinds of faults and not
+//! others, and is fast or slow, calm or busy. Many small, different clusters find more bugs than a single cluster that
+//! has every fault at once.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ pub enum Kind {
     Kill,
     /// A machine loses power and everything it had not synced.
     Power,
-    /// The same in the middle of a disk operation: between a write and its sync, or during one.
+    /// A kill or power failure in the middle of a disk operation: between a write and its sync, or during either.
     StopWithin,
     PowerOfAll,
     KillOfAll,
     CleanRestart,
     /// The power fails during a clean stop.
     PowerInStop,
-    /// A process is paused: nothing gets in or out, and afterwards everything at once.
+    /// A process is paused. Its traffic is held back in both directions, and delivered all at once afterwards.
     Freeze,
     /// One bit on one machine's disk is flipped before its process starts again.
     Flip,
@@ -143,12 +143,12 @@ impl Profile {
         self.sizes.segment_bytes = self.sizes.segment_bytes.max(1 << 20);
         self.sizes.ring_bytes = self.sizes.ring_bytes.max(1 << 20);
         self.adapters = Some(adapters);
-        // They have nothing to begin with elsewhere.
+        // Adapters have no initial state for a journal that begins at a later position.
         self.first = 1;
     }
 
-    /// Adjusts the profile so that the bug can show. Few profiles have failing disks, and a single failure is
-    /// repaired from peers.
+    /// Adjusts the profile so that the bug can be detected. This is needed because few profiles have failing disks, and
+    /// a single failure is repaired from peers.
     pub fn expose(&mut self, bug: PlantedBug) {
         if bug == PlantedBug::FailuresHidden {
             self.kinds = vec![Kind::WriteFails, Kind::SyncFails, Kind::Power, Kind::PowerOfAll];
@@ -162,7 +162,7 @@ impl Profile {
         if kinds.is_empty() {
             kinds.push(KINDS[rng.random_range(0..KINDS.len())]);
         }
-        // If one disk loses synced data, the other nodes have to have it, so no second disk may be lost.
+        // If one disk loses synced data, the other nodes must still have that data, so no second disk may be lost.
         if kinds.contains(&Kind::Flip) {
             kinds.retain(|kind| !matches!(kind, Kind::Wipe | Kind::Members));
         }

@@ -33,7 +33,7 @@ pub struct Outcome {
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     pub nodes: Option<usize>,
-    /// Adapters next to the nodes, if there are any.
+    /// The number of adapters to run with the nodes, if any.
     pub adapters: Option<usize>,
     pub detail: Detail,
     /// A fixed scenario, instead of faults drawn from the seed.
@@ -64,7 +64,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         let mut profile = Profile::draw(&mut rng, options.nodes);
         let adapters = options.adapters.or(options.scenario.and_then(Scenario::adapters));
         if let Some(adapters) = adapters {
-            // A generator of its own, because the nodes have to behave the same with adapters and without.
+            // Use a separate generator, because the nodes must behave the same with and without adapters.
             let mut rng = StdRng::seed_from_u64(seed ^ ADAPTERS_CHANCE);
             profile.with_adapters(adapter_profile::AdapterProfile::draw(&mut rng, adapters));
         }

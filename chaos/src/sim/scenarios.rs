@@ -1,5 +1,5 @@
-//! Scenarios: the dangerous interleavings, each produced on purpose. The seed decides what remains open: how
-//! long things take, and at which disk operation a machine stops.
+//! Scripted scenarios that each force a dangerous interleaving. The seed decides the rest: how long operations take,
+//! and at which disk operation a machine stops.
 
 use std::time::Duration;
 
@@ -46,17 +46,17 @@ pub enum Scenario {
     ReplacedLeader,
     /// The leadership is transferred to a node that has just been cut off.
     SilentSuccessor,
-    /// A leader's disk refuses to read for longer than reads are retried, and then works again.
+    /// Reads from a leader's disk fail for longer than they are retried, and then succeed again.
     ReadsFail,
     /// A follower restarts with less than it acknowledged, because an old backup was restored or an operator
     /// cut a damaged log by hand.
     OldBackup,
-    /// The same, and then the leader loses power. Of the remaining two nodes one was cut off, and the other
+    /// Like `OldBackup`, and then the leader loses power. Of the remaining two nodes, one was cut off, and the other
     /// lost entries that it had acknowledged.
     LostVoter,
     /// The catalogue fences the node that leads.
     LostLeader,
-    /// A sync takes longer on all disks than an election timeout, and the leader loses power.
+    /// On all disks a sync takes longer than an election timeout, and the leader loses power.
     SlowDisks,
     /// A follower is unreachable while the journal is trimmed beyond its end. When it returns it gets a
     /// snapshot, on a slow disk and over connections that break.
@@ -65,7 +65,7 @@ pub enum Scenario {
     LastFlip,
     /// An entry that no node understands stops the state machine of a journal.
     AboveLevel,
-    /// The nodes are upgraded one after the other, and the feature level rises with the last.
+    /// The nodes are upgraded one after the other, and the feature level rises once the last node is upgraded.
     Upgrade,
     Adapters(etcd::Scenario),
 }
@@ -174,11 +174,11 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
             wanted += 1;
         }
     }
-    // It returns, and its machine stops while its uncommitted entries are being replaced.
+    // The old leader rejoins, and its machine stops while its uncommitted entries are being replaced.
     cluster.world.node(leader).stop_within(rng.random_range(0..10), End::Power);
     cut_off(cluster, leader, false);
     sleep(ms(500)).await;
-    // Cut off again, it must not report what it has left as committed.
+    // After this second interruption, the old leader must not report its leftover entries as committed.
     cluster.append().await;
     cluster.world.node(leader).disk().heal();
     cluster.recovers().await
@@ -211,12 +211,12 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let [leader, a, b] = roles(cluster)?;
     cut_off(cluster, b, true);
     sleep(ms(300)).await;
-    // Its next disk operations are the write of the entry and the sync.
+    // The next disk operations of node `a` are the write of the entry and the sync.
     let node = cluster.world.node(a).clone();
     let starts = node.starts();
     node.stop_within(rng.random_range(0..3), End::Kill);
-    // From its next process on the disk is slow, so that the process answers before it can have synced
-    // anything itself.
+    // Slow down the disk once the node restarts, so that the new process answers before it can have synced anything
+    // itself.
     let slowed = tokio::spawn({
         let node = node.clone();
         async move {
@@ -235,7 +235,7 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         _ => return heal(cluster).await,
     };
     cluster.world.trace.event(format_args!("the entry is acknowledged, {} restarts later", node.starts() - starts));
-    // If a acknowledged the entry, it has to have it now.
+    // If node `a` acknowledged the entry, the entry must survive this power failure.
     node.end(End::PowerAll, "power failure");
     cluster.world.node(leader).want(false);
     cluster.world.node(leader).end(End::PowerAll, "power failure");
@@ -296,7 +296,8 @@ async fn leader_sync_fails(cluster: &mut TestCluster, rng: &mut StdRng) -> anyho
 
 async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, slow, _] = roles(cluster)?;
-    // One sync of more than a second: the disk counts as slow for ten seconds, and the leader hears of it.
+    // One sync takes more than a second, so the disk counts as slow for ten seconds, and the node reports this to the
+    // leader.
     cluster.world.node(slow).set_speed(DiskSpeed { least: ms(600), spread: ms(0), spike_in: 0, spike: ms(0) });
     ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the two others take no entry");
     sleep(ms(2500)).await;
@@ -308,7 +309,7 @@ async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     eventually("the leader hands over", || !serves(leader)).await?;
     let stopped = Instant::now();
     eventually("another node leads", || cluster.operator.used().into_iter().any(serves)).await?;
-    // A node whose disk is slow refuses, and then the journal stands still until an election.
+    // A node with a slow disk would refuse the leadership, and the journal would then stall until an election.
     ensure!(stopped.elapsed() < ms(300), "the journal had no leader for {:?}", stopped.elapsed());
     cluster.recovers().await
 }
@@ -333,7 +334,7 @@ async fn reads_fail(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     for _ in 0..rng.random_range(5..20) {
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "a healthy cluster does not take an entry");
     }
-    // The next processes have none of these entries in memory: what the third node lacks is read from the disk.
+    // Restart the two nodes, so that they must read the entries that the third node lacks from disk, not from memory.
     let others: Vec<Host> = cluster.operator.used().into_iter().filter(|host| *host != behind).collect();
     others.iter().for_each(|host| cluster.world.node(*host).end(End::Kill, "a fault"));
     let leader = || others.iter().copied().find(|host| leads(cluster, *host));
@@ -369,7 +370,7 @@ async fn old_backup(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         node.want(true);
     }
     eventually("the leader fences the node", || !cluster.world.members().fenced.is_empty()).await?;
-    // Replicating to it would hide the loss, so the other nodes continue without it.
+    // Replicating to the fenced node would hide the loss, so the other nodes continue without it.
     let last = group(cluster, a).and_then(|group| group.replica().log().last());
     for _ in 0..10 {
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
@@ -433,7 +434,7 @@ async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
 
 async fn slow_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, a, b] = roles(cluster)?;
-    // Each sync draws its time twice, so it takes 0.8 s.
+    // Each sync incurs the delay twice, so it takes 0.8 s.
     let slow = DiskSpeed { least: ms(400), spread: ms(0), spike_in: 0, spike: ms(0) };
     for host in [leader, a, b] {
         cluster.world.node(host).set_speed(slow);
@@ -504,8 +505,8 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     for _ in 0..rng.random_range(0..5) {
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
     }
-    // Entries that were cut are replicated again, unless the leader knows that the node had acknowledged
-    // them: then it fences the node. Entries that are proven to be missing are repaired.
+    // Entries that recovery cut are replicated again, unless the leader knows that the node acknowledged them. In that
+    // case the leader fences the node. Entries that are proven to be missing are repaired.
     let fenced = || !cluster.world.members().fenced.is_empty();
     eventually("the node gets the missing entry or is fenced", || has_entry(cluster, a, &entry) || fenced()).await?;
     if fenced() {
@@ -516,7 +517,7 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
 }
 
 async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    // A journal of its own, because these nodes can never serve it again.
+    // Use a separate journal, because these nodes can never serve it again.
     let name: JournalName = "later".parse()?;
     let admin = cluster.operator.admin();
     let (later, _) = admin.create(&name, TrimPolicy::Free, 0).await?;
@@ -530,12 +531,12 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let frozen = |host: Host| on(host).is_some_and(|group| group.replica().frozen().is_some());
     eventually("all state machines are frozen", || cluster.operator.used().into_iter().all(frozen)).await?;
 
-    // Every leader transfers its leadership away. Raft continues below: each new leader commits its first
-    // entry.
+    // Every leader transfers its leadership away. Raft keeps running although the state machine has stopped, so each
+    // new leader commits its first entry.
     for host in cluster.operator.used() {
         eventually("every node leads once", || leader() == Some(host)).await?;
     }
-    // The next process starts at that entry, so that a newer release could apply it and the rest.
+    // The next process resumes applying at that entry, so that a newer release could apply it and all later entries.
     let node = cluster.world.node(cluster.operator.used()[0]).clone();
     let starts = node.starts();
     node.end(End::Kill, "a fault");

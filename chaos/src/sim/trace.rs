@@ -1,7 +1,7 @@
 //! Everything that happens in a simulation, in order, as one hash and, on request, as text.
 //!
-//! Two runs of a seed have to agree in the hash down to the last delivered byte. So everything that could
-//! differ between two runs is hashed, and nothing that is allowed to differ.
+//! Two runs of a seed have to agree in the hash down to the last delivered byte. The hash therefore covers everything
+//! that could reveal nondeterminism, and nothing that is allowed to differ.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ impl Trace {
         }
     }
 
-    /// Records a number that has to be the same in every run, without a line.
+    /// Adds a number that must be the same in every run to the hash, without printing a line.
     pub fn number(&self, what: &'static str, number: u64) {
         let now = self.now_ms();
         clock::reached(now);

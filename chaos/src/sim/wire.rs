@@ -1,9 +1,9 @@
 //! The simulated network: hosts, links between them, and faults of links.
 //!
-//! Connections behave like TCP where it matters. Bytes arrive in order, late, or never. What a cut link holds
-//! back arrives when the link is restored, unless one side gave up meanwhile. If a process is killed, its
-//! machine resets its connections; a machine without power sends nothing at all. Every message draws its own
-//! latency, so connections overtake each other.
+//! Connections behave like TCP where it matters. Bytes arrive in order, but may arrive late or never. Bytes that a cut
+//! link holds back arrive when the link is restored, unless one side has closed the connection meanwhile. If a process
+//! is killed, its machine resets its connections; a machine without power sends nothing at all. Every message gets its
+//! own random latency, so messages on different connections can be reordered.
 //!
 //! [`Wire`] owns all of this state; [`super::pipe`] has the two ends of a connection.
 
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 use super::pipe::End;
 use super::trace::Trace;
 
-/// A machine. Its address follows from its number.
+/// A machine. Its address is derived from its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Host(pub u8);
 
@@ -107,7 +107,7 @@ pub(super) struct Pipe {
     pub to: (Host, u32),
     pub chunks: VecDeque<(Instant, Bytes)>,
     pub bytes: usize,
-    /// No chunk arrives before an earlier one.
+    /// The arrival time of the last chunk, so that no later chunk arrives before it.
     last_arrival: Instant,
     /// The writer closed the connection. The reader sees this after the chunks.
     pub fin: bool,
@@ -168,7 +168,8 @@ impl Wire {
         let listener = switch.listeners.remove(&host);
         match end {
             EndOf::Process => switch.reset_if(|pipe| pipe.from.0 == host || pipe.to.0 == host),
-            // The ends of the ended process have to notice it. The others are woken and see no change.
+            // Wake the dead process's connection ends, so that they notice. The peers' ends are woken too, but see no
+            // change.
             EndOf::Power => switch.wake_if(|pipe| pipe.from.0 == host || pipe.to.0 == host),
         }
         drop(switch);
@@ -276,7 +277,7 @@ impl Switch {
         self.hosts.get(&end.0).is_some_and(|state| state.up && state.number == end.1)
     }
 
-    /// Sends a chunk with a latency of its own.
+    /// Sends a chunk with its own random latency.
     pub fn send(&mut self, number: u64, bytes: Bytes) {
         let Some((from, to)) = self.pipes.get(&number).map(|pipe| (pipe.from.0, pipe.to.0)) else { return };
         let arrival = Instant::now() + self.latency(from, to);

@@ -186,8 +186,7 @@ impl Members {
     }
 }
 
-/// A generator of its own for each purpose, so that an additional draw in one place changes nothing
-/// elsewhere.
+/// Derives a separate generator for one purpose, so that an additional draw in one place changes nothing elsewhere.
 pub fn fork(rng: &mut StdRng) -> StdRng {
     StdRng::seed_from_u64(rng.next_u64())
 }

@@ -19,7 +19,7 @@ pub const NAMES: [&str; 2] = ["hung_disk", "slow_disk"];
 const KINDS: [(&str, Duration); 2] =
     [("hangs", Duration::from_secs(600)), ("takes 1.5 s for a sync", Duration::from_millis(1500))];
 const RATE: u64 = 1_000;
-/// Longer than clients may be affected.
+/// How long to observe clients after the fault. Longer than the target for how long they are affected.
 const WATCHED: Duration = Duration::from_secs(20);
 /// Appends that take longer than this count as affected.
 const LONG: Duration = Duration::from_millis(500);

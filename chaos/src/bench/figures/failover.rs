@@ -96,14 +96,14 @@ async fn transfer(cluster: &Cluster, journal: &Arc<RemoteJournal>) -> anyhow::Re
     Ok((history.longest_gap(begun, begun + AFTER_TRANSFER), failed))
 }
 
-/// Checks the answers, because a fast but wrong answer is worth nothing.
+/// Checks the answers against the journal, because a figure is valid only if the answers were correct.
 pub async fn verify(journal: &RemoteJournal, history: &History) -> anyhow::Result<()> {
     use journal_client::Journal;
     let entries = read_all(journal).await?;
     if let Err(violations) = crate::check::check(history, &entries) {
         anyhow::bail!("the journal violated its contract: {violations:?}");
     }
-    // The next round is compared only with its own entries.
+    // Trim the journal, so that the next round's history is compared only with that round's entries.
     let tail = journal.check_tail().await?.tail;
     journal.trim(tail).await?;
     Ok(())

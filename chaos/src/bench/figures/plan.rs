@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-/// Seconds at the beginning of a load that are not measured.
+/// Warm-up time at the beginning of a load on adapters, which is not measured.
 pub(super) const ADAPTER_WARM_UP: Duration = Duration::from_secs(2);
 
 /// What to measure, and how long.
@@ -15,20 +15,20 @@ pub struct Plan {
     pub dir: PathBuf,
     /// The root of the repository, with the scripts that build the programs to compare with.
     pub repository: PathBuf,
-    /// If not empty, only figures whose name begins with one of these.
+    /// If not empty, measure only the figures whose name begins with one of these prefixes.
     pub only: Vec<String>,
     pub warm_up_s: u64,
     pub duration_s: u64,
-    /// Pairs of runs per comparison; the median counts.
+    /// Pairs of runs per comparison. The median is reported.
     pub pairs: usize,
-    /// Number of leaders to kill, and to move.
+    /// Number of leaders to kill, and number of leadership transfers.
     pub kills: usize,
     pub idle_s: u64,
-    /// The same as `duration_s` for the many loads on adapters.
+    /// Replaces `duration_s` for the loads on adapters, because there are many of them.
     pub adapter_duration_s: u64,
     /// Size of the journal for the restart figures.
     pub restart_bytes: u64,
-    /// Length of the load that shows what checkpoints leave on the disks.
+    /// Duration of the load that measures disk usage while checkpoints are written.
     pub write_minutes: u64,
 }
 

@@ -87,7 +87,7 @@ async fn fill(journal: &RemoteJournal, bytes: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Uses a new client, so that no backoff of the client is measured.
+/// Appends one entry with a new client, so that the measurement includes no client backoff.
 async fn first_append(cluster: &Cluster, journal: &RemoteJournal) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(60);
     let settings = Settings { leader_timeout: Duration::from_secs(60), ..Settings::default() };

@@ -35,14 +35,14 @@ impl fmt::Display for Comparison {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Figure {
     pub name: Cow<'static, str>,
-    /// A description for people.
+    /// A human-readable description.
     pub what: Cow<'static, str>,
     pub unit: &'static str,
     pub comparison: Comparison,
     pub target: f64,
     /// `None` if it could not be measured here.
     pub value: Option<f64>,
-    /// The single values, or the reason why there are none.
+    /// The individual measurements, or the reason why there are none.
     pub note: String,
 }
 
@@ -66,7 +66,7 @@ impl Figure {
     }
 }
 
-/// All figures of a run, with more results.
+/// All figures of a run, and its additional results.
 #[derive(Debug, Default)]
 pub struct Table {
     pub figures: Vec<Figure>,
@@ -82,8 +82,8 @@ impl Table {
         self.figures.push(figure);
     }
 
-    /// Records the end of a part. A failed part loses only its own figures, because the others took an hour
-    /// to measure.
+    /// Records the result of one part of the run. If a part fails, the figures of the other parts are kept, because
+    /// they took an hour to measure.
     pub fn ended(&mut self, part: &str, how: anyhow::Result<()>) {
         if let Err(error) = how {
             eprintln!("    {part}: not measured: {error:#}");

@@ -1,4 +1,4 @@
-//! Appends compared with the disk and with etcd, using `journal bench`, in pairs.
+//! Append performance compared with the raw disk and with etcd, measured with `journal bench` in pairs of runs.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -24,8 +24,8 @@ pub const NAMES: [&str; 6] = [
     "tail_lag_p99",
 ];
 
-/// Pause after the closed loops. They leave gigabytes on each node, which are trimmed at once when they end.
-/// This keeps a disk (and the real disk of a virtual one) busy for a while: every sync takes hundreds of
+/// Pause after the closed loops. They write gigabytes to each node, and all of it is trimmed when they end. The trim
+/// keeps the disk (or the physical disk behind a virtual one) so busy that, for a while, every sync takes hundreds of
 /// milliseconds.
 const REST: Duration = Duration::from_secs(20);
 
@@ -33,7 +33,7 @@ const REST: Duration = Duration::from_secs(20);
 #[derive(Default)]
 struct Pair {
     p50_ratio: f64,
-    /// By appenders: (puts/s ratio, p99 ratio).
+    /// Ratios to etcd: (number of appenders, ratio of puts/s, ratio of p99).
     against_etcd: Vec<(u64, f64, f64)>,
     tail_lag_ms: f64,
 }
@@ -168,7 +168,7 @@ async fn bench(plan: &Plan, lines: &mut Vec<String>, args: &[&str]) -> anyhow::R
     serde_json::from_slice(&output.stdout).context("journal bench did not print JSON")
 }
 
-/// The table does not mention the directory of the disk.
+/// Removes the disk's directory from a line, because the table must not contain local paths.
 fn without_directory(line: &str) -> String {
     match line.strip_prefix("disk of ").and_then(|rest| rest.split_once(": ")) {
         Some((_, what)) => format!("disk: {what}"),

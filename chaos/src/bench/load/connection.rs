@@ -1,8 +1,8 @@
-//! One HTTP/2 connection for gRPC calls, optimised for CPU time: the requests of all streams leave in one
-//! write, and responses are parsed in place. Plaintext only.
+//! One HTTP/2 connection for gRPC calls, optimised for CPU time: the requests of all streams are sent in one write, and
+//! responses are parsed in place. Plaintext only.
 //!
-//! The load client must not dominate the measurement. A call costs a microsecond or two here, and ten with a
-//! gRPC library.
+//! The load client must not dominate the measurement. A call costs a microsecond or two here, and ten with a gRPC
+//! library.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -50,7 +50,7 @@ pub enum CallEvent<'a> {
 #[derive(Debug)]
 struct Stream {
     call: u64,
-    /// Whether to hand out complete messages one by one.
+    /// Whether to report each complete message as an event.
     streaming: bool,
     head: [u8; HEAD_BYTES],
     /// Total length of all messages so far, with their prefixes.
@@ -378,7 +378,7 @@ fn unpadded(flags: u8, payload: &[u8]) -> anyhow::Result<&[u8]> {
     rest.len().checked_sub(usize::from(*pad)).map(|length| &rest[..length]).context("more padding than frame")
 }
 
-/// Hashes stream ids, which are rising numbers, so that a cheap hash suffices.
+/// A cheap hasher for stream ids, which suffices because they are sequential.
 #[derive(Debug, Clone, Copy, Default)]
 struct BuildIds;
 

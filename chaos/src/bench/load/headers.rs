@@ -1,5 +1,5 @@
-//! HPACK headers, as far as a load client needs them: requests shrink to a few bytes after the first one, and
-//! of a response only the status of the call is read.
+//! The subset of HPACK that a load client needs. Request headers shrink to a few bytes after the first request. From
+//! response headers, only the status of the call is read.
 
 use etcd_adapter::http2::hpack::{BadBlock, Decoder, STATIC, write_integer, write_text};
 
@@ -47,7 +47,7 @@ impl Encoder {
     }
 }
 
-/// The result of a call, as far as one header block contains it.
+/// The parts of a call's result that one header block contains.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ending {
     pub status: Option<u32>,
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn the_status_of_a_call_is_read() {
         let mut decoder = Decoder::default();
-        // "grpc-status" and "0" as Go's server writes them, then the same by its index.
+        // "grpc-status" and "0" as Go's server writes them, then the same header by its table index.
         let block = [0x88, 0x40, 0x88, 0x9a, 0xca, 0xc8, 0xb2, 0x12, 0x34, 0xda, 0x8f, 0x81, 0x07];
         let ended = Ending { status: Some(0), ..Ending::default() };
         assert_eq!(Ending::read(&mut decoder, &block), Ok(ended.clone()));

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use super::profile::Profile;
 
-/// When each watched put was seen as committed, by its stamp. A task that reads the journal during the load
-/// fills it.
+/// The commit time of each watched put, by the put's stamp. A task that reads the journal during the load fills this
+/// map.
 pub type Commits = Arc<Mutex<HashMap<u64, Instant>>>;
 
 /// The load on one side.

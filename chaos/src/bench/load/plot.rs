@@ -27,8 +27,7 @@ pub fn svg(title: &str, sides: &[(&str, &Outcome)]) -> String {
     let seconds = |outcome: &Outcome| -> Vec<(f64, f64)> {
         outcome.each_second.iter().enumerate().map(|(second, count)| (second as f64, *count as f64)).collect()
     };
-    // A logarithmic axis, because percentiles near 100 matter most: 0, 0.9, 0.99 and so on have equal
-    // distances.
+    // The axis is logarithmic, because percentiles near 100 matter most: 0, 0.9, 0.99 and so on are evenly spaced.
     let nines = |outcome: &Outcome| -> Vec<(f64, f64)> {
         outcome.curve.iter().map(|(share, us)| (-(1.0 - share).log10(), *us as f64 / 1000.0)).collect()
     };

@@ -25,7 +25,7 @@ const PAGES_TO_A_PUT: u32 = 50;
 const RANGE_KEYS: u64 = 1000;
 /// Updates of an object between its creation and its deletion.
 const UPDATES: u32 = 8;
-/// Distance between the object numbers of one client. Larger than the number of clients.
+/// Step between consecutive object numbers of one client. Larger than the number of clients.
 const OBJECTS_APART: u64 = 1_000_000;
 /// Size of a node's lease as kubelets write it, the object that is written most often.
 const LEASE_BYTES: usize = 579;
@@ -95,7 +95,7 @@ pub struct Op {
     pub path: &'static str,
 }
 
-/// The state of all clients, from which their requests follow.
+/// The state of all clients, from which their requests are generated.
 #[derive(Debug)]
 pub struct Work {
     profile: Profile,
@@ -200,8 +200,8 @@ impl Work {
                 let Client { list, page, .. } = self.clients[client];
                 self.page(list, page, request)
             }
-            // Shares as in the design budget: 10k leases, 5k changes of pods and statuses, 1.5k events per
-            // second, and reads in addition.
+            // The mix follows the design budget: 10k lease updates, 5k changes of pods and statuses and 1.5k events per
+            // second, plus reads.
             Profile::Nodes => match self.rng.random_range(0..100) {
                 0..58 => self.lease(client, request),
                 58..90 => self.object(client, self.value_bytes, request),
@@ -248,7 +248,7 @@ impl Work {
         Ok(())
     }
 
-    /// The outcome of the client's operation is unknown, so it continues with another object.
+    /// Moves the client to another object, because the outcome of its operation is unknown.
     pub fn failed(&mut self, client: usize) {
         self.clients[client].begin_another();
     }

@@ -17,7 +17,7 @@ pub struct Counters {
     kinds: Vec<Histogram<u64>>,
     failed: u64,
     first_failure: Option<String>,
-    /// Answers per second of the run.
+    /// The number of answers in each second of the run.
     seconds: Vec<u64>,
     events: u64,
     messages: u64,
@@ -51,7 +51,7 @@ pub struct Outcome {
     pub first_failure: Option<String>,
     pub client_cpu_us: f64,
     pub server_cpu_us: Option<f64>,
-    /// The same for each of [`LoadPlan::server_pids`], in their order.
+    /// Server CPU time per answer for each of [`LoadPlan::server_pids`], in that order.
     pub each_server_cpu_us: Vec<f64>,
     pub events_per_second: Option<f64>,
     pub server_cpu_us_per_event: Option<f64>,
@@ -148,7 +148,7 @@ impl Counters {
         self.messages.is_multiple_of(sample_every)
     }
 
-    /// Records an event's delay since its put was sent, and since that was answered.
+    /// Records an event's delay since its put was sent, and since the put was answered.
     pub fn event_latency(&mut self, after_put: Duration, after_answer: Duration) {
         self.event_latencies.saturating_record(after_put.as_micros() as u64);
         self.event_lags.saturating_record(after_answer.as_micros() as u64);
@@ -207,7 +207,7 @@ impl Counters {
 }
 
 impl Outcome {
-    /// A summary for people.
+    /// A human-readable summary.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!(
             "{:<16} {:>9.0}/s   p50 {}   p99 {}   p99.9 {}   max {}   failed {}",

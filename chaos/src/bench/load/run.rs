@@ -21,14 +21,14 @@ use super::profile::{self, Kind, Profile, Work};
 use super::report::{Counters, Outcome};
 
 const FILL_CLIENTS: usize = 256;
-/// Limit for one answer. A longer wait ends the run.
+/// Timeout for an answer. Exceeding it aborts the run.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How often an open loop checks for due operations.
 const PACE: Duration = Duration::from_micros(250);
 const WAKER: Token = Token(usize::MAX);
 /// One in this many messages with events is decoded to measure latencies.
 const SAMPLE_EVERY: u64 = 16;
-/// Calls of watchers are numbered from here on.
+/// The first call number of watchers.
 const WATCHES: u64 = 1 << 32;
 
 pub fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
@@ -47,7 +47,7 @@ struct Driver {
     unary: usize,
     /// Whether a connection has something to write.
     dirty: Vec<bool>,
-    /// Whether the socket accepts no more data. Polling reports when it does again.
+    /// Whether each socket's send buffer is full. Polling reports when the socket is writable again.
     full: Vec<bool>,
     calls: Vec<Call>,
     origin: Instant,
@@ -309,7 +309,7 @@ fn resolve(endpoint: &str) -> anyhow::Result<(SocketAddr, String)> {
     Ok((address.with_context(|| format!("`{endpoint}` has no address"))?, authority.to_owned()))
 }
 
-/// Passes on the times in the values of a response's events.
+/// Calls `on_stamp` with the timestamp in the value of each event of a response.
 fn each_stamp(message: &[u8], mut on_stamp: impl FnMut(u64)) {
     let Ok(response) = WatchResponse::decode(message) else { return };
     for event in response.events {
@@ -320,8 +320,8 @@ fn each_stamp(message: &[u8], mut on_stamp: impl FnMut(u64)) {
     }
 }
 
-/// The schedule of an open loop. A thread of its own wakes the loop when operations are due, because the
-/// timeouts of the system calls that wait for sockets round to milliseconds.
+/// The schedule of an open loop. A dedicated thread wakes the loop when operations are due, because the timeouts of
+/// socket polling are rounded to milliseconds.
 struct Pacer {
     every: Duration,
     begun: Instant,

@@ -1,4 +1,4 @@
-//! `chaos`: clusters on this machine, measured and simulated.
+//! `chaos`: benchmarks and simulates clusters on this machine.
 
 mod commands;
 mod interpose;

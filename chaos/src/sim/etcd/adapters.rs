@@ -47,9 +47,9 @@ pub struct Adapters {
     pub history: CallHistory,
     pub endpoints: Vec<Endpoint>,
     pub rng: StdRng,
-    /// The adapters' journal, as a client that only reads has it.
+    /// A read-only client of the adapters' journal.
     pub journal: Arc<RemoteJournal>,
-    /// Holds the checkpoints that adapters write.
+    /// Pauses the adapters' checkpoint uploads at chosen steps.
     pub uploads: Uploads,
     net: HostNet,
     readers: Invariants,
@@ -65,7 +65,7 @@ pub struct Adapters {
 }
 
 impl Adapters {
-    /// Starts all adapters and waits until they answer. No clients work yet.
+    /// Starts all adapters and waits until they answer. No clients run yet.
     pub async fn begin(world: Arc<World>, mut rng: StdRng) -> anyhow::Result<Adapters> {
         let profile = world.profile.adapters.clone().context("this profile has no adapters")?;
         let history = CallHistory::new(world.invariants.clone());
@@ -148,7 +148,7 @@ impl Adapters {
         Client::new(number, self.endpoints.clone(), fork(&mut self.rng), self.history.clone())
     }
 
-    /// Starts clients, keepers and watchers, as the profile says.
+    /// Starts the clients, keepers and watchers that the profile specifies.
     pub fn load(&mut self) {
         for number in 0..self.profile.clients {
             let client = self.client(1 + number);
@@ -176,7 +176,7 @@ impl Adapters {
         }
     }
 
-    /// Adds a client that keeps a lease.
+    /// Adds a client that keeps a lease alive.
     pub fn keep(&mut self, keeper: impl Future<Output = ()> + Send + 'static) {
         self.keepers.spawn(keeper);
     }
@@ -186,7 +186,7 @@ impl Adapters {
         self.stop_keepers.clone()
     }
 
-    /// Waits until every adapter has taken a write and returned it.
+    /// Waits until a put has succeeded on every adapter.
     pub async fn all_answer(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + RECOVERY;
         for at in 0..self.endpoints.len() {
@@ -228,15 +228,15 @@ impl Adapters {
                 Ok(check(&reference, &self.history))
             }
             Err(error) => {
-                // Some outcomes are not known, but commands that were applied twice can be found.
+                // Some outcomes are unknown, but commands that were applied twice can still be detected.
                 check_duplicates(&reference, &self.history);
                 Err(error)
             }
         }
     }
 
-    /// Stops the clients, and waits until watchers, adapters and readers have seen everything. Returns what `HashKV`
-    /// says on each adapter, and for which revision.
+    /// Stops the clients, and waits until watchers, adapters and readers have received everything. Returns each
+    /// adapter's `HashKV` result, with its revision.
     async fn finish(&mut self) -> anyhow::Result<Vec<(String, i64, u32)>> {
         self.all_answer().await?;
         self.stop_clients.cancel();
@@ -279,7 +279,7 @@ impl Adapters {
             let response = channel.lease_leases(proto::etcd::LeaseLeasesRequest {});
             if let Ok(Ok(leases)) = timeout(Duration::from_secs(5), response).await {
                 let left: Vec<i64> = leases.into_inner().leases.iter().map(|lease| lease.id).collect();
-                // A keeper may have got its lease just now.
+                // A keeper may have been granted its lease just now.
                 let kept = self.history.kept();
                 if left.iter().all(|lease| kept.contains(lease)) {
                     return Ok(());
@@ -296,7 +296,7 @@ impl Adapters {
         let mut client = self.client(PROBE);
         let deadline = Instant::now() + RECOVERY;
         let mut goal = 0;
-        // At least one change that each watcher wants.
+        // Make at least one change that matches every watcher.
         while goal == 0 {
             if let Outcome::Done { revision } = client.put(key(0), 0).await {
                 goal = revision;
@@ -334,8 +334,9 @@ fn machine(
     host: Host,
     rng: &mut StdRng,
 ) -> Arc<Machine> {
-    // Some adapters also know the machines that can still join, where no node answers yet. Their tail then
-    // reconnects late, and commands that an append stream left open are sent again before they come back.
+    // Some adapters also get the addresses of spare machines, where no node answers yet. Their tail stream then
+    // reconnects late, so commands that were unanswered on an append stream are sent again before the tail delivers
+    // them.
     let endpoints = if rng.random_bool(0.5) {
         world.nodes.iter().map(|node| node.host.address()).collect()
     } else {

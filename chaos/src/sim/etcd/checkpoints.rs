@@ -1,8 +1,8 @@
-//! Scenarios of checkpoints: who writes them is killed, replaced or wrong, and disks and nodes fail around them.
+//! Scenarios of checkpoints: the uploading adapter is killed, is replaced or has diverged, or disks and nodes fail.
 //!
-//! Each one goes on until the journal was trimmed up to newer checkpoints. Then an adapter starts without a store. The
-//! checks at the end of every simulation compare each registered checkpoint with the journal, and all adapters with
-//! each other.
+//! Each scenario runs until the journal has been trimmed up to newer checkpoints. Then an adapter starts without a
+//! store. The checks at the end of every simulation compare each registered checkpoint with the journal, and all
+//! adapters with each other.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -45,8 +45,8 @@ const VALUES: u64 = 4;
 const WRITE_EVERY: Duration = ms(400);
 /// Old versions that remain readable when a scenario compacts.
 const VERSIONS_KEPT: i64 = 2;
-/// Time in which the journal must be trimmed up to a new checkpoint. An adapter that was killed while it wrote one is
-/// replaced after a minute.
+/// Timeout for the journal to be trimmed up to a new checkpoint. If an adapter is killed during an upload, another
+/// adapter takes over after a minute.
 const TRIMMED: Duration = Duration::from_secs(300);
 
 const fn ms(ms: u64) -> Duration {
@@ -79,7 +79,7 @@ pub async fn dead_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
 pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
     if rng.random_bool(0.3) {
-        // Both have found that one is due.
+        // Both adapters have decided that a checkpoint is due.
         let (one, other) = (adapters.uploads.hold(Step::Begin), adapters.uploads.hold(Step::Begin));
         let one = write_until(&mut writer, one).await?;
         let other = write_until(&mut writer, other).await?;
@@ -87,7 +87,7 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
         sleep(ms(rng.random_range(0..10))).await;
         drop(other);
     } else {
-        // One stands still until the other takes its place, and goes on then.
+        // The first adapter stalls until the second takes over, and then continues.
         let steps = [Step::Begun, Step::Piece(1), Step::Written, Step::Register];
         let first = adapters.uploads.hold(*steps.choose(rng).expect("not empty"));
         let first = write_until(&mut writer, first).await?;
@@ -107,7 +107,7 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
 pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     adapters.history.expects("other adapters have another state");
     if rng.random_bool(0.7) {
-        // A majority is right. Of two adapters, each drops its store in turn.
+        // With a third adapter, a majority has the correct state. With only two, each drops its store in turn.
         start(adapters, "a3").await?;
     }
     let mut writer = adapters.client(100);
@@ -126,7 +126,7 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
     wrong.end(End::Kill);
     eventually("it has ended", || wrong.apply_status().is_none()).await?;
     wrong.lose(At::start_of(revision));
-    // Mostly the wrong one writes the next checkpoint, and then another.
+    // In most seeds the diverged adapter writes the next checkpoint, and the other adapters write only later ones.
     let names: Vec<String> = adapters.machines[1..].iter().map(|machine| machine.name.clone()).collect();
     let mut others = Vec::new();
     if rng.random_bool(0.7) {
@@ -138,7 +138,7 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
     let deadline = Instant::now() + TRIMMED;
     while !is_found() && adapters.history.checkpoints().into_keys().last() == newest {
         ensure!(Instant::now() < deadline, "no adapter writes a checkpoint");
-        // Without a compaction, which would remove the lost version everywhere.
+        // Do not compact, because a compaction would remove the lost version from all adapters.
         put(&mut writer).await;
         sleep(WRITE_EVERY).await;
     }
@@ -168,7 +168,7 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
     ensure!(matches!(compacted, Outcome::Done { .. }), "a compaction is refused: {compacted:?}");
     let machine = writer_of(adapters, &held);
     match rng.random_range(0..3) {
-        // The upload goes on, because its pieces are admitted.
+        // The upload continues, because its pieces are admitted.
         0 => drop(held),
         1 => {
             machine.want(false);
@@ -177,7 +177,7 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
             drop(held);
             machine.want(true);
         }
-        // Another program takes the rest of the space for a while, and not even checkpoints are admitted.
+        // Another program fills the remaining space for a while, so not even checkpoints are admitted.
         _ => {
             nodes.iter().for_each(|node| node.disk().set_capacity(node.disk().used_bytes() + (1 << 20)));
             sleep(ms(1000)).await;
@@ -197,14 +197,14 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
     cold_start(adapters).await
 }
 
-/// A majority of the nodes is lost right after the journal was trimmed. The remaining node has all that is needed to go
-/// on without the others.
+/// A majority of the nodes is lost right after the journal was trimmed. The surviving node must hold everything that is
+/// needed to continue without the others.
 pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     let writer = adapters.client(100);
     let journal = adapters.journal.id().0;
     let nodes = &cluster.world.nodes[..cluster.world.profile.nodes];
     let survivor = nodes.choose(rng).expect("a cluster has nodes").clone();
-    // It may get the checkpoints later than the others.
+    // A slow disk may make the survivor store checkpoints later than the other nodes.
     let least = ms(*[0, 0, 100, 400].choose(rng).expect("not empty"));
     survivor.set_speed(DiskSpeed { least, ..cluster.world.profile.disk });
     let before = start_of(adapters);
@@ -309,7 +309,7 @@ impl Writing {
     }
 }
 
-/// Writes until an upload is held.
+/// Writes until an upload is paused at the chosen step.
 async fn write_until(writer: &mut Client, mut held: oneshot::Receiver<Held>) -> anyhow::Result<Held> {
     let deadline = Instant::now() + TRIMMED;
     loop {
@@ -326,7 +326,7 @@ fn writer_of(adapters: &Adapters, held: &Held) -> Arc<Machine> {
     adapters.machines.iter().rfind(named).expect("adapters run on machines").clone()
 }
 
-/// Writes until everything that the journal has now is trimmed, and nothing is left of replaced checkpoints.
+/// Writes until all current entries of the journal are trimmed, and no files of replaced checkpoints remain.
 async fn trimmed(adapters: &Adapters, writer: &mut Client) -> anyhow::Result<()> {
     let deadline = Instant::now() + TRIMMED;
     let tail = timeout(RECOVERY, adapters.journal.check_tail()).await??.tail;
@@ -375,12 +375,12 @@ async fn start(adapters: &mut Adapters, name: &str) -> anyhow::Result<Arc<Machin
     Ok(new)
 }
 
-/// An adapter without a store starts, and all adapters answer.
+/// Starts an adapter without a store, and waits until all adapters answer.
 async fn cold_start(adapters: &mut Adapters) -> anyhow::Result<()> {
     start(adapters, "new").await.map(drop)
 }
 
-/// The state that a node can bring back alone: from the newest checkpoint that it holds, and the entries after it.
+/// The state that can be restored from one node alone: its newest checkpoint, plus the entries after that checkpoint.
 fn restored(groups: &Groups, journal: u64) -> anyhow::Result<State> {
     let group = groups.get(journal).map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
     let (held, start) = (groups.checkpoints_held(), group.progress().start);

@@ -46,9 +46,9 @@ pub struct Client {
     pub rng: StdRng,
     pub history: CallHistory,
     pub next: u64,
-    /// The index of the endpoint that it uses now.
+    /// The index of the endpoint that the client currently uses.
     pub at: usize,
-    /// The revision of the last change that it saw, by key.
+    /// The revision of the last change that the client saw, by key.
     pub known: std::collections::BTreeMap<Bytes, i64>,
     pub leases: Vec<i64>,
 }
@@ -142,7 +142,7 @@ impl Client {
             Ok(Err(status)) => refused_or_unknown(&status),
             Err(_) => Outcome::Unknown { text: "no answer".into() },
         };
-        // Another adapter may work.
+        // Switch endpoints, because another adapter may be healthy.
         if matches!(outcome, Outcome::Unknown { .. }) {
             self.at = self.rng.random_range(0..self.endpoints.len());
         }
@@ -156,7 +156,7 @@ impl Client {
         self.put_with(key, lease, 0).await
     }
 
-    /// Puts a value that ends with the given number of bytes that cannot be compressed.
+    /// Puts a value that ends with `bytes` incompressible bytes.
     pub async fn put_with(&mut self, key: Bytes, lease: i64, bytes: usize) -> Outcome {
         let tag = self.tag();
         let mut noise = vec![0; bytes];
@@ -305,7 +305,7 @@ impl Client {
         let mut client = self.lease();
         let kept = async move {
             let requests = futures::stream::iter([LeaseKeepAliveRequest { id: lease }]);
-            // The request stream stays open until the answer came.
+            // Keep the request stream open until the answer has arrived.
             let requests = futures::StreamExt::chain(requests, futures::stream::pending());
             let mut answers = client.lease_keep_alive(requests).await?.into_inner();
             let answer = answers.message().await?;

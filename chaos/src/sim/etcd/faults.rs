@@ -40,7 +40,7 @@ impl Faults {
         }
     }
 
-    /// Injects as many faults as the profile says.
+    /// Injects the number of faults that the profile specifies.
     pub async fn run(&mut self) {
         if self.profile.kinds.is_empty() {
             return;

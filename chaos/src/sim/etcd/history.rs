@@ -86,7 +86,7 @@ pub enum Outcome {
         revision: i64,
         ttl: i64,
     },
-    /// It had no effect and never will.
+    /// The call had no effect and never will.
     Refused {
         text: String,
     },
@@ -111,7 +111,7 @@ impl Outcome {
 /// One call, from its start to its outcome.
 #[derive(Debug, Clone)]
 pub struct Call {
-    /// When it began and ended, in the order of all events.
+    /// When the call began and ended, as numbers in the global order of events.
     pub called: u64,
     pub answered: u64,
     /// The adapter that was called and its start number, if it did not restart during the call.
@@ -123,7 +123,7 @@ pub struct Call {
 /// One response to a watcher, or one of its requests.
 #[derive(Debug, Clone)]
 pub enum Note {
-    /// It watches from this revision on. 0 means from now on.
+    /// The watcher requested events from this revision on. 0 means from the current revision.
     Began(i64),
     Created(i64),
     /// The events of one response: whether the key was deleted, and its version. A deleted key has only a

@@ -1,5 +1,5 @@
-//! Keepers: each has one lease and keeps it alive at any adapter that answers. None of these leases may end,
-//! whatever faults the journal has.
+//! Keepers are clients that each hold one lease and renew it at any adapter that answers. None of these leases may
+//! expire, whatever faults the journal has.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use tokio_util::sync::CancellationToken;
 use super::client::{Client, key};
 use super::history::Outcome;
 
-/// The TTL of its lease in seconds: longer than it takes to try every adapter once or twice.
+/// The TTL of a keeper's lease in seconds. It is longer than it takes to try every adapter once or twice.
 const TTL: i64 = 15;
-/// After this time it tries another adapter.
+/// Timeout after which a keeper tries another adapter.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 const INTERVAL: Duration = Duration::from_millis(800);
 /// The number of the first keeper's key.

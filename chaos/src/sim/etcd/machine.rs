@@ -1,9 +1,7 @@
-//! One adapter of the simulation: a machine with memory, and the adapter processes that run on it one after
-//! the other.
+//! One adapter of the simulation: a machine with memory, and the adapter processes that run on it one after the other.
 //!
-//! The adapter is the real one. A process ends by a clean stop, by itself, or from outside. In the last case
-//! its network stops working at once, and what is left of the process writes to a store that is never opened
-//! again.
+//! The adapter is the production code. A process stops cleanly, exits by itself, or is killed. If it is killed, its
+//! network stops working at once, and its remaining tasks write to a store that is never opened again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +29,8 @@ use crate::sim::planted_bugs::PlantedBug;
 use crate::sim::trace::Trace;
 use crate::sim::wire::{EndOf, Host, HostNet, Wire};
 
-/// The wall clock of a machine when an adapter starts, in milliseconds since 1970. Each restart sets it back.
+/// The wall clock of a machine when an adapter starts, in milliseconds since 1970. Each restart resets the clock to
+/// this value.
 const WALL_CLOCK_MS: u64 = 1_700_000_000_000;
 
 /// How a process is ended from outside.
@@ -39,7 +38,7 @@ const WALL_CLOCK_MS: u64 = 1_700_000_000_000;
 pub enum End {
     /// `kill -9`: the store survives up to its last flush.
     Kill,
-    /// The same, and the store is lost.
+    /// Like `Kill`, but the store is lost.
     KillEmpty,
     /// The power fails: connections are not reset, and the store is lost.
     Power,
@@ -113,7 +112,7 @@ impl Machine {
         machine
     }
 
-    /// Whether the adapter should run. If so, it is started again whenever it ended.
+    /// Sets whether the adapter should run. If so, it is restarted whenever it exits.
     pub fn want(&self, wanted: bool) {
         self.state.lock().wanted = wanted;
         self.changed.notify_one();
@@ -125,7 +124,7 @@ impl Machine {
         self.changed.notify_one();
     }
 
-    /// Loses a row of the store.
+    /// Removes a row from the store, to simulate data loss.
     pub fn lose(&self, at: At) {
         self.state.lock().store.memory().lose(at);
     }
@@ -144,7 +143,7 @@ impl Machine {
         self.state.lock().starts
     }
 
-    /// The state of its apply loop, while it runs.
+    /// The state of the adapter's apply loop, while the adapter runs.
     pub fn apply_status(&self) -> Option<SharedApplyStatus> {
         self.state.lock().apply_status.clone()
     }
@@ -157,7 +156,7 @@ impl Machine {
         loop {
             let wanted = {
                 let mut state = self.state.lock();
-                // No process runs that the order could end.
+                // No process is running, so an order to end one can only affect the store.
                 if let Some(end) = state.order.take()
                     && matches!(end, End::KillEmpty | End::Power)
                 {
@@ -197,7 +196,8 @@ impl Machine {
         };
         let mut adapter = match started {
             Ok(adapter) => adapter,
-            // A trim overtook this start, while the journal did not answer. The next one begins with a newer checkpoint.
+            // The journal was trimmed beyond this start's checkpoint while it did not answer. The next start loads a
+            // newer checkpoint.
             Err(error) if matches!(error.downcast_ref(), Some(Fatal::Gap { .. })) => {
                 self.trace.event(format_args!("{} starts again: {error:#}", self.name));
                 self.down(End::Kill, None).await;
@@ -218,8 +218,8 @@ impl Machine {
         }
     }
 
-    /// The adapter failed. If only its store is wrong or too old, the real program begins anew with another one. After
-    /// all other failures it exits.
+    /// Handles a failure of the adapter. If only its store has diverged or is too old, the real program restarts with a
+    /// new store. After any other failure it exits.
     async fn failed(&self, error: anyhow::Error, adapter: Adapter) {
         let reason = format!("{error:#}");
         match error.downcast_ref() {
@@ -236,7 +236,7 @@ impl Machine {
         self.down(End::Kill, Some(adapter)).await;
     }
 
-    /// The process exited by itself.
+    /// Handles a process that exited by itself.
     async fn exited(&self, reason: String, adapter: Option<Adapter>) {
         self.trace.event(format_args!("{} exits: {reason}", self.name));
         self.history.exited(&self.name, &reason);
@@ -323,11 +323,12 @@ fn config(parts: &Parts) -> Config {
         "--max-request-bytes=131072".to_owned(),
         "--serving-threads=0".to_owned(),
         "--watch-progress-notify-interval=700ms".to_owned(),
-        // Several checkpoints in each world, so that adapters start from them and the journal is trimmed.
+        // A small threshold gives several checkpoints per simulation, so that adapters start from them and the journal
+        // is trimmed.
         "--checkpoint-tail-bytes=20000".to_owned(),
     ];
     let config = Config::load(flags, Default::default())
         .unwrap_or_else(|error| panic!("the simulation's flags are invalid: {error}"));
-    // An adapter that ends while it writes a checkpoint is replaced while the simulation still has faults.
+    // A short idle time, so that another adapter takes over an abandoned upload while faults are still being injected.
     Config { checkpoint_every: Duration::from_secs(1), checkpoint_idle: Duration::from_secs(10), ..config }
 }

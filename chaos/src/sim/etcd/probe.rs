@@ -1,7 +1,7 @@
-//! A probe between an adapter and its journal. It checks what the adapter proposes against what the adapter
-//! has received, and can inject bugs.
+//! A probe between an adapter and its journal. It checks what the adapter proposes against what the adapter has
+//! received, and can inject bugs.
 //!
-//! Only this probe knows the times: when this process received a renewal, and when it proposed an expiry. It also
+//! Only the probe knows when its adapter process received a renewal and when it proposed an expiry. The probe also
 //! reports the steps in which the adapter writes a checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use super::history::CallHistory;
 use super::uploads::{Step, Uploads};
 use crate::sim::planted_bugs::PlantedBug;
 
-/// One adapter process has one of these.
+/// The probe of one adapter process.
 pub struct JournalProbe {
     journal: Arc<dyn Journal>,
     checks: Arc<EntryChecks>,
@@ -34,7 +34,7 @@ pub struct JournalProbe {
     uploads: Uploads,
 }
 
-/// The journal of one checkpoint, below the adapter that writes or reads it.
+/// A probe between a checkpoint's own journal and the adapter that writes or reads the checkpoint.
 struct PiecesProbe {
     journal: Arc<dyn Journal>,
     adapter: String,
@@ -54,19 +54,19 @@ struct State {
     began: Instant,
     /// When the process received each entry.
     shown: BTreeMap<Position, Instant>,
-    /// The producers that this process used, and when it received an entry of theirs.
+    /// The producers that this process used, and the times at which it received their entries.
     own: BTreeSet<Position>,
     own_shown: Vec<Instant>,
     ttls: BTreeMap<i64, Duration>,
     /// The newest term from which this process received an entry.
     term: u64,
-    /// When it received the first entry of another leader than the one at its start.
+    /// When this process received the first entry of the latest new leader. The leader at its start does not count.
     led: Option<Instant>,
-    /// Entries that were proposed, by their numbers, because they may be sent again.
+    /// The producer and sequence number of each proposed entry, to recognise entries that are sent again.
     proposed: BTreeSet<(Position, u64)>,
     /// The last number that the planted bug gave to an entry, by producer.
     renumbered: BTreeMap<Position, u64>,
-    /// The end of what this process has received, once it has received an entry of its own.
+    /// The tail up to which this process has received the journal. `None` until it has received an entry of its own.
     shown_to: Option<Tail>,
     until_lost: u32,
     /// The content hashes that this process has reported, by the position of the marker.
@@ -75,9 +75,9 @@ struct State {
 
 /// Proposals of the adapter itself are sent within this time.
 const PROPOSAL_DELAY: Duration = Duration::from_secs(2);
-/// The longest time between two entries of this process that may count towards a TTL. The lease clock stops when the
-/// last applied one is two seconds old, and checks this ten times a second. It proposes what expired before its last
-/// entry, so a proposal may be delayed as long as the clock may be stopped.
+/// The longest gap between two entries of this process that may count towards a TTL. The lease clock stops when the
+/// process's last applied entry is two seconds old, and checks this ten times a second. The clock proposes the expiry
+/// of leases that ran out before that entry, so a proposal may be delayed for as long as the clock may be stopped.
 const CLOCK_GAP_MAX: Duration = Duration::from_millis(2600);
 
 impl JournalProbe {
@@ -131,7 +131,7 @@ impl Journal for JournalProbe {
 
     async fn check_tail(&self) -> Result<Tail, Error> {
         if self.bug == Some(PlantedBug::UnaskedTail) {
-            // The bug: what this process has received is taken for the whole journal.
+            // The planted bug: treat the entries that this process has received as the whole journal.
             let to = self.checks.state.lock().shown_to;
             if let Some(tail) = to {
                 // Without a delay the adapter would check again in a busy loop.
@@ -258,7 +258,8 @@ impl EntryChecks {
             let Some(ttl) = state.ttls.get(lease).copied() else { continue };
             let since = state.shown.get(renewed_at).copied().unwrap_or(state.began);
             let now = Instant::now();
-            // Renewals may be lost while this process's own entries do not get in, so that time does not count.
+            // Renewals may be lost while this process's own entries are not being committed, so that time does not
+            // count.
             let own = || state.own_shown.iter().copied().chain([now]);
             let gaps = own().zip(own().skip(1)).filter(|(from, to)| *to - *from > CLOCK_GAP_MAX);
             let (mut counted, mut resumed) = (now - since, None);
@@ -335,7 +336,7 @@ impl EntryChecks {
 }
 
 impl State {
-    /// Replaces the content hashes of other adapters by the one of this process.
+    /// Replaces the content hashes of other adapters with this process's own hash.
     fn believe_own_content(&self, entry: &mut TailEntry) {
         let Ok(mut body) = command::decode(entry.payload.clone()) else { return };
         let mut changed = false;

@@ -72,7 +72,8 @@ impl Reference {
         }
     }
 
-    /// `checkpoints` are the positions of checkpoints.
+    /// Builds the reference by applying `entries`. `checkpoints` lists the positions at which to record the content
+    /// hash.
     pub fn of(cluster: u64, entries: &[(Position, Bytes)], checkpoints: &[Position]) -> anyhow::Result<Reference> {
         let mut reference = Reference::beginning_with(State::new(cluster), Vec::new());
         reference.hashes.insert(Position(0), reference.state.hash());

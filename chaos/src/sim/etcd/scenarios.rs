@@ -1,5 +1,5 @@
-//! Scenarios of adapters, each produced on purpose. The seed decides what remains open: how long things take,
-//! and what overtakes what. The checks are the same as in every simulation.
+//! Scripted scenarios with adapters. The seed decides the rest: how long operations take, and how concurrent operations
+//! interleave. The checks are the same as in every simulation.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ use crate::sim::wire::Host;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
-    /// An adapter's append stream breaks while an entry is in flight. While the entry is sent again, another
-    /// adapter takes a write, and a read arrives that has to show it.
+    /// An adapter's append stream breaks while an entry is in flight. While the entry is sent again, another adapter
+    /// accepts a write, and a read arrives that must return that write.
     RideOnResent,
     /// An adapter ends with entries in flight, another machine takes its name, and then the entries arrive.
     LateStream,
@@ -88,7 +88,7 @@ async fn ride_on_resent(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
                 client.put(key(1), 0).await;
             });
         }
-        // Its entries may arrive or not, and it does not learn which.
+        // The adapter's entries may or may not arrive, and the adapter does not learn the outcome.
         sleep(ms(rng.random_range(0..5))).await;
         let link = if rng.random_bool(0.7) { (leader, first) } else { (first, leader) };
         wire.cut(link.0, link.1);
@@ -121,7 +121,7 @@ async fn late_stream(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut S
     let wire = cluster.world.wire.clone();
     let old = adapters.machines[0].clone();
     let leader = leader(cluster, adapters)?;
-    // What it sends from now on is held back.
+    // From now on, everything that the old adapter sends is held back.
     wire.cut(old.host, leader);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..3 {
@@ -148,7 +148,7 @@ async fn late_stream(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut S
     for _ in 0..rng.random_range(1..5) {
         client.put(key(2), 0).await;
     }
-    // The entries of the ended adapter arrive now.
+    // The entries of the old adapter arrive now.
     wire.mend(old.host, leader);
     for _ in 0..5 {
         client.put(key(0), 0).await;

@@ -1,7 +1,7 @@
-//! Holds the upload of a checkpoint at a chosen step, so that a scenario can place a fault exactly there.
+//! Pauses the upload of a checkpoint at a chosen step, so that a scenario can inject a fault exactly there.
 //!
 //! The probe below each adapter ([`super::probe`]) reports every step. Only the calls that write the checkpoint wait.
-//! The rest of the adapter goes on, unless the scenario ends it.
+//! The rest of the adapter keeps running, unless the scenario kills it.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 /// A step of an upload, in the order in which an adapter takes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The adapter has found a checkpoint due, and has not asked to begin it.
+    /// The adapter has decided that a checkpoint is due, but has not sent the request to begin it yet.
     Begin,
     /// The checkpoint is begun, and the adapter has no answer yet.
     Begun,
@@ -26,12 +26,12 @@ pub enum Step {
 }
 
 impl Step {
-    /// The steps at which an adapter may end.
+    /// The steps at which a scenario may kill the adapter.
     pub const ENDS: [Step; 6] =
         [Step::Begun, Step::Piece(0), Step::Piece(1), Step::Written, Step::Register, Step::Registered];
 }
 
-/// An upload that was held. It goes on when this is dropped.
+/// A paused upload. It continues when this value is dropped.
 #[derive(Debug)]
 pub struct Held {
     /// The name of the adapter that writes the checkpoint.
@@ -51,12 +51,12 @@ struct Trap {
 pub struct Uploads(Arc<Mutex<Vec<Trap>>>);
 
 impl Uploads {
-    /// Holds the next upload that comes to this step. If the returned receiver is dropped before, none is held.
+    /// Pauses the next upload that reaches this step, unless the returned receiver has been dropped by then.
     pub fn hold(&self, step: Step) -> oneshot::Receiver<Held> {
         self.set(step, None)
     }
 
-    /// The same for the uploads of one adapter.
+    /// Like `hold`, but only for the uploads of one adapter.
     pub fn hold_of(&self, adapter: &str, step: Step) -> oneshot::Receiver<Held> {
         self.set(step, Some(adapter.to_owned()))
     }
@@ -67,7 +67,7 @@ impl Uploads {
         held
     }
 
-    /// An adapter comes to a step. Returns once it may go on.
+    /// Called when an adapter reaches a step. Returns once the upload may continue.
     pub async fn pass(&self, adapter: &str, step: Step) {
         let trap = {
             let mut traps = self.0.lock();

@@ -32,7 +32,7 @@ pub struct Watcher {
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 impl Watcher {
-    /// Watches until it received everything up to the goal, and returns the next revision.
+    /// Watches until it has received all events up to the goal revision, and returns the next revision.
     pub async fn follow(mut self, goal: watch::Receiver<Option<i64>>) -> i64 {
         let mut watched = Watched {
             name: self.name.clone(),

@@ -1,4 +1,4 @@
-//! How checkpoints affect writers, and what they leave on the disks of the journal.
+//! How checkpoints affect writers, and how much space they use on the journal's disks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,7 @@ const CLIENTS: usize = 256;
 /// Interval between two compactions. Kubernetes compacts every five minutes, but it writes much more slowly than this
 /// benchmark.
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
-/// Longest time until the next checkpoint begins, or ends.
+/// Timeout for the next checkpoint to begin, or to finish.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
@@ -70,7 +70,7 @@ async fn writers(plan: &Plan, scene: &Scene, table: &mut Table) -> anyhow::Resul
     Ok(())
 }
 
-/// Puts without a pause until the journal's description is as wanted.
+/// Sends puts continuously until `is_wanted` accepts the journal's description.
 async fn load_until(
     scene: &Scene,
     journal: &RemoteJournal,
@@ -87,7 +87,7 @@ async fn load_until(
         }
         anyhow::Ok(())
     };
-    // The load also ends when the journal cannot be asked.
+    // Stop the load even if querying the journal fails.
     let watching = async {
         let watched = wanted.await;
         stop.store(true, Ordering::Relaxed);
@@ -106,7 +106,7 @@ async fn compact_if_due(scene: &Scene, compacted: &mut Instant) -> anyhow::Resul
     Ok(())
 }
 
-/// What the journals take on a node's disk, at most, while clients write as fast as they can.
+/// Measures the journals' peak disk usage on a node while clients write as fast as they can.
 async fn disk(plan: &Plan, scene: &Scene, table: &mut Table) -> anyhow::Result<()> {
     let minutes = plan.write_minutes;
     print_step(format!("{minutes} minutes of puts as fast as possible"));
@@ -116,7 +116,7 @@ async fn disk(plan: &Plan, scene: &Scene, table: &mut Table) -> anyhow::Result<(
     let watching = async {
         let (mut used, mut checkpoint, mut interval) = (0, 0, 0);
         let (mut number, mut newest) = (0, None);
-        // Bytes of the journal after the newest checkpoint when it was last seen.
+        // Bytes in the journal after the newest checkpoint, as of the last poll.
         let mut tail_bytes = 0;
         let mut compacted = Instant::now();
         while Instant::now() < end {

@@ -16,7 +16,7 @@ pub const NAMES: [&str; 2] = ["cold_start", "cold_start_growth"];
 
 const OBJECT_BYTES: usize = 1024;
 const SIZES: [u64; 3] = [100_000, 1_000_000, 5_000_000];
-/// Entries of the journal after the checkpoint.
+/// Minimum number of journal entries after the checkpoint.
 const TAIL: u64 = 100_000;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
@@ -78,7 +78,7 @@ async fn write_tail(scene: &Scene) -> anyhow::Result<u64> {
     loop {
         let now = journal.describe().await?;
         if now.checkpoints.iter().any(|it| it.registered.is_none()) {
-            // Written faster without a load.
+            // Wait for the unfinished checkpoint, because it is written faster without a load.
             sleep(Duration::from_millis(100)).await;
             continue;
         }
@@ -88,8 +88,8 @@ async fn write_tail(scene: &Scene) -> anyhow::Result<u64> {
         if tail >= TAIL {
             return Ok(tail);
         }
-        // Large values make a checkpoint due soon, and small ones do not make the next one due. Without old versions, because
-        // Kubernetes compacts them, too.
+        // Write large values first, so that a checkpoint is due soon, then small values, so that no further checkpoint
+        // becomes due. Compact old versions, as Kubernetes does.
         let (clients, value_bytes) = if covered.is_some() { (8, 64) } else { (32, 8 << 10) };
         let load = closed(Profile::Put, clients, 100, value_bytes, 1);
         scene.load("tail", load::LoadPlan { warm_up: Duration::ZERO, ..load }).await?;

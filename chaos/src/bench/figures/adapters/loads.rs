@@ -9,7 +9,7 @@ use super::scene::{self, ADAPTERS, Scene, closed};
 use crate::bench::load::{Commits, Outcome, Profile};
 use local_cluster::etcd;
 
-/// One load, the same for both sides.
+/// A load that is run on both the adapters and etcd.
 struct Load {
     name: &'static str,
     profile: Profile,

@@ -1,5 +1,5 @@
-//! The memory for a million objects: an adapter with all its files, alone or with others, against an etcd
-//! member with its database.
+//! Memory use with a million objects: an adapter with all its files, alone or with other adapters, compared with an
+//! etcd member and its database.
 
 use std::io::Write;
 use std::path::Path;
@@ -68,7 +68,7 @@ async fn used(plan: &Plan, scene: Scene) -> anyhow::Result<Used> {
     Ok(Used { files, process })
 }
 
-/// Compacts at the current revision, and returns it.
+/// Compacts at the current revision, and returns that revision.
 pub async fn compact(endpoint: &str) -> anyhow::Result<i64> {
     let mut client = KvClient::connect(format!("http://{endpoint}")).await?;
     let here = client.range(proto::etcd::RangeRequest { key: b"x".as_slice().into(), ..Default::default() }).await?;
@@ -77,7 +77,7 @@ pub async fn compact(endpoint: &str) -> anyhow::Result<i64> {
     Ok(revision)
 }
 
-/// The compression ratio of values like those that were written, compressed together.
+/// The compression ratio of a concatenated sample of the values that the loads write.
 fn compressed() -> anyhow::Result<String> {
     let sample = crate::bench::load::sample_values(256, OBJECT_BYTES);
     let mut gzip = Command::new("gzip").args(["-1", "-c"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;

@@ -1,5 +1,5 @@
-//! Adapters over three journal nodes, measured as etcd clients see them: against three etcd members under the
-//! same load, and against themselves.
+//! Benchmarks of adapters over three journal nodes, measured at the etcd client. They compare the adapters with three
+//! etcd members under the same load, or with the adapters under other conditions.
 
 mod checkpoints;
 mod cold_start;

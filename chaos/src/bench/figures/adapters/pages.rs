@@ -16,7 +16,7 @@ const FEW: u64 = 500;
 const CLIENTS: usize = 4;
 const OLD: Duration = Duration::from_secs(10);
 
-/// Ratios to a page from few keys: (p50, CPU time of the servers).
+/// The cost of a page relative to a page from a small key range: (ratio of p50, ratio of server CPU time).
 type Ratios = Vec<(f64, f64)>;
 
 pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow::Result<()> {

@@ -41,7 +41,7 @@ pub fn wanted(plan: &Plan, adapters: usize, figures: &[&str]) -> bool {
     figures.iter().any(|figure| plan.wants(&[&name(adapters, figure)]))
 }
 
-/// Both sides run until [`Scene::stop`] is called. Dropping this kills them.
+/// The running servers of one side: adapters or etcd. They run until [`Scene::stop`] is called, or are killed on drop.
 pub enum Scene {
     Adapters { cluster: Box<Cluster>, adapters: Vec<Adapter>, memory: TempDir, _disk: TempDir },
     Etcd { members: Etcd, disk: TempDir },
@@ -85,8 +85,8 @@ impl Scene {
         }
     }
 
-    /// All processes that work for an answer: the journal's leader, its followers and the adapters, or etcd's
-    /// members.
+    /// All processes that take part in serving a request: the journal's leader, its followers and the adapters, or
+    /// etcd's members.
     async fn pids(&self) -> anyhow::Result<Vec<u32>> {
         let Scene::Adapters { cluster, .. } = self else { return Ok(self.replica_pids()) };
         let leader = cluster.leader_of(cluster.journal(JOURNAL).await?.id()).await?;
@@ -103,7 +103,7 @@ impl Scene {
         }
     }
 
-    /// Those of the first replica: an adapter also has a supervisor.
+    /// The processes of the first replica. An adapter has two, because it also has a supervisor.
     pub fn first_replica(&self) -> Vec<u32> {
         match self {
             Scene::Adapters { adapters, .. } => adapters.first().map(Adapter::pids).unwrap_or_default(),
@@ -119,7 +119,7 @@ impl Scene {
         }
     }
 
-    /// Runs a load, on a separate thread, because this one watches the processes.
+    /// Runs a load on a separate thread, because the calling task records commit times meanwhile.
     pub async fn load(&self, name: &str, plan: load::LoadPlan) -> anyhow::Result<Outcome> {
         let plan = load::LoadPlan { endpoints: self.endpoints(), server_pids: self.pids().await?, ..plan };
         let commits = plan.commits.clone();
@@ -133,14 +133,14 @@ impl Scene {
         Ok(outcome)
     }
 
-    /// Writes that many objects.
+    /// Writes `objects` objects of `value_bytes` bytes each.
     pub async fn fill(&self, objects: u64, value_bytes: usize) -> anyhow::Result<()> {
         // This profile writes all keys before it reads.
         self.load("objects", closed(Profile::Get, 256, objects, value_bytes, 1)).await.map(drop)
     }
 
-    /// Records when puts are committed, if the load asks for it, by reading the journal at its leader. Never
-    /// returns without an error.
+    /// If the load needs commit times, records when puts are committed by reading the journal at its leader. Returns
+    /// only on an error.
     async fn record_commits(&self, commits: Option<Commits>) -> anyhow::Result<()> {
         let (Scene::Adapters { cluster, .. }, Some(commits)) = (self, commits) else { return pending().await };
         let journal = cluster.journal(JOURNAL).await?;
@@ -165,7 +165,7 @@ impl Scene {
         cluster.journal(JOURNAL).await
     }
 
-    /// What all journals take on the disk of a node.
+    /// The disk space that all journals use on one node.
     pub async fn journal_bytes(&self) -> anyhow::Result<u64> {
         let Scene::Adapters { cluster, .. } = self else { bail!("etcd has no journal") };
         let status = cluster.status(0).await?;

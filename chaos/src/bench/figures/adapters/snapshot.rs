@@ -1,4 +1,4 @@
-//! How fast `etcdctl snapshot save` gets the file of an adapter, and that of an etcd member.
+//! How fast `etcdctl snapshot save` downloads a database from an adapter and from an etcd member.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! Puts by etcd's own benchmark, a Go program that etcd's users know. Its client needs more CPU time than our
-//! servers, on the same cores, and so hides a part of the ratio.
+//! Put throughput, measured with etcd's own `benchmark`, a Go program that etcd's users know. It understates the ratio
+//! to etcd, because it runs on the same cores as our servers and needs more CPU time than they do.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,8 +14,8 @@ use local_cluster::etcd;
 pub const NAMES: [&str; 2] = ["tool_put_256_rate", "tool_put_1000_rate"];
 
 const CLIENTS: [usize; 2] = [256, 1000];
-/// Puts per run, for each second of the configured duration: about what adapters reach. The run must be long
-/// compared with the startup time of the program.
+/// Puts per run, for each second of the configured duration. This is about the rate that adapters reach. The run must
+/// be long compared with the startup time of the program.
 const PUTS_PER_SECOND: u64 = 20_000;
 
 /// Puts per second of each pair, by number of adapters (0 for etcd) and clients.
