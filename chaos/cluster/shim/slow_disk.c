@@ -1,5 +1,5 @@
-/* A disk that is slow on demand: preloaded into a process, it makes every sync wait for as many
- * milliseconds as the file $SLOW_DISK_DIR/slow-<pid> says, as long as there is one; or fail, if it says "fail". */
+/* A disk that is slow on demand. Preloaded into a process, this library delays every sync by the milliseconds in
+ * the file $SLOW_DISK_DIR/slow-<pid>, if that file exists. If the file contains "fail", every sync fails. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>

@@ -20,10 +20,10 @@ pub struct AdapterOptions {
     /// Contains `log`, and `data/` unless `store` is set.
     pub home: PathBuf,
     pub store: Option<PathBuf>,
-    /// The port for clients. The next two are for other adapters, and for health and metrics, in the order of
-    /// kubeadm.
+    /// The port for clients. The next port is for other adapters, and the one after it for health and metrics, as in
+    /// kubeadm's layout.
     pub client_port: u16,
-    /// Addresses of journal nodes. Empty: the adapter keeps everything in itself (`--ephemeral`).
+    /// Addresses of journal nodes. If empty, the adapter keeps its journal in memory (`--ephemeral`).
     pub journal: Vec<String>,
     /// `None`: the etcd-adapter next to this program.
     pub program: Option<PathBuf>,
@@ -40,7 +40,7 @@ pub struct Adapter {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The directory for adapters' stores. They need not survive a restart of the machine and are never synced.
+/// The directory for adapters' stores. Stores need not survive a restart of the machine and are never synced.
 const MEMORY_DIR: &str = "/dev/shm";
 /// Minimum free space in bytes. A container's /dev/shm often has only 64 MiB, which is too small for a store.
 const MEMORY_MIN: u64 = 1 << 30;
@@ -145,17 +145,17 @@ impl Adapter {
         }
     }
 
-    /// Whether its process is alive. A paused one is.
+    /// Whether the process is alive. A paused process counts as alive.
     pub fn runs(&self) -> bool {
         self.process.runs()
     }
 
-    /// The exit status of its last process, if that has ended.
+    /// The exit status of the last process, if it has exited.
     pub fn end(&self) -> Option<ExitStatus> {
         self.process.end()
     }
 
-    /// Waits for its process to end, at most for `max_wait`.
+    /// Waits up to `max_wait` for the process to exit.
     pub async fn wait_end(&self, max_wait: Duration) -> Option<ExitStatus> {
         self.process.wait_end(max_wait).await
     }

@@ -45,7 +45,7 @@ impl Cluster {
         let deadline = Instant::now() + self.ready_timeout;
         loop {
             match client.journal_or_create(&name, TrimPolicy::Free, 0).await {
-                // A refusal that passes, for example because the catalogue does not know all members yet.
+                // Retry after a temporary refusal, for example because the catalogue does not know all members yet.
                 Err(Error::Refused(refusal)) if refusal.reason.passes() && Instant::now() < deadline => {
                     sleep(Duration::from_millis(50)).await;
                 }
@@ -60,8 +60,8 @@ impl Cluster {
         Ok(self.client()?.admin().status(&address).await?)
     }
 
-    /// The number of the node that leads a journal: the one that reports so for the newest term. Waits for a
-    /// leader as long as for readiness.
+    /// The number of the node that leads a journal, which is the node that reports itself as leader in the newest term.
+    /// Waits up to `ready_timeout` for a leader.
     pub async fn leader_of(&self, journal: JournalId) -> anyhow::Result<usize> {
         let admin = self.client()?.admin();
         let deadline = Instant::now() + self.ready_timeout;
@@ -86,7 +86,7 @@ impl Cluster {
         self.tls_dir().map(|dir| tls::certificate_files(&dir, name))
     }
 
-    /// Certificates with the given name that an unknown authority issued.
+    /// A certificate for `name` that was issued by an unknown authority.
     pub fn forged_certificate(&self, name: &str) -> anyhow::Result<CertificateFiles> {
         tls::forge(&self.tls_dir().context("the cluster does not use TLS")?, name)
     }

@@ -21,12 +21,12 @@ impl Etcd {
         Etcd::of(program, dir, 3, Ports::claim()?).await
     }
 
-    /// The same with one member.
+    /// Like `start`, with a single member.
     pub async fn alone(program: &Path, dir: &Path) -> anyhow::Result<Etcd> {
         Etcd::alone_at(Ports::claim()?, program, dir).await
     }
 
-    /// The same at the ports of a member that was killed. `dir` may hold the data of a restored member `m0`.
+    /// Like `alone`, on the ports of a member that was killed. `dir` may hold the data of a restored member `m0`.
     pub async fn alone_at(ports: Ports, program: &Path, dir: &Path) -> anyhow::Result<Etcd> {
         Etcd::of(program, dir, 1, ports).await
     }
@@ -114,22 +114,22 @@ pub fn program(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     built(&repository.join("chaos/peers/etcd/build"))
 }
 
-/// The same for etcd's command-line client.
+/// Like `program`, for etcd's command-line client.
 pub fn etcdctl(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     built(&repository.join("chaos/peers/etcdctl/build"))
 }
 
-/// The same for etcd's tool for snapshot files.
+/// Like `program`, for etcd's tool for snapshot files.
 pub fn etcdutl(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     built(&repository.join("chaos/peers/etcdutl/build"))
 }
 
-/// The same for etcd's load generator.
+/// Like `program`, for etcd's load generator.
 pub fn benchmark(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     built(&repository.join("chaos/peers/benchmark/build"))
 }
 
-/// The same for the test program that uses etcd's Go client and the packages built on it.
+/// Like `program`, for the test program that uses etcd's Go client and the packages built on it.
 pub fn clients(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     built(&repository.join("chaos/peers/clients/build"))
 }

@@ -18,7 +18,7 @@ pub struct Page {
 /// Limit on the size of a page in bytes. Pages are lists of reasons and metrics, and never large.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
-/// Fetches `path`, at most for `max_wait`.
+/// Fetches `path`, with `max_wait` as the timeout.
 pub async fn get(address: SocketAddr, path: &str, max_wait: Duration) -> io::Result<Page> {
     timeout(max_wait, fetch(address, path)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -42,10 +42,10 @@ use crate::proxy::Proxy;
 /// The configuration of a cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Initial members. `None`: as many as the directory records, else three.
+    /// Number of initial members. `None`: the number that the directory records, or else three.
     pub nodes: Option<usize>,
-    /// More nodes, which wait to be added. They have their name and ports from the beginning, but run only
-    /// once they are started.
+    /// Number of additional nodes that can be added later. They get their names and ports at once, but do not run until
+    /// they are started.
     pub extra_nodes: usize,
     /// Where the files are. `None`: in a temporary directory, which is removed at the end.
     pub dir: Option<PathBuf>,
@@ -58,7 +58,7 @@ pub struct Options {
     pub links: bool,
     /// Whether all nodes and clients use TLS, with an authority and certificates made for this cluster.
     pub tls: bool,
-    /// Names of more clients that get certificates.
+    /// Names of additional clients that get certificates.
     pub people: Vec<String>,
     /// For every node, added after the flags that the cluster sets.
     pub flags: Vec<String>,
@@ -115,7 +115,7 @@ impl Cluster {
         Cluster::start_reporting(options, |_| {}).await
     }
 
-    /// The same, with regular reports of the nodes that are not ready yet, and why.
+    /// Like `start`, and periodically reports which nodes are not ready yet, and why.
     pub async fn start_reporting(options: Options, report: impl FnMut(&str)) -> anyhow::Result<Cluster> {
         let cluster = Cluster::prepare(options).await?;
         for node in cluster.nodes.iter().filter(|node| node.is_initial_member()) {
@@ -232,7 +232,7 @@ impl Cluster {
         self.stop_within(GRACE).await
     }
 
-    /// The same with another time limit.
+    /// Like `stop`, with `grace` as the time limit.
     pub async fn stop_within(&self, grace: Duration) -> Vec<String> {
         for node in &self.nodes {
             node.resume();
@@ -262,7 +262,7 @@ impl Cluster {
                 }
                 if let Err(why) = node.ready().await {
                     if why.contains(REMOVED) {
-                        // It belongs to the cluster no longer, so it will never be ready.
+                        // The node is no longer a member of the cluster, so it will never be ready.
                         report(&format!("{} {REMOVED}: not waiting for it", node.name()));
                         continue;
                     }
@@ -305,7 +305,8 @@ impl Drop for Cluster {
     }
 }
 
-/// The program of that name in this program's directory, or in its parent, as for tests.
+/// Finds the program `name` in this program's directory, or in the parent directory, because test binaries are in a
+/// subdirectory.
 pub fn sibling_program(name: &str) -> anyhow::Result<PathBuf> {
     let this = std::env::current_exe().context("cannot find the path of this program")?;
     let found = this.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|path| path.is_file());

@@ -139,7 +139,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
 
     eprintln!("\nstopping (press Ctrl-C again to kill)");
     let stopping = async {
-        // Adapters first, because they write to the journal until they have stopped.
+        // Stop the adapters first, because they write to the journal until they have stopped.
         let mut killed = Vec::new();
         for adapter in &adapters {
             if adapter.stop(GRACE).await {

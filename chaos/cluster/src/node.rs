@@ -105,17 +105,17 @@ impl Node {
         self.process.start(self.name(), command, &self.log())
     }
 
-    /// Whether its process is alive. A paused one is.
+    /// Whether the process is alive. A paused process counts as alive.
     pub fn runs(&self) -> bool {
         self.process.runs()
     }
 
-    /// The exit status of its last process, if that has ended.
+    /// The exit status of the last process, if it has exited.
     pub fn end(&self) -> Option<ExitStatus> {
         self.process.end()
     }
 
-    /// Waits for its process to end, at most for `max_wait`.
+    /// Waits up to `max_wait` for the process to exit.
     pub async fn wait_end(&self, max_wait: Duration) -> Option<ExitStatus> {
         self.process.wait_end(max_wait).await
     }

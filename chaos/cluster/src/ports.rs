@@ -1,8 +1,8 @@
-//! Assigns ports, so that several clusters can run on one machine at the same time, and each keeps its ports
-//! when nodes restart.
+//! Assigns ports, so that several clusters can run on one machine at the same time, and each keeps its ports when nodes
+//! restart.
 //!
-//! The ports are below the kernel's range for outgoing connections, because another program could get a port
-//! of that range between the end of a node and its restart.
+//! The ports are below the kernel's range for outgoing connections, because another program could get a port in that
+//! range between a node's exit and its restart.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
@@ -29,7 +29,7 @@ pub struct Ports {
 impl Ports {
     /// Reserves a block that no other cluster on this machine uses, and whose ports are free.
     pub fn claim() -> io::Result<Ports> {
-        // Each process begins its search at another block, so that collisions are rare.
+        // Each process begins its search at a different block, so that collisions are rare.
         let begin = (std::process::id() % u32::from(BLOCKS)) as u16;
         for step in 0..BLOCKS {
             let block = (begin + step) % BLOCKS;

@@ -1,8 +1,8 @@
-//! Child processes: each in a process group of its own, killed when its parent dies, and never left as a
-//! zombie. What a child starts belongs to its group, and is killed with it.
+//! Child processes. Each runs in its own process group, is killed when its parent dies, and is never left as a zombie.
+//! Processes that a child starts belong to its group, and are killed with it.
 //!
-//! The kernel ties a child's death to the *thread* that created it, and threads of an async runtime come and
-//! go. So all children are created by one thread that lives as long as this process.
+//! The kernel ties a child's death to the *thread* that created it, and threads of an async runtime come and go. So all
+//! children are created by one thread that lives as long as this process.
 
 use std::fs::File;
 use std::io;
@@ -68,7 +68,7 @@ impl Drop for Process {
 pub(super) struct ProcessSlot(Mutex<Option<Process>>);
 
 impl ProcessSlot {
-    /// Starts `command`, unless the last process still runs. Errors call the process `name`.
+    /// Starts `command`, unless the last process still runs. Error messages refer to the process as `name`.
     pub fn start(&self, name: &str, command: Command, log: &Path) -> anyhow::Result<()> {
         let mut process = self.0.lock();
         if let Some(running) = process.as_mut() {
@@ -170,8 +170,8 @@ mod sys {
         // children cleanly.
         command.process_group(0);
         let parent = std::process::id();
-        // SAFETY: only async-signal-safe calls are allowed between fork and exec. prctl, getppid and creating
-        // an error from errno are.
+        // SAFETY: only async-signal-safe calls are allowed between fork and exec. prctl, getppid and creating an error
+        // from errno are all async-signal-safe.
         unsafe {
             command.pre_exec(move || {
                 if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {

@@ -33,7 +33,7 @@ pub fn resident_bytes(pid: u32) -> Option<u64> {
     memory(pid, "status", "VmRSS:")
 }
 
-/// The most that it ever was.
+/// Peak resident memory of a process, in bytes.
 pub fn peak_bytes(pid: u32) -> Option<u64> {
     memory(pid, "status", "VmHWM:")
 }

@@ -48,8 +48,8 @@ pub struct Proxy {
     accepting: JoinHandle<()>,
 }
 
-/// Chunks between the reader and the writer of one direction. With chunks of 16 KiB this is about as much as
-/// a socket buffer holds.
+/// Number of chunks queued between the reader and the writer of one direction. With chunks of 16 KiB this is about the
+/// size of a socket buffer.
 const CHUNKS: usize = 64;
 const CHUNK_BYTES: usize = 16 * 1024;
 
@@ -102,7 +102,7 @@ impl Drop for Proxy {
 }
 
 async fn accept(listener: TcpListener, target: SocketAddr, link: Arc<watch::Sender<Link>>) {
-    // Dropped together with this task, which ends all connections.
+    // The set is dropped together with this task, which closes all connections.
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -126,7 +126,7 @@ async fn forward(client: TcpStream, target: SocketAddr, mut link: watch::Receive
     let Ok(server) = TcpStream::connect(target).await else { return reset(&client) };
     let _ = client.set_nodelay(true);
     let _ = server.set_nodelay(true);
-    // A cut must look like a reset to both sides, not like an orderly end.
+    // A cut must look like a reset to both sides, not like an orderly shutdown.
     let _ = client.set_zero_linger();
     let _ = server.set_zero_linger();
     let (from_client, to_client) = client.into_split();

@@ -9,7 +9,7 @@ use anyhow::Context;
 
 use super::{Node, Options};
 
-/// Controls that library, which looks for a file before every sync.
+/// Controls the preloaded library, which checks a control file before every sync.
 #[derive(Debug)]
 pub struct SlowDiskLibrary(tempfile::TempDir);
 
@@ -43,7 +43,7 @@ impl SlowDiskLibrary {
     }
 
     fn set(&self, node: &Node, value: &str) -> anyhow::Result<()> {
-        // Replaced atomically, because half a number would be another number.
+        // Replace the file atomically, so that the library never reads a partly written number.
         let fresh = self.0.path().join("fresh");
         std::fs::write(&fresh, value)?;
         Ok(std::fs::rename(fresh, self.switch(node)?)?)

@@ -33,8 +33,8 @@ pub fn issue(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a certificate with the name of a node or client, issued by an unknown authority. Its owner trusts
-/// `dir`'s authority, but no other node trusts it.
+/// Creates a certificate with the name of a node or client, issued by an unknown authority. The certificate's owner
+/// trusts `dir`'s authority, but no other node trusts the certificate.
 pub fn forge(dir: &Path, name: &str) -> anyhow::Result<CertificateFiles> {
     let mut forged = certificate_files(dir, &format!("forged-{name}"));
     forged.ca = dir.join("ca.pem");

@@ -33,7 +33,7 @@ pub struct Programs {
 }
 
 impl Programs {
-    /// Builds them if they do not exist yet. Fails if Go is not installed.
+    /// Builds the binaries if they do not exist yet. Fails if Go is not installed.
     pub fn built(repository: &Path) -> anyhow::Result<Programs> {
         let script = repository.join("chaos/peers/kubernetes/build");
         let built = Command::new(&script)
@@ -49,7 +49,7 @@ impl Programs {
         }
     }
 
-    /// The paths of all of them.
+    /// The paths of all binaries.
     pub fn all(&self) -> std::io::Result<Vec<PathBuf>> {
         let components = self.components.read_dir()?.map(|entry| Ok(entry?.path()));
         components.chain([Ok(self.client.clone())]).collect()
@@ -82,7 +82,7 @@ pub struct Intervals {
 }
 
 impl Default for Intervals {
-    /// Much shorter than in production, so that a test of a few minutes covers several.
+    /// Much shorter than in production, so that each task runs several times in a test of a few minutes.
     fn default() -> Self {
         Intervals { compaction: Duration::from_secs(30), comparison: Duration::from_secs(4) }
     }
@@ -107,7 +107,8 @@ impl ControlPlane {
         let accounts = KeyPair::generate()?;
         std::fs::write(dir.join("accounts.key"), accounts.serialize_pem())?;
         std::fs::write(dir.join("accounts.pub"), accounts.public_key_pem())?;
-        // Only processes of this control plane read it, and they listen only on this machine.
+        // A fixed token is safe, because only this control plane's processes read the file, and they listen only on
+        // this machine.
         std::fs::write(dir.join("tokens.csv"), format!("{TOKEN},operator,1,\"system:masters\"\n"))?;
         Ok(ControlPlane { programs, dir, ports: Ports::claim()?, temporary: Some(temporary) })
     }
@@ -125,8 +126,8 @@ impl ControlPlane {
             "--storage-media-type=application/vnd.kubernetes.protobuf".into(),
             "--bind-address=127.0.0.1".into(),
             format!("--secure-port={port}"),
-            // The address that other components see. Kubernetes refuses loopback addresses, so this is one
-            // that no machine has.
+            // The address that other components see. Kubernetes refuses loopback addresses, so use an address that
+            // belongs to no machine.
             format!("--advertise-address=192.0.2.{}", number + 1),
             format!("--tls-cert-file={}", shown.cert.display()),
             format!("--tls-private-key-file={}", shown.key.display()),
@@ -172,7 +173,7 @@ impl ControlPlane {
             format!("--certificate-authority={}", certificate_files(&self.dir, "apiserver").ca.display()),
             format!("--token={TOKEN}"),
         ];
-        // With this home, it reads no configuration of the user, and leaves no cache behind.
+        // With this `HOME`, kubectl does not read the user's configuration, and leaves no cache behind.
         let output =
             self.command("kubectl", &flags).args(args).env("HOME", &self.dir).env_remove("KUBECONFIG").output();
         let output = output.context("cannot run kubectl")?;
@@ -180,7 +181,7 @@ impl ControlPlane {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Starts the program that drives API servers, with these arguments. It ends by itself.
+    /// Starts the program that drives API servers, with these arguments. The program exits by itself.
     pub fn driver(&self, servers: &[&Component], what: &str, args: &[&str]) -> anyhow::Result<Driver> {
         let mut command = Command::new(&self.programs.client);
         let urls: anyhow::Result<Vec<_>> = servers.iter().map(|server| server.url()).collect();
@@ -197,7 +198,7 @@ impl ControlPlane {
         Ok(Driver { component: Component::start(name, None, command, &self.dir)? })
     }
 
-    /// Runs the driver to its end, and returns its output.
+    /// Runs the driver until it exits, and returns its output.
     pub async fn drive(&self, servers: &[&Component], what: &str, args: &[&str]) -> anyhow::Result<String> {
         self.driver(servers, what, args)?.finish().await
     }
@@ -237,7 +238,7 @@ impl ControlPlane {
             format!("--kubeconfig={file}"),
             format!("--authentication-kubeconfig={file}"),
             format!("--authorization-kubeconfig={file}"),
-            // They get no requests, so they need not listen.
+            // The scheduler and the controller manager receive no requests, so they need not listen.
             "--secure-port=0".into(),
         ])
     }
@@ -272,7 +273,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Waits for its end, and returns its output. The driver has a time limit of its own.
+    /// Waits for the driver to exit, and returns its output. The driver enforces its own time limit.
     pub async fn finish(self) -> anyhow::Result<String> {
         let status: ExitStatus = self.component.wait_end().await;
         let log = self.component.log();
