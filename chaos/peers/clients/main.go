@@ -420,7 +420,7 @@ func mirrors(ctx context.Context, fresh func() *clientv3.Client) error {
 	syncer := mirror.NewSyncer(fresh(), "clients/mirror/", 0)
 	copied := map[string]string{}
 	pages, failures := syncer.SyncBase(ctx)
-	// A change during the copy is an update after it.
+	// A change made during the copy must arrive as an update after the copy.
 	if _, err := client.Put(ctx, key(0), "new"); err != nil {
 		return err
 	}

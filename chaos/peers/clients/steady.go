@@ -34,7 +34,7 @@ type report struct {
 func (r *report) problem(format string, args ...any) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	// The first ones are enough to find the cause.
+	// The first ten problems are enough to find the cause.
 	if len(r.Problems) < 10 {
 		r.Problems = append(r.Problems, fmt.Sprintf(format, args...))
 	}
@@ -51,8 +51,9 @@ func (r *report) call(count, failed *int, began time.Time, err error) {
 	r.LongestMs = max(r.LongestMs, time.Since(began).Milliseconds())
 }
 
-// steady reads, writes, watches and renews a lease for the given time, as an API server does: with a client for each,
-// which retries only requests that are safe to repeat. Once the servers answer, it prints the line "steady".
+// steady reads, writes, watches and renews a lease for the given time, as an API server does. Each activity has its own
+// client, which retries only requests that are safe to repeat. Once the servers answer, steady prints the line
+// "steady".
 func steady(endpoints []string, duration time.Duration) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), duration+2*steadyTimeout)
 	defer cancel()

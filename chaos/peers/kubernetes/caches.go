@@ -17,9 +17,9 @@ import (
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// caches waits until each server has compared each of these watch caches with the storage once more, and
-// checks that there was no difference. A server that is configured to panic at a difference fails this, too,
-// because it no longer answers.
+// caches waits until each server has compared each of these watch caches with the storage once more, and checks that
+// there was no difference. If a server is configured to panic at a difference, the check fails too, because the server
+// no longer answers.
 func caches(flags *flag.FlagSet) func(context.Context, []*server) error {
 	return func(ctx context.Context, servers []*server) error {
 		resources := []string{"configmaps", "secrets", "namespaces", "services", "leases", "customresourcedefinitions", "nodes", "pods"}

@@ -13,8 +13,8 @@ import (
 	"k8s.io/client-go/tools/cache"
 )
 
-// follow keeps a copy of all config maps with an informer, as controllers do, until the copy has a certain one. Then the
-// copy must be equal to what the server lists.
+// follow keeps a copy of all config maps with an informer, as controllers do, until the copy contains the config map
+// that --last names. The copy must then equal the server's list.
 func follow(flags *flag.FlagSet) func(context.Context, []*server) error {
 	last := flags.String("last", "", "the config map after which to compare, `NAMESPACE/NAME`")
 	return func(ctx context.Context, servers []*server) error {

@@ -22,7 +22,7 @@ import (
 	"k8s.io/client-go/rest"
 )
 
-// version parses a resource version. Anything else is 0, which is before all versions.
+// version parses a resource version. Invalid text yields 0, which is before all versions.
 func version(text string) int64 {
 	number, err := strconv.ParseInt(text, 10, 64)
 	if err != nil {
@@ -31,7 +31,7 @@ func version(text string) int64 {
 	return number
 }
 
-// number parses the value of a counter. Anything else is -1.
+// number parses the value of a counter. Invalid text yields -1.
 func number(text string) int {
 	number, err := strconv.Atoi(text)
 	if err != nil {
@@ -75,7 +75,7 @@ func events(ctx context.Context, s *server, namespace string) error {
 	if len(list.Items) != all {
 		return fmt.Errorf("%d events, not %d", len(list.Items), all)
 	}
-	// The same events by their newer name.
+	// List the same events through the newer API group.
 	newer, err := s.core.EventsV1().Events(namespace).List(ctx, meta.ListOptions{})
 	if err != nil {
 		return err
@@ -83,7 +83,7 @@ func events(ctx context.Context, s *server, namespace string) error {
 	if len(newer.Items) != all {
 		return fmt.Errorf("by the newer name: %d events, not %d", len(newer.Items), all)
 	}
-	// They expire, and the watch delivers the deletions.
+	// The events expire, and the watch delivers the deletions.
 	added, expired := 0, 0
 	for expired < all {
 		select {

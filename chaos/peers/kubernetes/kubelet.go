@@ -31,8 +31,9 @@ const (
 	hash = "kubernetes.io/config.hash"
 )
 
-// kubelet does what kubeadm waits for: it registers this machine as a node, runs static pods, and reports them
-// to the API server. There are no containers: it starts the command of the manifest as a process.
+// kubelet simulates the parts of a kubelet that kubeadm waits for: it registers this machine as a node, runs static
+// pods, and reports them to the API server. It uses no containers, and starts each manifest's command as a plain
+// process.
 func kubelet(*flag.FlagSet) func(context.Context, []*server) error {
 	return func(ctx context.Context, _ []*server) error {
 		name, err := os.Hostname()
@@ -70,7 +71,7 @@ type machine struct {
 
 type staticPod struct {
 	*core.Pod
-	// Stops the process, and waits for its end.
+	// Stops the process, and waits for it to exit.
 	stop func()
 }
 
@@ -119,7 +120,7 @@ func start(ctx context.Context, pod *core.Pod) *staticPod {
 			command := exec.CommandContext(ctx, words[0], words[1:]...)
 			command.Stdout, command.Stderr = os.Stdout, os.Stderr
 			command.Cancel = func() error { return command.Process.Signal(syscall.SIGTERM) }
-			// Because an API server waits up to a minute for its watchers.
+			// Kill the process after this delay, because an API server waits up to a minute for its watchers.
 			command.WaitDelay = 5 * time.Second
 			fmt.Println("starting", command)
 			fmt.Println(pod.Name, "ended:", command.Run())
@@ -136,7 +137,7 @@ func (m *machine) report(ctx context.Context) error {
 			return err
 		}
 	}
-	// Pods must start and stop while the API server does not answer.
+	// Use a short timeout, because pods must start and stop even while the API server does not answer.
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	node, err := m.server.core.CoreV1().Nodes().Get(ctx, m.name, meta.GetOptions{})
@@ -159,7 +160,7 @@ func (m *machine) report(ctx context.Context) error {
 		case static && missing[sum] == nil:
 			err = pods.Delete(ctx, pod.Name, meta.DeleteOptions{GracePeriodSeconds: new(int64(0))})
 		case !static && pod.Spec.RestartPolicy == core.RestartPolicyNever && pod.DeletionTimestamp == nil:
-			// The job with which kubeadm tries the cluster before an upgrade.
+			// This is the job with which kubeadm checks the cluster before an upgrade.
 			pod.Status.Phase = core.PodSucceeded
 			_, err = pods.UpdateStatus(ctx, &pod, meta.UpdateOptions{})
 		default:
@@ -179,7 +180,7 @@ func (m *machine) report(ctx context.Context) error {
 	return nil
 }
 
-// connect uses the credentials that kubeadm wrote, or gets some with the token of `kubeadm join`.
+// connect uses the credentials that kubeadm wrote, or requests credentials with the token of `kubeadm join`.
 func (m *machine) connect(ctx context.Context) error {
 	if _, err := os.Stat(credentials); os.IsNotExist(err) {
 		if _, err := os.Stat(bootstrapCredentials); os.IsNotExist(err) {

@@ -10,9 +10,9 @@ import (
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// lists measures consistent lists right after a write. The API server answers them from its watch cache,
-// as soon as the cache is known to be as new as the storage. The cache learns this from the events of its own
-// kind. After a write of another kind it must request the progress of its watch, and wait for the response.
+// lists measures consistent lists right after a write. The API server answers them from its watch cache, as soon as the
+// cache is known to be as new as the storage. The cache learns this from the events of its own kind. After a write of
+// another kind, the cache must request the progress of its watch, and wait for the response.
 func lists(flags *flag.FlagSet) func(context.Context, []*server) error {
 	count := flags.Int("count", 300, "number of lists after writes of each kind")
 	others := flags.Int("objects", 50, "number of other objects in the namespace")
@@ -61,7 +61,7 @@ func lists(flags *flag.FlagSet) func(context.Context, []*server) error {
 				return err
 			}
 			took := time.Since(written)
-			// The first ones also make the connection.
+			// Skip the first requests, because they also open the connection.
 			if number > 1 {
 				wrote = append(wrote, written.Sub(begun))
 				if number%2 == 0 {

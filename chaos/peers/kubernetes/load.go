@@ -168,7 +168,7 @@ func (l *loader) write(ctx context.Context, s *server, call func(context.Context
 	return object, err
 }
 
-// retry repeats a request until it is answered. An object that is not found is nil.
+// retry repeats a request until it is answered. It returns nil if the object is not found.
 func (l *loader) retry(ctx context.Context, s *server, call func(context.Context) (*core.ConfigMap, error)) (*core.ConfigMap, error) {
 	var object *core.ConfigMap
 	err := within(ctx, 2*time.Minute, 100*time.Millisecond, func(ctx context.Context) error {
@@ -338,7 +338,7 @@ func (l *loader) increment(ctx context.Context, s *server, name string) error {
 			l.unknownIncrements++
 			l.mu.Unlock()
 		}
-		// Lets the other workers increment it, too.
+		// Pause, so that the other workers can increment the counter too.
 		select {
 		case <-ctx.Done():
 		case <-time.After(20 * time.Millisecond):

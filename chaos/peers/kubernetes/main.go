@@ -140,7 +140,7 @@ func ready(*flag.FlagSet) func(context.Context, []*server) error {
 	}
 }
 
-// until calls try until it succeeds. At the end of the context it returns the last error, too.
+// until calls try until it succeeds. If the context ends first, the returned error includes the last error of try.
 func until(ctx context.Context, interval time.Duration, try func() error) error {
 	for {
 		err := try()
@@ -155,7 +155,7 @@ func until(ctx context.Context, interval time.Duration, try func() error) error 
 	}
 }
 
-// within is until with a timeout.
+// within is like the function until, with a timeout.
 func within(ctx context.Context, timeout time.Duration, interval time.Duration, try func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

@@ -32,14 +32,14 @@ func nodes(flags *flag.FlagSet) func(context.Context, []*server) error {
 		}
 		fmt.Printf("%d nodes\n", *count)
 		s.simulate(ctx)
-		// The caller that started it ends it.
+		// The command runs until its caller stops it, so this is not an error.
 		return nil
 	}
 }
 
 const (
 	leases = "kube-node-lease"
-	// As a kubelet does.
+	// The interval at which a real kubelet renews its lease.
 	renewal = 10 * time.Second
 )
 
@@ -53,7 +53,7 @@ func (s *server) join(ctx context.Context, name string) error {
 	}
 	node, err := s.core.CoreV1().Nodes().Create(ctx, node, meta.CreateOptions{})
 	if apierrors.IsAlreadyExists(err) {
-		// An earlier attempt ended before it had a status.
+		// An earlier attempt created the node, but ended before it set the status.
 		node, err = s.core.CoreV1().Nodes().Get(ctx, name, meta.GetOptions{})
 	}
 	if err != nil {
@@ -98,7 +98,7 @@ func (s *server) renew(ctx context.Context, name string) {
 	}
 }
 
-// simulate watches all pods that are bound to a node, and updates them, until the end.
+// simulate watches all pods that are bound to a node, and updates them, until the context ends.
 func (s *server) simulate(ctx context.Context) {
 	queue := workqueue.NewTypedRateLimitingQueue(workqueue.DefaultTypedControllerRateLimiter[cache.ObjectName]())
 	source := cache.NewListWatchFromClient(s.core.CoreV1().RESTClient(), "pods", "", fields.OneTermNotEqualSelector("spec.nodeName", ""))

@@ -58,7 +58,7 @@ func smoke(flags *flag.FlagSet) func(context.Context, []*server) error {
 				continue
 			}
 			ran++
-			// Checks go to the servers in turn.
+			// Assign the checks to the servers round-robin.
 			s := servers[number%len(servers)]
 			begun := time.Now()
 			if err := s.try(ctx, fmt.Sprintf("smoke-%d", number), c); err != nil {

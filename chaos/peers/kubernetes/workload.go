@@ -31,7 +31,7 @@ func workload(flags *flag.FlagSet) func(context.Context, []*server) error {
 		if err := s.namespace(ctx, *namespace); err != nil {
 			return err
 		}
-		// The controllers run as soon as they have created this in the namespace.
+		// The controllers are known to run once they have created this config map in the namespace.
 		err := within(ctx, timeout, pollInterval, func(ctx context.Context) error {
 			_, err := s.maps(*namespace).Get(ctx, "kube-root-ca.crt", meta.GetOptions{})
 			return err
@@ -166,7 +166,7 @@ func scaledDown(ctx context.Context, s *server, namespace string, _ int) error {
 	return runs(ctx, s, namespace, 3, "two")
 }
 
-// job runs a job, and reports the end of its pods, because the simulated kubelets end none.
+// job runs a job, and reports its pods as finished, because the simulated kubelets never finish a pod.
 func job(ctx context.Context, s *server, namespace string, _ int) error {
 	const pods = 6
 	count := int32(pods)

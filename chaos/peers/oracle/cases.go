@@ -11,8 +11,8 @@ import (
 	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 )
 
-// A namedCase is a fixed sequence for rules of the surface. Its name begins with the ids of the rules. The expected
-// answers are those of etcd.
+// A namedCase is a fixed sequence that tests rules of the API surface. Its name begins with the ids of the rules. etcd
+// provides the expected answers.
 type namedCase struct {
 	name  string
 	steps []step
@@ -40,7 +40,7 @@ func lock(what string) step    { return step{kind: "lock", msg: &pb.PutRequest{K
 
 func call1(m proto.Message) step { return req("contend", m) }
 
-// sized is a put of a value of so many bytes.
+// sized returns a put whose value has the given number of bytes.
 func sized(bytes int) step {
 	return req("put", &pb.PutRequest{Key: k, Value: make([]byte, bytes)})
 }
@@ -265,7 +265,7 @@ func cases() []namedCase {
 			req("upkeep", &pb.MemberAddRequest{IsLearner: true, PeerURLs: []string{"http://127.0.0.1:1"}}),
 			req("upkeep", &pb.MemberAddRequest{IsLearner: true, PeerURLs: []string{"http://127.0.0.1:2"}}), req("upkeep", &pb.MoveLeaderRequest{TargetID: uint64(slot)}),
 			req("upkeep", &pb.MemberPromoteRequest{ID: uint64(slot)}), req("upkeep", &pb.MemberUpdateRequest{ID: uint64(slot), PeerURLs: []string{"http://127.0.0.1:3"}}),
-			// One without addresses would end etcd's process.
+			// This learner is not updated without addresses, because that would crash etcd.
 			req("upkeep", &pb.MemberRemoveRequest{ID: uint64(slot)}), req("upkeep", &pb.MemberRemoveRequest{ID: uint64(slot)}),
 			req("upkeep", &pb.MemberPromoteRequest{ID: uint64(slot)}), req("upkeep", &pb.MemberListRequest{Linearizable: true})}},
 		{"CL-2 CL-4 a learner on sockets", []step{req("upkeep", &pb.MemberAddRequest{IsLearner: true, PeerURLs: []string{"unix:///tmp/learner", "unixs://learner:1"}}),

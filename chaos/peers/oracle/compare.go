@@ -58,8 +58,8 @@ func differ(about, etcd, subject string) error {
 
 type withHeader interface{ GetHeader() *pb.ResponseHeader }
 
-// plain is the text of an answer without values that may differ: ids of the cluster and of members, terms,
-// indexes, and ids of leases that a server chose. It notes headers that lack ids or the term.
+// plain returns the text of an answer without the values that may differ: ids of the cluster and of members, terms,
+// indexes, and ids of leases that a server chose. It marks headers that lack ids or the term.
 func (s *side) plain(a answer) string {
 	if a.err != nil {
 		st := status.Convert(a.err)
@@ -92,6 +92,6 @@ func (s *side) blank(msg proto.Message) {
 }
 
 func text(msg proto.Message) string {
-	// The format puts in spaces at random, so that no program relies on it.
+	// Normalize spaces, because prototext inserts them at random to keep programs from relying on its format.
 	return strings.Join(strings.Fields(prototext.MarshalOptions{}.Format(msg)), " ")
 }

@@ -26,19 +26,19 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// A gateway is a connection whose calls travel as JSON over HTTP/1.1, through the JSON gateway of the
-// server. So everything that is compared over gRPC is compared there, too; and each answer must be the
-// JSON that etcd's own marshaler writes.
+// A gateway is a connection that sends calls as JSON over HTTP/1.1, through the server's JSON gateway. Everything that
+// is compared over gRPC is therefore also compared over JSON, and each answer must be the JSON that etcd's own
+// marshaler writes.
 //
-// Watches travel as gRPC, because over HTTP/1.1 etcd answers nothing before a request has ended, and a
-// stream of the sequences goes on. See `historyAsJSON`.
+// Watches still use gRPC, because over HTTP/1.1 etcd sends no response until the request has ended, and a sequence
+// keeps sending on its watch streams. See `historyAsJSON`.
 type gateway struct {
 	*grpc.ClientConn
 	address string
 	calls   atomic.Int64
 }
 
-// path is where etcd's protocol files map a method to, or nothing.
+// path returns the HTTP path to which etcd's protocol files map a method, or "" if there is none.
 func path(method string) string {
 	name := protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(method, "/"), "/", "."))
 	found, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
@@ -65,7 +65,7 @@ func (g *gateway) Invoke(ctx context.Context, method string, args, reply any, _ 
 	return read(body, reply.(proto.Message))
 }
 
-// post sends messages as JSON: by turns with the one spelling of names, and with the other.
+// post sends messages as JSON. Calls alternate between the proto spelling and the JSON spelling of field names.
 func (g *gateway) post(ctx context.Context, path string, messages ...proto.Message) (*http.Response, error) {
 	options := protojson.MarshalOptions{UseProtoNames: g.calls.Add(1)%2 == 0}
 	var body bytes.Buffer
@@ -87,8 +87,8 @@ func (g *gateway) post(ctx context.Context, path string, messages ...proto.Messa
 	return http.DefaultClient.Do(request)
 }
 
-// refusal returns the error that a body describes. The HTTP status must be the one of its code, unless responses came
-// before it.
+// refusal returns the error that a body describes. The HTTP status must match the error's code, unless responses
+// preceded the error.
 func refusal(answer *http.Response, body []byte, first bool) error {
 	var refused struct {
 		Code    codes.Code
@@ -101,7 +101,7 @@ func refusal(answer *http.Response, body []byte, first bool) error {
 	return status.Error(refused.Code, refused.Message)
 }
 
-// read reads a message, which must be written as etcd writes it.
+// read parses a message, and checks that its JSON equals the JSON that etcd would write.
 func read(body []byte, into proto.Message) error {
 	if err := protojson.Unmarshal(body, into); err != nil {
 		return fmt.Errorf("%w in %s", err, body)
@@ -130,7 +130,7 @@ func (g *gateway) NewStream(ctx context.Context, desc *grpc.StreamDesc, method s
 	return &lines{ctx: ctx, gateway: g, path: path(method)}, nil
 }
 
-// lines is a stream of responses. All requests are sent before the first response is asked for.
+// lines is a stream of responses. All requests are sent before the first response is read.
 type lines struct {
 	ctx      context.Context
 	gateway  *gateway

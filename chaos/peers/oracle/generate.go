@@ -12,24 +12,23 @@ import (
 	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 )
 
-// A generator draws sequences. What it draws depends on nothing but the seed.
+// A generator draws random sequences, which depend only on the seed.
 type generator struct {
 	*rand.Rand
-	// Whether leases are left to the server to name: then values have other ids in them on each side,
-	// and their hashes differ.
+	// Whether the servers choose lease ids. If so, values contain different ids on each side, and their hashes differ.
 	chosen bool
 	slots  int64
-	// Whether there are many keys. Then nothing is sorted by what several of them share: etcd's order of
-	// equals is stable only among few.
+	// Whether there are many keys. If so, no request sorts by a field in which keys can tie, because etcd's sort is
+	// stable only for a few keys.
 	wide bool
-	// Whether there are users and roles. Then ranges that end before they begin are left out: whether etcd permits
-	// them depends on the order of all permissions.
+	// Whether there are users and roles. If so, ranges that end before they begin are left out, because whether etcd
+	// permits them depends on the order of all permissions.
 	users bool
 	// Number of watchers that were requested on each stream.
 	watchers [streams]int64
 }
 
-// Few keys, so that requests meet. Some are a byte away from each other.
+// There are few keys, so that requests often touch the same key. Some keys differ by only one byte.
 var keys = []string{"a", "a\x00", "a/1", "a/2", "b", "b/x", "c", "k\xff", "k\xff\xff", "l", "\x00x"}
 
 func generate(seed int64, steps int) []step {
@@ -167,7 +166,7 @@ func (g *generator) leaseID() int64 {
 	return []int64{1, 2, 3, -4}[g.Intn(4)]
 }
 
-// revision is mostly one of the recent ones.
+// revision draws a revision, usually a recent one.
 func (g *generator) revision() int64 {
 	switch g.Intn(10) {
 	case 0, 1, 2:
@@ -281,9 +280,9 @@ func (g *generator) txn(depth int) *pb.TxnRequest {
 	return txn
 }
 
-// safeForEtcd removes options that make etcd crash. etcd does not notice that a deleted range to the end of all keys
-// overlaps a put of the same transaction. If this put keeps the value of a deleted key, etcd panics in apply, again at
-// each start.
+// safeForEtcd removes options that make etcd crash. etcd does not notice when an open-ended delete range overlaps a put
+// in the same transaction. If that put keeps the value of a deleted key, etcd panics while applying it, and again at
+// every restart.
 func safeForEtcd(txn *pb.TxnRequest) *pb.TxnRequest {
 	deletes, puts := false, []*pb.PutRequest{}
 	var walk func(ops []*pb.RequestOp)
@@ -306,7 +305,7 @@ func safeForEtcd(txn *pb.TxnRequest) *pb.TxnRequest {
 	return txn
 }
 
-// manyOps is near to the most that a Txn may have.
+// manyOps draws a Txn whose number of operations is near the limit.
 func (g *generator) manyOps() *pb.TxnRequest {
 	count := 126 + g.Intn(5)
 	ops := func(n int) (all []*pb.RequestOp) {
@@ -335,7 +334,8 @@ func rangeOp(r *pb.RangeRequest) *pb.RequestOp {
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: r}}
 }
 
-// op mostly avoids keys that the branch has used, since the whole Txn would be refused otherwise.
+// op draws an operation. It usually avoids keys that the branch has already used, because the whole Txn would be
+// refused otherwise.
 func (g *generator) op(depth int, used map[string]bool) *pb.RequestOp {
 	switch n := g.Intn(20); {
 	case n < 9:
@@ -390,7 +390,7 @@ func (g *generator) compare() *pb.Compare {
 	case g.one(40):
 		c.TargetUnion = nil
 	case g.one(40):
-		// What is compared is not what the target says.
+		// Choose a target that need not match the compared value.
 		c.Target = pb.Compare_CompareTarget(g.Intn(5))
 	case g.one(60):
 		c.Target = 9
@@ -453,7 +453,7 @@ func (g *generator) watch() step {
 		create.Filters = append(create.Filters, pb.WatchCreateRequest_NOPUT, pb.WatchCreateRequest_NODELETE)
 	}
 	if g.one(30) {
-		// Of no meaning yet.
+		// A filter value that the protocol does not define yet.
 		create.Filters = append(create.Filters, 7)
 	}
 	create.ProgressNotify = g.one(6)
@@ -498,7 +498,8 @@ func (g *generator) upkeep() step {
 	return step{kind: "upkeep", msg: all[g.Intn(len(all))]}
 }
 
-// contend is of a lock or of an election. Leases have ids that both sides know: they are in keys.
+// contend draws a step of a lock or an election. Lease ids are fixed and equal on both sides, because they become part
+// of keys.
 func (g *generator) contend() step {
 	name := []byte([]string{"a", "lead", "", "k\xff"}[g.Intn(4)])
 	lease := []int64{1, 2, -4, 777}[g.Intn(4)]

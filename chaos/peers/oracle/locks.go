@@ -20,7 +20,7 @@ func (r *run) expectSame(about string, ask func(context.Context, *side) (proto.M
 	return err
 }
 
-// lock plays two contenders, on leases 1 and 2, for a lock or for the lead.
+// lock runs two contenders, with leases 1 and 2, for a lock or in an election.
 func (r *run) lock(s step) error {
 	if string(s.msg.(*pb.PutRequest).Key) == "elections" {
 		return r.elect()
@@ -71,7 +71,7 @@ func (r *run) lock(s step) error {
 		if err != nil || left.GrantedTTL != 60 || len(left.Keys) != 1 || string(left.Keys[0]) != string(locked.Key) {
 			return nil, fmt.Errorf("its lease is %v (%w)", left, err)
 		}
-		// The key has another name on each side, so it is not compared.
+		// The key has a different name on each side, so it is not compared.
 		for _, st := range r.all {
 			st.mu.Lock()
 			st.hidden = append(st.hidden, string(locked.Key))
@@ -81,7 +81,7 @@ func (r *run) lock(s step) error {
 	})
 }
 
-// contenders waits until so many keys are under the prefix on both sides.
+// contenders waits until both sides have count keys under the prefix.
 func (r *run) contenders(prefix string, count int64) error {
 	end := []byte(prefix)
 	end[len(end)-1]++
@@ -251,7 +251,7 @@ func (r *run) contend(st step) error {
 	}); err != nil {
 		return err
 	}
-	// A proclaim during the campaign is answered with the revision from before.
+	// Compare the revision separately, because a proclaim during the campaign is answered with the previous revision.
 	return r.expectSame("the revision", func(ctx context.Context, s *side) (proto.Message, error) {
 		return s.kv.Range(ctx, &pb.RangeRequest{Key: []byte("a"), CountOnly: true})
 	})
@@ -276,7 +276,7 @@ func (r *run) waits(name []byte, lease int64) (bool, error) {
 	return slices.ContainsFunc(held, func(kv *mvccpb.KeyValue) bool { return string(kv.Key) != own }), err
 }
 
-// present fills in the revision of the leader key, if the step left it open.
+// present fills in the revision of the leader key, if the step did not specify it.
 func (r *run) present(leader *electionpb.LeaderKey) (*electionpb.LeaderKey, error) {
 	if leader == nil || leader.Rev >= 0 {
 		return leader, nil
@@ -295,7 +295,7 @@ func (r *run) present(leader *electionpb.LeaderKey) (*electionpb.LeaderKey, erro
 	return leader, nil
 }
 
-// expire waits until a key has gone with its lease, on both sides.
+// expire waits until a key has expired with its lease, on both sides.
 func (r *run) expire(key []byte) error {
 	for _, s := range r.p.sides() {
 		for deadline := time.Now().Add(timeout); ; time.Sleep(10 * time.Millisecond) {

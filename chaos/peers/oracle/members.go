@@ -28,7 +28,7 @@ func memberStatus(ctx context.Context, s *side, m *pb.StatusRequest) (*pb.Status
 	}
 	answer.Leader, answer.RaftTerm, answer.RaftIndex, answer.RaftAppliedIndex = 0, 0, 0, 0
 	answer.DbSize, answer.DbSizeInUse = 0, 0
-	// They come from a map, in a format with spaces at random.
+	// Normalize the errors, because they come from a map and their format contains random spaces.
 	for i, message := range answer.Errors {
 		answer.Errors[i] = strings.Join(strings.Fields(message), " ")
 	}

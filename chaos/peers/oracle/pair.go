@@ -33,8 +33,8 @@ type side struct {
 	auth        pb.AuthClient
 	lock        lockpb.LockClient
 	election    electionpb.ElectionClient
-	// The ids of leases that the server chose itself, by the slot that the sequence gave them, and the
-	// numbers of all of them: a slot may be filled anew while its first lease is still there.
+	// chosen maps each slot of the sequence to the lease id that the server chose for it. numbers maps all such ids to
+	// their numbers, because a slot may be reused while its earlier lease still exists.
 	chosen, numbers map[int64]int64
 	// The tokens of users.
 	tokens map[string]string
@@ -47,7 +47,7 @@ type side struct {
 type pair struct {
 	etcd, subject *side
 	stops         []func()
-	// Revisions that were compacted at: of these, etcd remembers the hash from before.
+	// The revisions of past compactions. For these, etcd returns the hash from before the compaction.
 	hashed map[int64]bool
 	// Whether a sequence may have left users and roles.
 	hasUsers bool
@@ -91,7 +91,7 @@ func connect(name, address string, asJSON bool) (*side, error) {
 	}, nil
 }
 
-// newPair starts a real etcd within this process, and the adapter beside it, unless it is there already.
+// newPair starts a real etcd within this process. It also starts an adapter, unless endpoint names a running one.
 func newPair(adapter, endpoint string, asJSON bool) (*pair, error) {
 	p := &pair{hashed: map[int64]bool{}}
 	address, err := p.startEtcd()
@@ -128,8 +128,8 @@ func newPair(adapter, endpoint string, asJSON bool) (*pair, error) {
 	return p, nil
 }
 
-// inMemory is a directory in memory, because other tests can keep the disk so busy that answers time out. Without
-// one, it is empty, which means the default directory.
+// inMemory returns a directory in memory, because other tests can keep the disk so busy that requests time out. If
+// there is no such directory, it returns "", which means the default directory.
 func inMemory() string {
 	if place, err := os.MkdirTemp("/dev/shm", "oracle-"); err == nil {
 		os.Remove(place)
@@ -157,7 +157,7 @@ func (p *pair) startEtcd() (string, error) {
 	cfg.ListenClientUrls, cfg.AdvertiseClientUrls = somewhere, somewhere
 	cfg.ListenPeerUrls, cfg.AdvertisePeerUrls = anywhere, anywhere
 	cfg.InitialCluster = cfg.InitialClusterFromName(cfg.Name)
-	// It is the reference, and keeps nothing.
+	// Skip fsync, because etcd serves only as the reference and its data need not survive.
 	cfg.UnsafeNoFsync = true
 	cfg.BcryptCost = 4
 	cfg.LogLevel = "fatal"
@@ -195,7 +195,7 @@ func (p *pair) startAdapter(program string) (string, error) {
 			return "", err
 		}
 		command.Stderr, command.Stdout = log, log
-		// etcd may panic in this process, which then stops nothing any more.
+		// Let the kernel kill the adapter, because no cleanup runs if etcd panics in this process.
 		command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 		if err := command.Start(); err != nil {
 			return "", err

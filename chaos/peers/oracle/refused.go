@@ -29,7 +29,7 @@ type request struct {
 	headers            map[string]string
 }
 
-// brokenCalls break a rule of gRPC, but for the last one, which only has long headers.
+// brokenCalls returns requests that each break a rule of gRPC, except the last one, which only has long headers.
 func brokenCalls() []request {
 	const grpc, read = "application/grpc", "/etcdserverpb.KV/Range"
 	message, _ := proto.Marshal(&pb.RangeRequest{Key: k})
@@ -59,8 +59,9 @@ func brokenCalls() []request {
 	return all
 }
 
-// withoutJSON asks every path of etcd's gateway, with either prefix, in a text that is no message. A path that is
-// not served has another answer. Methods that take several requests are left out, because they wait for the first.
+// withoutJSON returns requests with an invalid body for every path of etcd's gateway, with both prefixes. The answer
+// shows whether the path is served. Methods that take a stream of requests are left out, because they wait for the
+// first request.
 func withoutJSON() (all []request) {
 	protoregistry.GlobalFiles.RangeFiles(func(file protoreflect.FileDescriptor) bool {
 		for i := range file.Services().Len() {

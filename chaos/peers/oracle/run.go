@@ -22,7 +22,7 @@ import (
 
 const streams = 2
 
-// Deleting it is the last that happens before a sequence.
+// Deleting lastKey is the last change before a sequence begins.
 var lastKey = []byte("reset")
 
 // A run plays one sequence on a pair.
@@ -30,11 +30,11 @@ type run struct {
 	p *pair
 	// Revisions that both sides are at.
 	base, revision, compacted int64
-	// A stream that watches all keys, and the streams of the sequence; each once for each side.
+	// A stream that watches all keys, and the streams of the sequence. Each exists once per side.
 	all      [2]*stream
 	open     [streams][2]*stream
 	watchers []*watcher
-	// Watchers that a compaction ended, by stream and id: they can still be canceled, once.
+	// Watchers that a compaction ended, by stream and id. The client can still cancel each of them once.
 	dead map[[2]int64]bool
 	// The context of calls that observe elections: it ends with the run.
 	observing     context.Context
@@ -123,7 +123,7 @@ func (r *run) reset() error {
 			}
 		}
 	}
-	// A key makes sure that there is something to delete, and to compact.
+	// Put a key, so that there is something to delete and to compact.
 	if _, err := r.compare("a put", func(ctx context.Context, s *side) (proto.Message, error) {
 		return s.kv.Put(ctx, &pb.PutRequest{Key: []byte("reset")})
 	}); err != nil {
@@ -202,7 +202,7 @@ func (r *run) take(s step) error {
 	case "lock":
 		return r.lock(s)
 	case "pause":
-		// An id in etcd may be made of the second it was made in.
+		// Wait for the next second, because etcd may derive an id from the current time in seconds.
 		time.Sleep(1100 * time.Millisecond)
 		return nil
 	case "expire":
@@ -288,7 +288,7 @@ func call(ctx context.Context, s *side, st step, msg proto.Message) (proto.Messa
 	case *pb.LeaseLeasesRequest:
 		answer, err := s.lease.LeaseLeases(ctx, m)
 		if err == nil && st.kind != "by end" {
-			// Leases that end at the same time are in no order.
+			// Sort the leases, because those that expire at the same time have no defined order.
 			s.blank(answer)
 			sort.Slice(answer.Leases, func(i, j int) bool { return answer.Leases[i].ID < answer.Leases[j].ID })
 		}
@@ -298,7 +298,7 @@ func call(ctx context.Context, s *side, st step, msg proto.Message) (proto.Messa
 	case *pb.AlarmRequest:
 		answer, err := s.maintenance.Alarm(ctx, m)
 		if err == nil {
-			// They come from a map.
+			// Sort the alarms, because they come from a map.
 			sort.Slice(answer.Alarms, func(i, j int) bool {
 				a, b := answer.Alarms[i], answer.Alarms[j]
 				return a.MemberID < b.MemberID || a.MemberID == b.MemberID && a.Alarm < b.Alarm
@@ -308,7 +308,7 @@ func call(ctx context.Context, s *side, st step, msg proto.Message) (proto.Messa
 	case *pb.HashRequest:
 		answer, err := s.maintenance.Hash(ctx, m)
 		if err == nil {
-			// It is a hash of etcd's database file, which an adapter does not have.
+			// Ignore the hash, because it covers etcd's database file, which an adapter does not have.
 			answer.Hash = 0
 		}
 		return answer, err
@@ -412,7 +412,7 @@ func keepAlive(ctx context.Context, s *side, m *pb.LeaseKeepAliveRequest) (proto
 	return calls.Recv()
 }
 
-// pairOf is a stream on both sides. It belongs to the user whose step opens it.
+// pairOf returns a watch stream for each side. The streams belong to the user whose step opens them.
 func (r *run) pairOf(number int, user string) (*[2]*stream, error) {
 	number %= streams
 	for i, s := range r.p.sides() {
@@ -514,7 +514,8 @@ func (r *run) askProgress(number int, user string) error {
 	request := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
 	for dead := range r.dead {
 		if dead[0] == int64(number%streams) {
-			// etcd sends such a stream no progress until the client cancels the watcher, too. An adapter does.
+			// Skip a stream with a compacted watcher. etcd sends it no progress until the client also cancels the
+			// watcher, whereas an adapter does send progress.
 			return nil
 		}
 	}
@@ -581,7 +582,8 @@ func (r *run) sync() error {
 			expected++
 		}
 		for i := range pair {
-			// Of the revision that a compaction kept, etcd keeps one change of each key.
+			// A watcher that starts at the compacted revision may get fewer events, because etcd keeps only one change
+			// per key of that revision.
 			enough := func() bool { return len(pair[i].events[w.id]) >= expected }
 			limit := timeout
 			if w.from == r.compacted {
@@ -643,7 +645,7 @@ func (r *run) settle() error {
 	if len(violations) > 0 {
 		return errors.New(strings.Join(violations, "; "))
 	}
-	// The contents, the leases and the hash of everything.
+	// Compare the contents, the leases and the overall hash.
 	if _, err := r.compare("the content", func(ctx context.Context, s *side) (proto.Message, error) {
 		ctx, err := s.asRoot(ctx)
 		if err != nil {

@@ -18,10 +18,10 @@ import (
 //   - a member of `self` stands for the member that gets the request.
 type step struct {
 	kind string
-	// Which watch stream, or which watcher.
+	// The number of the watch stream or of the watcher.
 	stream int
 	msg    proto.Message
-	// Who takes it, with the token of the last login.
+	// The user who sends the request, with the token of that user's last login.
 	user string
 }
 
@@ -29,7 +29,7 @@ const (
 	now  = int64(1) << 40
 	slot = int64(1) << 42
 	self = int64(1) << 43
-	// Placeholders are this near to their base.
+	// The maximum distance of a placeholder from its base.
 	span = int64(1) << 20
 )
 
@@ -47,7 +47,7 @@ func (s step) String() string {
 
 func near(n, base int64) bool { return n > base-span && n < base+span }
 
-// resolved is the message as it is sent to one side: with its placeholders replaced.
+// resolved returns the message to send to one side, with its placeholders replaced.
 func resolved[M proto.Message](msg M, revision int64, s *side) M {
 	copied := proto.Clone(msg).(M)
 	walk(copied.ProtoReflect(), func(_ protoreflect.Message, field protoreflect.FieldDescriptor, n int64) int64 {
@@ -68,7 +68,7 @@ func resolved[M proto.Message](msg M, revision int64, s *side) M {
 	return copied
 }
 
-// walk visits every int64 and uint64 of a message, however deep, and sets it to what `visit` answers.
+// walk visits every int64 and uint64 of a message, at any depth, and replaces it with the result of `visit`.
 func walk(m protoreflect.Message, visit func(protoreflect.Message, protoreflect.FieldDescriptor, int64) int64) {
 	m.Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
 		switch {

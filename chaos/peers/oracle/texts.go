@@ -11,8 +11,9 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// checkTexts reads the errors of an adapter, one a line: name, code and text, separated by tabs. It reports those that
-// etcd's own client would not recognize. The client's table has no errors without a code, so the cases compare those.
+// checkTexts reads the errors of an adapter, one per line: name, code and text, separated by tabs. It reports the
+// errors that etcd's own client would not recognize. Errors without a code are not in the client's table, so the named
+// cases compare them instead.
 func checkTexts(in io.Reader) error {
 	lines := bufio.NewScanner(in)
 	checked, wrong := 0, 0
@@ -48,14 +49,14 @@ func checkTexts(in io.Reader) error {
 	return nil
 }
 
-// serverOnly are errors of etcd's server for which its client has no value.
+// serverOnly lists errors of etcd's server for which etcd's client defines no error value.
 var serverOnly = []error{
 	rpctypes.ErrGRPCInvalidClientAPIVersion,
 	rpctypes.ErrGRPCPermissionNotGiven,
 }
 
-// uncoded are errors that etcd's server sends as the values that its client has for them, which have lost
-// their codes.
+// uncoded lists errors that etcd's server sends without their gRPC codes, because it returns the client-side error
+// values.
 var uncoded = []error{
 	rpctypes.ErrTooManyRequests,
 	rpctypes.ErrMemberNotEnoughStarted,

@@ -14,7 +14,7 @@ import (
 // Users of sequences. Each has its name as the password, so that root can always log in.
 const root, alice, bob = "root", "alice", "bob"
 
-// as is a context with the token that a user got at the last login, if there was one.
+// as returns a context with the token from the user's last login, if there was one.
 func (s *side) as(ctx context.Context, user string) context.Context {
 	if token := s.tokens[user]; token != "" {
 		return metadata.AppendToOutgoingContext(ctx, "token", token)
@@ -111,7 +111,7 @@ func callAuth(ctx context.Context, s *side, msg proto.Message) (proto.Message, e
 	return nil, errNoAuth
 }
 
-// errNoAuth says that a request is for another service.
+// errNoAuth means that a request is not for the Auth service.
 var errNoAuth = errors.New("no request to the Auth service")
 
 func auth(m proto.Message) step { return req("auth", m) }
@@ -126,21 +126,21 @@ func permit(role string, kind authpb.Permission_Type, key, end string) step {
 	return auth(&pb.AuthRoleGrantPermissionRequest{Name: role, Perm: perm})
 }
 
-// by lets a user take a step.
+// by assigns a step to a user.
 func by(user string, s step) step {
 	s.user = user
 	return s
 }
 
-// withUsers begins a sequence with authentication: alice may read and write what begins with `a`, and read
-// `b` up to `c`. All users have logged in.
+// withUsers begins a sequence with authentication: alice may read and write the keys that begin with `a`, and read the
+// range from `b` to `c`. All users have logged in.
 func withUsers(then ...step) []step {
 	return append([]step{addUser(root), giveRole(root, root), addUser(alice), addUser(bob), addRole("r"),
 		permit("r", authpb.READWRITE, "a", "b"), permit("r", authpb.READ, "b", "c"), giveRole(alice, "r"),
 		auth(&pb.AuthEnableRequest{}), logIn(root), logIn(alice), logIn(bob)}, then...)
 }
 
-// byAll lets root, alice, bob and a client without a token take each step.
+// byAll repeats each step as root, alice, bob and a client without a token.
 func byAll(steps ...step) (all []step) {
 	for _, s := range steps {
 		for _, user := range []string{"", bob, alice, root} {
@@ -150,11 +150,11 @@ func byAll(steps ...step) (all []step) {
 	return all
 }
 
-// Ranges of permissions, each with a first key of its own: etcd overlooks a permission to be replaced if
-// another one begins with the same key.
+// Key ranges of permissions. Each has a different first key, because etcd can miss the permission to replace if another
+// permission begins with the same key.
 var granted = [][2]string{{"a", ""}, {"a\x00", "a/2"}, {"a/2", "b"}, {"b", "\x00"}, {"c", "l"}, {"k\xff", ""}, {"\x00", "a"}}
 
-// authStep is a change of users or roles, or a look at them.
+// authStep draws a step that changes or reads users or roles.
 func (g *generator) authStep() step {
 	users, roles := []string{root, alice, bob, "nobody"}, []string{"r", "s", root}
 	user, role := users[g.Intn(len(users))], roles[g.Intn(len(roles))]
@@ -179,7 +179,7 @@ func (g *generator) authStep() step {
 	return all[g.Intn(len(all))]
 }
 
-// user is mostly one that may do something.
+// user draws a user, usually one with permissions.
 func (g *generator) user() string {
 	return []string{root, root, alice, alice, alice, bob, ""}[g.Intn(7)]
 }

@@ -18,8 +18,8 @@ import (
 // How long to wait for an answer or an event. Long, because other tests may keep the machine busy.
 const timeout = 30 * time.Second
 
-// A stream is one watch stream of one side, with the responses sorted by kind. Responses are not compared one by
-// one, because several revisions may share one; but each side must follow the rules for responses.
+// A stream is one watch stream of one side, with the responses sorted by kind. Responses are not compared one by one,
+// because several revisions may share a response. But each side must follow the rules for responses.
 type stream struct {
 	side   *side
 	cancel context.CancelFunc
@@ -29,7 +29,7 @@ type stream struct {
 	changed chan struct{}
 	// Answers to requests: created and canceled, in order.
 	controls []*pb.WatchResponse
-	// Revisions of progress for the whole stream.
+	// The revisions of progress responses for the whole stream.
 	progress []int64
 	events   map[int64][]*mvccpb.Event
 	// Watchers that the server has canceled.
@@ -122,7 +122,7 @@ func (st *stream) addViolation(format string, args ...any) {
 	st.violations = append(st.violations, st.side.name+": "+fmt.Sprintf(format, args...))
 }
 
-// wait waits until `done` returns true. It is called after each response.
+// wait blocks until `done` returns true. It calls `done` after each response.
 func (st *stream) wait(what string, limit time.Duration, done func() bool) error {
 	deadline := time.After(limit)
 	for {
@@ -187,7 +187,7 @@ type watcher struct {
 	id      int64
 	request *pb.WatchCreateRequest
 	from    int64
-	// It began in the past, and may not have caught up yet.
+	// Whether the watcher began at a past revision, and so may not have caught up yet.
 	late bool
 }
 

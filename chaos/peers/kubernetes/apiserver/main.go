@@ -1,6 +1,5 @@
-// Package main is Kubernetes' own API server, with one variable of it set from outside: how often it
-// compares each watch cache with the storage. Every five minutes is what it does by itself, and a test
-// would see nothing of that.
+// Package main is Kubernetes' own API server, with one variable made configurable: how often the server compares each
+// watch cache with the storage. The built-in interval is five minutes, so a test would never see a comparison.
 package main
 
 import (
