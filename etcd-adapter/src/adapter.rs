@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
+use futures::future::BoxFuture;
 use journal_client::Journal;
 use parking_lot::Mutex;
 use proto::Trouble;
@@ -97,7 +98,18 @@ impl Adapter {
     }
 
     /// Returns once clients could be served. No client is accepted before [`Adapter::accept`].
-    pub async fn prepare(
+    ///
+    /// The future is boxed, because otherwise every program and test that awaits it compiles the whole adapter again.
+    pub fn prepare(
+        config: Config,
+        env: Env,
+        journal: Option<Arc<dyn Journal>>,
+        listeners: Option<OpenListeners>,
+    ) -> BoxFuture<'static, anyhow::Result<Adapter>> {
+        Box::pin(Adapter::assemble(config, env, journal, listeners))
+    }
+
+    async fn assemble(
         config: Config,
         env: Env,
         journal: Option<Arc<dyn Journal>>,

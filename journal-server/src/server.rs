@@ -68,7 +68,18 @@ fn unusable(error: impl Into<anyhow::Error>) -> Failure {
 impl Server {
     /// Opens the data directory, binds the sockets, and continues in the background: forms or joins a cluster, opens
     /// groups, serves.
-    pub async fn start(
+    ///
+    /// The future is boxed, because otherwise every program and test that awaits it compiles the whole node again.
+    pub fn start(
+        config: Config,
+        env: Env,
+        connector: Arc<dyn Connector>,
+        fatal_error: FatalError,
+    ) -> BoxFuture<'static, Result<Server, Failure>> {
+        Box::pin(Server::assemble(config, env, connector, fatal_error))
+    }
+
+    async fn assemble(
         config: Config,
         env: Env,
         connector: Arc<dyn Connector>,
