@@ -103,6 +103,11 @@ impl Adapter {
         self.pid().into_iter().flat_map(with_children).collect()
     }
 
+    /// Replaces the additional flags, from the next start on.
+    pub fn set_flags(&mut self, flags: Vec<String>) {
+        self.options.flags = flags;
+    }
+
     /// Starts the process. The adapter is not ready yet when this returns.
     pub fn start(&self) -> anyhow::Result<()> {
         let (client, metrics) = (self.endpoint(), self.metrics_endpoint());

@@ -1,10 +1,13 @@
 //! How checkpoints affect writers, and how much space they use on the journal's disks.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use journal_client::{Description, Journal, RemoteJournal};
+use anyhow::ensure;
+use futures::FutureExt;
+use journal_client::{Description, Journal, Registered, RemoteJournal};
 use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
@@ -20,43 +23,87 @@ const CLIENTS: usize = 256;
 /// Interval between two compactions. Kubernetes compacts every five minutes, but it writes much more slowly than this
 /// benchmark.
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
-/// Timeout for the next checkpoint to begin, or to finish.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// Interval at which the checkpoints and the disk are checked. An upload takes hundreds of times as long.
+const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 
+/// One load gives all figures: clients write as fast as they can, while checkpoints are written and the journal is
+/// trimmed.
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes, then puts while checkpoints are written"));
+    let minutes = plan.write_minutes;
+    print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes, then {minutes} minutes of puts"));
     let scene = Scene::adapters(plan, 1).await?;
     scene.fill(OBJECTS, OBJECT_BYTES).await?;
-    if plan.wants(&NAMES[..2]) {
-        writers(plan, &scene, table).await?;
+    let journal = scene.journal().await?;
+    let end = Instant::now() + Duration::from_secs(60 * minutes);
+    let (mut disk, mut phases) = (DiskUse::default(), Vec::new());
+    while Instant::now() < end {
+        let phase = phase(&scene, &journal, &mut disk, end).await?;
+        print_step(format!("{} a checkpoint: {phase}", if phase.is_upload { "during" } else { "without" }));
+        phases.push(phase);
     }
-    if plan.wants(&NAMES[2..]) {
-        disk(plan, &scene, table).await?;
-    }
+    table.push(disk.figure(minutes, &phases));
+    push_pairs(table, &phases)?;
     scene.stop().await
 }
 
-async fn writers(plan: &Plan, scene: &Scene, table: &mut Table) -> anyhow::Result<()> {
-    let journal = scene.journal().await?;
-    let (mut p99s, mut rates, mut notes) = (Vec::new(), Vec::new(), Vec::new());
-    let is_written = |journal: &Description| journal.checkpoints.iter().any(|it| it.registered.is_none());
-    load_until(scene, &journal, |now| !is_written(now)).await?;
-    for number in 1..=plan.pairs {
-        print_step(format!("puts before and during a checkpoint, {number} of {}", plan.pairs));
-        let before = load_until(scene, &journal, is_written).await?;
-        let during = load_until(scene, &journal, |now| !is_written(now)).await?;
-        p99s.push(during.all.p99_us as f64 / before.all.p99_us.max(1) as f64);
-        rates.push(during.per_second / before.per_second);
-        let side = |it: &Outcome| {
-            let (p99, longest) = (it.all.p99_us as f64 / 1e3, it.all.max_us as f64 / 1e3);
-            format!("{:.0}/s, p99 {p99:.1} ms, longest {longest:.0} ms in {:.0} s", it.per_second, it.seconds)
-        };
-        notes.push(format!("{} → {}", side(&before), side(&during)));
+/// The puts from the begin of an upload to its end, or between two uploads.
+struct Phase {
+    is_upload: bool,
+    puts: Outcome,
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Outcome { per_second, seconds, all, .. } = &self.puts;
+        let (p99, longest) = (all.p99_us as f64 / 1e3, all.max_us as f64 / 1e3);
+        write!(f, "{per_second:.0}/s, p99 {p99:.1} ms, longest {longest:.0} ms in {seconds:.0} s")
     }
-    let what = "a million objects of 1 KiB, 256 clients put 1 KiB: while a checkpoint is written, over the time since the last one";
-    for (name, figure, comparison, target, ratios) in
-        [(NAMES[0], "p99", Comparison::AtMost, 1.2, p99s), (NAMES[1], "puts/s", Comparison::AtLeast, 0.85, rates)]
-    {
+}
+
+/// Puts without a pause until an upload begins or ends, at most until `end`.
+async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: Instant) -> anyhow::Result<Phase> {
+    let uploads = |journal: &Description| journal.checkpoints.iter().any(|it| it.registered.is_none());
+    let is_upload = uploads(&journal.describe().await?);
+    let stop = Arc::new(AtomicBool::new(false));
+    let load = closed(Profile::Put, CLIENTS, OBJECTS, OBJECT_BYTES, (end - Instant::now()).as_secs() + 1);
+    let load = load::LoadPlan { warm_up: Duration::ZERO, stop: Some(stop.clone()), ..load };
+    let watch = async {
+        let mut compacted = Instant::now();
+        loop {
+            sleep(SAMPLE_EVERY).await;
+            let description = journal.describe().await?;
+            disk.sample(scene.journal_bytes().await?, &description);
+            if uploads(&description) != is_upload || Instant::now() >= end {
+                return anyhow::Ok(());
+            }
+            if compacted.elapsed() >= COMPACT_EVERY {
+                compact(&scene.endpoints()[0]).await?;
+                compacted = Instant::now();
+            }
+        }
+    };
+    // The load also ends when the journal cannot be asked.
+    let watch = watch.inspect(|_| stop.store(true, Ordering::Relaxed));
+    let (puts, watched) = tokio::join!(scene.load("puts", load), watch);
+    watched?;
+    Ok(Phase { is_upload, puts: puts? })
+}
+
+/// Compares each upload with the time before it. Leaves out the last phase, because the end of the load cut it short.
+fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
+    let whole = &phases[..phases.len().saturating_sub(1)];
+    let pairs: Vec<_> = whole.windows(2).filter(|pair| pair[1].is_upload).map(|pair| (&pair[0], &pair[1])).collect();
+    ensure!(!pairs.is_empty(), "no checkpoint was written from its begin to its end: raise --write-minutes");
+    let ratios = |of: fn(&Outcome) -> f64| -> Vec<f64> {
+        pairs.iter().map(|(before, during)| of(&during.puts) / of(&before.puts)).collect()
+    };
+    let notes: Vec<_> = pairs.iter().map(|(before, during)| format!("{before} → {during}")).collect();
+    let what = "a million objects of 1 KiB, 256 clients put 1 KiB: while a checkpoint is written, over the time since \
+                the last one";
+    for (name, figure, comparison, target, ratios) in [
+        (NAMES[0], "p99", Comparison::AtMost, 1.2, ratios(|puts| puts.all.p99_us as f64)),
+        (NAMES[1], "puts/s", Comparison::AtLeast, 0.85, ratios(|puts| puts.per_second)),
+    ] {
         table.push(Figure {
             name: name.into(),
             what: format!("{what}: {figure}").into(),
@@ -70,96 +117,57 @@ async fn writers(plan: &Plan, scene: &Scene, table: &mut Table) -> anyhow::Resul
     Ok(())
 }
 
-/// Sends puts continuously until `is_wanted` accepts the journal's description.
-async fn load_until(
-    scene: &Scene,
-    journal: &RemoteJournal,
-    is_wanted: impl Fn(&Description) -> bool,
-) -> anyhow::Result<Outcome> {
-    let stop = Arc::new(AtomicBool::new(false));
-    let load = closed(Profile::Put, CLIENTS, OBJECTS, OBJECT_BYTES, 0);
-    let load = load::LoadPlan { warm_up: Duration::ZERO, length: TIMEOUT, stop: Some(stop.clone()), ..load };
-    let wanted = async {
-        let mut compacted = Instant::now();
-        while !is_wanted(&journal.describe().await?) {
-            compact_if_due(scene, &mut compacted).await?;
-            sleep(Duration::from_millis(50)).await;
-        }
-        anyhow::Ok(())
-    };
-    // Stop the load even if querying the journal fails.
-    let watching = async {
-        let watched = wanted.await;
-        stop.store(true, Ordering::Relaxed);
-        watched
-    };
-    let (outcome, watched) = tokio::join!(scene.load("puts", load), watching);
-    watched?;
-    outcome
+/// The largest sizes that were seen on a node's disk, in bytes.
+#[derive(Default)]
+struct DiskUse {
+    journals: u64,
+    checkpoint: u64,
+    /// The entries after a checkpoint, at the time when the next one is registered.
+    interval: u64,
+    checkpoints: usize,
+    newest: Option<Registered>,
 }
 
-async fn compact_if_due(scene: &Scene, compacted: &mut Instant) -> anyhow::Result<()> {
-    if compacted.elapsed() >= COMPACT_EVERY {
-        compact(&scene.endpoints()[0]).await?;
-        *compacted = Instant::now();
-    }
-    Ok(())
-}
-
-/// Measures the journals' peak disk usage on a node while clients write as fast as they can.
-async fn disk(plan: &Plan, scene: &Scene, table: &mut Table) -> anyhow::Result<()> {
-    let minutes = plan.write_minutes;
-    print_step(format!("{minutes} minutes of puts as fast as possible"));
-    let journal = scene.journal().await?;
-    let load = closed(Profile::Put, CLIENTS, OBJECTS, OBJECT_BYTES, 60 * minutes);
-    let end = Instant::now() + load.length;
-    let watching = async {
-        let (mut used, mut checkpoint, mut interval) = (0, 0, 0);
-        let (mut number, mut newest) = (0, None);
-        // Bytes in the journal after the newest checkpoint, as of the last poll.
-        let mut tail_bytes = 0;
-        let mut compacted = Instant::now();
-        while Instant::now() < end {
-            used = used.max(scene.journal_bytes().await?);
-            let registered = journal.describe().await?.checkpoints.into_iter().rev().find_map(|it| it.registered);
-            if let Some(registered) = registered {
-                if newest.replace(registered.position) != Some(registered.position) {
-                    number += 1;
-                    interval = interval.max(tail_bytes);
-                }
-                (checkpoint, tail_bytes) = (checkpoint.max(registered.bytes), registered.tail_bytes);
+impl DiskUse {
+    fn sample(&mut self, journal_bytes: u64, journal: &Description) {
+        self.journals = self.journals.max(journal_bytes);
+        let Some(newest) = journal.checkpoints.iter().rev().find_map(|it| it.registered) else { return };
+        self.checkpoint = self.checkpoint.max(newest.bytes);
+        match self.newest.replace(newest) {
+            Some(before) if before.position == newest.position => {}
+            before => {
+                self.checkpoints += 1;
+                self.interval = self.interval.max(before.map_or(0, |it| it.tail_bytes));
             }
-            compact_if_due(scene, &mut compacted).await?;
-            sleep(Duration::from_secs(1)).await;
         }
-        anyhow::Ok((used, checkpoint, interval, number))
-    };
-    let (outcome, watched) = tokio::join!(scene.load("puts", load), watching);
-    let (outcome, (used, checkpoint, interval, number)) = (outcome?, watched?);
-    let bound = 3 * checkpoint + 2 * interval;
-    let gb = |bytes: u64| bytes as f64 / 1e9;
-    table.push(Figure {
-        name: NAMES[2].into(),
-        what: format!(
-            "{minutes} minutes of puts of 1 KiB by 256 clients to a million objects: most bytes on a node's disk, over \
-             three checkpoints and the entries of two intervals"
-        )
-        .into(),
-        unit: "x",
-        comparison: Comparison::AtMost,
-        target: 1.0,
-        value: Some(used as f64 / bound.max(1) as f64),
-        note: format!(
-            "{:.1} GB on disk of {:.1} GB written; {number} checkpoints of {:.2} GB, {:.1} GB between two; {:.0} puts/s, \
-             p99 {:.1} ms, the longest took {:.0} ms",
-            gb(used),
-            gb(outcome.answers * OBJECT_BYTES as u64),
-            gb(checkpoint),
-            gb(interval),
-            outcome.per_second,
-            outcome.all.p99_us as f64 / 1e3,
-            outcome.all.max_us as f64 / 1e3
-        ),
-    });
-    Ok(())
+    }
+
+    fn figure(&self, minutes: u64, phases: &[Phase]) -> Figure {
+        let gb = |bytes: u64| bytes as f64 / 1e9;
+        let puts: u64 = phases.iter().map(|phase| phase.puts.answers).sum();
+        let longest_us = phases.iter().map(|phase| phase.puts.all.max_us).max().unwrap_or(0);
+        Figure {
+            name: NAMES[2].into(),
+            what: format!(
+                "{minutes} minutes of puts of 1 KiB by 256 clients to a million objects: most bytes on a node's disk, \
+                 over three checkpoints and the entries of two intervals"
+            )
+            .into(),
+            unit: "x",
+            comparison: Comparison::AtMost,
+            target: 1.0,
+            value: Some(self.journals as f64 / (3 * self.checkpoint + 2 * self.interval).max(1) as f64),
+            note: format!(
+                "{:.1} GB on disk of {:.1} GB written; {} checkpoints of {:.2} GB, {:.1} GB between two; {} puts/s, \
+                 the longest took {:.0} ms",
+                gb(self.journals),
+                gb(puts * OBJECT_BYTES as u64),
+                self.checkpoints,
+                gb(self.checkpoint),
+                gb(self.interval),
+                puts / (60 * minutes).max(1),
+                longest_us as f64 / 1e3
+            ),
+        }
+    }
 }

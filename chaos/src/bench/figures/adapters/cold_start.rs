@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use journal_client::Journal;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
-use super::memory::compact;
 use super::scene::{Scene, closed};
 use crate::bench::load::{self, Profile};
 use local_cluster::procfs;
@@ -18,15 +17,17 @@ const OBJECT_BYTES: usize = 1024;
 const SIZES: [u64; 3] = [100_000, 1_000_000, 5_000_000];
 /// Minimum number of journal entries after the checkpoint.
 const TAIL: u64 = 100_000;
+/// Longest wait for the checkpoint. That of 5 million objects takes a few minutes.
+const UPLOAD_MAX: Duration = Duration::from_secs(1800);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut medians = Vec::new();
     let mut notes = Vec::new();
     for objects in SIZES {
-        print_step(format!("cold starts with {objects} objects of {OBJECT_BYTES} bytes"));
-        let scene = Scene::adapters(plan, 1).await?;
-        scene.fill(objects, OBJECT_BYTES).await?;
-        let tail = write_tail(&scene).await?;
+        print_step(format!("{objects} objects of {OBJECT_BYTES} bytes, a checkpoint, and {TAIL} entries"));
+        let mut scene = Scene::adapters(plan, 1).await?;
+        let (checkpoint_bytes, tail) = prepare(&mut scene, objects).await?;
+        print_step("cold starts");
         let mut times = Vec::new();
         let mut memory = 0;
         for _ in 0..plan.pairs {
@@ -37,7 +38,9 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         scene.stop().await?;
         let time = median(times.clone());
         let note = format!(
-            "{objects} objects and {tail} entries: {} s, {:.0} MB/s, at most {:.0} MB resident",
+            "{objects} objects in a checkpoint of {:.0} MB, and {tail} entries: {} s, {:.0} MB/s of objects, at most \
+             {:.0} MB resident",
+            checkpoint_bytes as f64 / 1e6,
             list(&times, 1),
             objects as f64 * OBJECT_BYTES as f64 / 1e6 / time,
             memory as f64 / 1e6
@@ -70,31 +73,32 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes until the newest checkpoint covers everything that was written before, and the journal has at least [`TAIL`]
-/// entries after it. Returns their number.
-async fn write_tail(scene: &Scene) -> anyhow::Result<u64> {
+/// Writes the objects, one checkpoint of them, and at least [`TAIL`] entries after it. Returns the bytes of the
+/// checkpoint and the number of these entries.
+///
+/// No other checkpoint is written, because the next one would wait three times as long as that upload took.
+async fn prepare(scene: &mut Scene, objects: u64) -> anyhow::Result<(u64, u64)> {
+    const NEVER: u64 = 1 << 50;
+    scene.checkpoint_after(NEVER).await?;
+    scene.fill(objects, OBJECT_BYTES).await?;
+    scene.checkpoint_after(1).await?;
     let journal = scene.journal().await?;
-    let filled = journal.check_tail().await?.tail;
-    loop {
-        let now = journal.describe().await?;
-        if now.checkpoints.iter().any(|it| it.registered.is_none()) {
-            // Wait for the unfinished checkpoint, because it is written faster without a load.
+    let registered = async {
+        loop {
+            if let Some(checkpoint) = journal.describe().await?.checkpoints.iter().find_map(|it| it.registered) {
+                return anyhow::Ok(checkpoint);
+            }
             sleep(Duration::from_millis(100)).await;
-            continue;
         }
-        let newest = now.checkpoints.iter().rev().find_map(|it| it.registered).map(|it| it.position);
-        let covered = newest.filter(|position| *position >= filled);
-        let tail = covered.map_or(0, |position| now.tail.0 - position.0 - 1);
+    };
+    let checkpoint = timeout(UPLOAD_MAX, registered).await.context("the adapter registered no checkpoint")??;
+    scene.checkpoint_after(NEVER).await?;
+    loop {
+        let tail = journal.check_tail().await?.tail.0 - checkpoint.position.0 - 1;
         if tail >= TAIL {
-            return Ok(tail);
+            return Ok((checkpoint.bytes, tail));
         }
-        // Write large values first, so that a checkpoint is due soon, then small values, so that no further checkpoint
-        // becomes due. Compact old versions, as Kubernetes does.
-        let (clients, value_bytes) = if covered.is_some() { (8, 64) } else { (32, 8 << 10) };
-        let load = closed(Profile::Put, clients, 100, value_bytes, 1);
+        let load = closed(Profile::Put, 8, 100, 64, 1);
         scene.load("tail", load::LoadPlan { warm_up: Duration::ZERO, ..load }).await?;
-        if covered.is_none() {
-            compact(&scene.endpoints()[0]).await?;
-        }
     }
 }

@@ -18,6 +18,8 @@ use local_cluster::{Adapter, AdapterOptions, Cluster, Options, place_in_memory};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const GRACE: Duration = Duration::from_secs(15);
 const COLD_START_MAX: Duration = Duration::from_secs(600);
+/// The same quota as for etcd's members.
+const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// The default name of the adapters' journal.
 const JOURNAL: &str = "kubernetes";
 
@@ -62,8 +64,7 @@ impl Scene {
                 client_port: cluster.adapter_port(number, 0),
                 journal: cluster.endpoints(),
                 program: None,
-                // The same quota as for etcd's members.
-                flags: vec!["--quota-backend-bytes=8589934592".into()],
+                flags: vec![QUOTA.into()],
             })?;
             adapter.start()?;
             adapter.wait_ready(TIMEOUT).await?;
@@ -170,6 +171,16 @@ impl Scene {
         let Scene::Adapters { cluster, .. } = self else { bail!("etcd has no journal") };
         let status = cluster.status(0).await?;
         Ok(status.disk.context("the node does not show its disk")?.journal_bytes)
+    }
+
+    /// Restarts the first adapter, so that it writes a checkpoint after this many bytes of entries.
+    pub async fn checkpoint_after(&mut self, tail_bytes: u64) -> anyhow::Result<()> {
+        let Scene::Adapters { adapters, .. } = self else { bail!("etcd has no checkpoints") };
+        let adapter = &mut adapters[0];
+        ensure!(!adapter.stop(GRACE).await, "{} did not stop", adapter.name());
+        adapter.set_flags(vec![QUOTA.into(), format!("--checkpoint-tail-bytes={tail_bytes}")]);
+        adapter.start()?;
+        adapter.wait_ready(COLD_START_MAX).await
     }
 
     /// Stops the first adapter and deletes its store. Returns the time from its start until it is ready.
