@@ -63,7 +63,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         // moment no other node may be fit to lead.
         let health = disk.health();
         gives_away &= health >= DiskHealth::Slow;
-        if gives_away && node.peer_disks.lock().should_lead(health) {
+        if gives_away && node.peer_disks.lock().should_transfer(health) {
             tracing::warn!(trouble = %Trouble::DISK_SLOW, "the disk is slow: giving leadership away");
             groups.hand_over(|id| node.peer_disks.lock().is_better(id, health)).await;
             gives_away = false;

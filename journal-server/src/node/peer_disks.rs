@@ -151,7 +151,7 @@ impl PeerDisks {
     /// Whether this node, whose disk is slow or worse, should transfer its leaderships to a node with a better disk.
     /// False while the other voters are no majority without this node, because then every entry must be written to this
     /// disk whichever node leads, and so must the vote for the next leader.
-    pub fn should_lead(&self, own: DiskHealth) -> bool {
+    pub fn should_transfer(&self, own: DiskHealth) -> bool {
         self.suffice_who(|node| self.counted(node).is_some())
             && self.voters.iter().any(|node| self.is_better(*node, own))
     }
@@ -228,7 +228,7 @@ mod tests {
             let trims = healthy.lack_checkpoint(CHECKPOINT, SpaceLevel::Ok).is_empty();
             (
                 healthy.can_spare_us(),
-                healthy.should_lead(DiskHealth::Failed),
+                healthy.should_transfer(DiskHealth::Failed),
                 trims,
                 one_low.admit(SpaceLevel::Ok, false),
             )
@@ -325,7 +325,7 @@ mod tests {
         ];
         for (report, leaves, hangs, slow) in table {
             let others = others(report);
-            let does = (others.can_spare_us(), others.should_lead(Failed), others.should_lead(Slow));
+            let does = (others.can_spare_us(), others.should_transfer(Failed), others.should_transfer(Slow));
             assert_eq!(does, (leaves, hangs, slow), "{report:?}");
         }
     }
