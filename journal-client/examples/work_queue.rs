@@ -38,7 +38,7 @@ async fn main() -> anyhow::Result<()> {
 async fn open(endpoints: &str) -> anyhow::Result<RemoteJournal> {
     let connector = Arc::new(TcpConnector::new(None, false)?);
     let cluster = Cluster::new(endpoints.split(','), connector, Settings::default())?;
-    // `Free`: every client that may append may trim.
+    // `Free`: a client with the right to trim may trim at any position.
     Ok(cluster.journal_or_create(&"jobs".parse()?, TrimPolicy::Free, 0).await?)
 }
 

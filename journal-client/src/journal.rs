@@ -48,8 +48,8 @@ impl Entry {
 ///   lower.
 /// - **Readable entries are `[start, tail)`.** An append moves `tail`, a trim moves `start`; neither
 ///   ever goes back. Not every position holds an entry.
-/// - The implementation never sends an entry twice, except one that a leader rejected before reading it,
-///   because leadership was moving to another node.
+/// - The implementation sends an entry again only after a node has rejected it for certain, for example because the
+///   leadership was moving to another node.
 #[async_trait]
 pub trait Journal: Send + Sync + 'static {
     /// Appends one entry, over a stream that all callers share. Concurrent calls have no order among themselves.

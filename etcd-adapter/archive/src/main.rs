@@ -111,7 +111,7 @@ struct Run {
     /// Time between two archived checkpoints: a restore replays what was written since the last one
     #[arg(long, value_name = "TIME", default_value = "6h", value_parser = humantime::parse_duration)]
     checkpoint_every: Duration,
-    /// Delete what only older moments need [default: keep everything]
+    /// Keep the moments of this period, and delete the data that only older moments need [default: keep everything]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     keep: Option<Duration>,
     /// Time between two trial restores, which compare the result with what the adapters reported. The first one follows
@@ -141,7 +141,7 @@ struct Source {
 
 #[derive(Args)]
 struct Work {
-    /// Has room for a copy of the data, which is deleted [default: that of the system]
+    /// Directory for a temporary copy of the data [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
 }

@@ -140,7 +140,8 @@ service! {
             let AuthUserAddRequest { name, password, options, .. } = request.into_inner();
             // Check the permission first, because hashing the password is expensive.
             self.0.check_root(&client).await?;
-            let password = if options.is_some_and(|options| options.no_password) { None } else { Some(self.0.passwords.hash(password).await?) };
+            let has_password = !options.is_some_and(|options| options.no_password);
+            let password = if has_password { Some(self.0.passwords.hash(password).await?) } else { None };
             self.change(&client, AuthCommand::UserAdd { name, password }).await?;
             Ok(Response::new(AuthUserAddResponse { header: self.header() }))
         }

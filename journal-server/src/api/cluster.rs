@@ -174,7 +174,7 @@ impl ClusterService {
         let members = context.groups.system().status().nodes;
         let Some(Member { name, address }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
         let back = format!("`journal members replace {} {address}`", NodeId(node));
-        let why = format!("{name} would go as well, whose place it was to take: {back} gives that back");
+        let why = format!("this would also remove {name}, which the node was to replace: to keep {name}, use {back}");
         Err(Refusal::new(Reason::Invalid, why))
     }
 

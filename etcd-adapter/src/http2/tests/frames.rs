@@ -331,7 +331,7 @@ async fn settings_leave_out_a_limit_of_streams_that_there_is_not() {
 /// A client that sends calls and reads nothing gets no more responses than fit into the output buffer, and all of them
 /// once it reads.
 #[tokio::test]
-async fn a_client_that_does_not_read_is_disconnected() {
+async fn a_client_that_does_not_read_gets_backpressure() {
     const CALLS: u32 = 20_000;
     let mut client = Client::with(&[(4, (1 << 31) - 1)], CALLS).await;
     frame::write_window_update(0, 1 << 30, &mut client.out);
@@ -357,7 +357,7 @@ async fn a_client_that_does_not_read_is_disconnected() {
 }
 
 #[tokio::test]
-async fn a_client_that_pings_without_reading_is_disconnected() {
+async fn a_client_that_pings_without_reading_gets_backpressure() {
     let mut client = Client::new().await;
     frame::write_ping(0, *b"12345678", &mut client.out);
     let pings = client.out.repeat(1000);

@@ -39,7 +39,7 @@ fn version(at: LogId) -> Version {
 }
 
 /// Writes the log of the checked-in files with the current code. One segment is sealed and one is open. Together they
-/// have every kind of frame except the kind that only a repair writes.
+/// have every kind of frame.
 fn written() -> Machine {
     let mut machine = Machine::new(&mut SmallRng::seed_from_u64(1), honest);
     let (segment_bytes, frame_bytes, index_step_bytes) = (32 << 10, 4096, 1024);
