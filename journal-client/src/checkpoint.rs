@@ -34,13 +34,13 @@ pub struct Registered {
     pub end: Position,
     pub bytes: u64,
     pub hash: ContentHash,
-    /// When it was registered, in milliseconds since 1970, by the clock of a node. The caller's value is not used.
+    /// When it was registered, in milliseconds since 1970, by the clock of a node. Registering ignores this field.
     pub registered_ms: u64,
-    /// Bytes in the journal after the checkpoint, as counted by the node that answered. The caller's value is not used.
+    /// Bytes in the journal after the checkpoint, as counted by the node that answered. Registering ignores this field.
     pub tail_bytes: u64,
 }
 
-/// A hash of everything that a checkpoint holds. Programs with the same state compute the same hash.
+/// A hash of a checkpoint's content, as its writer defines it. Programs with the same state compute the same hash.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct ContentHash(pub u128);
 

@@ -54,7 +54,7 @@ struct State {
     rng: StdRng,
     starts: u32,
     running: Option<Arc<Server>>,
-    /// How the process ends once its machine has stopped in the middle of a disk operation.
+    /// How to end the process when the simulated disk stops in the middle of an operation. Set by `stop_within`.
     stopping: Option<End>,
     /// Whether the supervisor starts the server again after it ended.
     wanted: bool,

@@ -1,4 +1,4 @@
-//! The duration of a list that must show a write that was just acknowledged.
+//! Measures how long a consistent list takes right after a write, which it must include.
 
 use std::time::Duration;
 

@@ -62,7 +62,7 @@ impl LogLimit {
     }
 }
 
-/// The first key that a command names, if it names any.
+/// A key that represents the command in the log of slow requests. It may be empty.
 pub fn key(command: &Command) -> Bytes {
     let of_op = |op: &Op| match op {
         Op::Range(range) => range.key.clone(),

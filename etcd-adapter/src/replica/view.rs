@@ -300,8 +300,8 @@ impl View {
             self.expect_next_page(request, revision, &selection);
             Ok(Page { revision: published, kvs, more: selection.more, count: selection.count })
         };
-        // A compaction during the read does not matter until the versions are deleted, which is much later. Otherwise, a
-        // client that compacts all the time would keep every long read from ending.
+        // A compaction during the read does not matter until the versions are deleted, which is much later. Otherwise,
+        // a client that compacts all the time would keep every long read from ending.
         match self.in_time(At::end_of(revision), page.await) {
             Err(ReadError::Late) => Err(Refusal::Compacted.into()),
             page => page,

@@ -1,10 +1,10 @@
-//! Checkpoints in the catalogue: which ones a journal has, which of them are kept, and how far they allow the journal to
-//! be trimmed.
+//! Checkpoints in the catalogue: which ones a journal has, which of them are kept, and how far they allow the journal
+//! to be trimmed.
 //!
 //! A checkpoint is a journal of its own, a child of the journal that it belongs to. So replication, repair and changes
-//! of members cover it like any other journal, and deleting it frees its disk space at once. The catalogue alone decides
-//! which checkpoints exist. Beginning one is a compare-and-set: of two writers one wins, and the other one finds that its
-//! journal is gone (fencing). No client can trim or delete a checkpoint.
+//! of members cover it like any other journal, and deleting it frees its disk space at once. The catalogue alone
+//! decides which checkpoints exist. Beginning one is a compare-and-set: of two writers one wins, and the other one
+//! finds that its journal is gone (fencing). No client can trim or delete a checkpoint.
 //!
 //! The two newest registered ones are kept. A reader that begins with the older one and replays the journal compares
 //! its state with the newer checkpoint when it passes that position, which verifies the newer one. So the journal is

@@ -1,5 +1,5 @@
-//! Logs when an alarm is raised or ends, once, with the name of its member. Both happen in the journal, so every adapter
-//! logs them, whichever adapter or operator caused them.
+//! Logs when an alarm is raised or ends, once, with the name of its member. Both happen in the journal, so every
+//! adapter logs them, whichever adapter or operator caused them.
 
 use std::collections::BTreeSet;
 

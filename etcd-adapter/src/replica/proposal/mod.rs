@@ -117,8 +117,8 @@ struct Inbox {
 }
 
 impl Proposer {
-    /// Proposes a command, and waits until this adapter has applied it, for at most the request timeout. `caller` is the
-    /// client that sent it, or `None` for a command of the adapter's own.
+    /// Proposes a command, and waits until this adapter has applied it, for at most the request timeout. `caller` is
+    /// the client that sent it, or `None` for a command of the adapter's own.
     pub async fn propose(&self, command: Command, caller: Option<Caller>) -> ProposeResult {
         self.ask(command, caller, Waiter::WaitsUntil).await
     }

@@ -92,8 +92,8 @@ enum Break {
 }
 
 impl Proposals {
-    /// `current` is the producer that the store has for this name. `status_report` makes a status report, and `nonce` draws a
-    /// random number.
+    /// `current` is the producer that the store has for this name. `status_report` makes a status report, and `nonce`
+    /// draws a random number.
     pub fn new(
         journal: Arc<dyn Journal>,
         description: SelfDescription,

@@ -2,9 +2,9 @@
 //!
 //! The applier publishes each batch to the [`Hub`], which queues every event for the sessions whose watchers want it.
 //! The queue of each session is bounded, and so is the memory of all queues (backpressure). A watcher whose session
-//! does not keep up falls behind, and so does one that begins in the past. The catch-up reader ([`CatchUpReader`]) reads what
-//! they miss, for all of them together. No slow client holds up apply. A revision with very many changes is not queued
-//! at all: every watcher of its keys falls behind.
+//! does not keep up falls behind, and so does one that begins in the past. The catch-up reader ([`CatchUpReader`])
+//! reads what they miss, for all of them together. No slow client holds up apply. A revision with very many changes is
+//! not queued at all: every watcher of its keys falls behind.
 //!
 //! These must never happen: a watch gets an event twice or not at all, a revision is split over two responses, progress
 //! is reported before the events that it covers, or progress goes back.

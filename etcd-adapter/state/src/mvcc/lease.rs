@@ -10,8 +10,8 @@ use super::ids;
 use super::state::State;
 use super::types::{Answer, Refusal};
 
-/// The id of a new lease: the requested id if it is free. For id 0, a positive id derived from the place of the
-/// command.
+/// Returns the requested id of a new lease, if it is free. If the requested id is 0, derives a positive id from the
+/// entry's position and the command's index in that entry.
 pub(super) fn choose_id(state: &State, id: i64, position: Position, index: usize) -> Result<i64, Refusal> {
     if id != 0 {
         return if state.leases.contains_key(&id) { Err(Refusal::LeaseExists) } else { Ok(id) };

@@ -140,8 +140,8 @@ impl SpareSegments {
         spare.file.sync()
     }
 
-    /// Refuses to write `bytes` into a new file unless `kept` bytes stay free. The writer can work without a spare, and a
-    /// repair can wait, but a vote that cannot be written is fatal for the log.
+    /// Refuses to write `bytes` into a new file unless `kept` bytes stay free. The writer can work without a spare, and
+    /// a repair can wait, but a vote that cannot be written is fatal for the log.
     pub(crate) fn leave_room(&self, bytes: u64, kept: u64) -> io::Result<()> {
         match self.fs.space(&self.dir) {
             Ok(space) if space.free_bytes < bytes + kept => Err(ErrorKind::StorageFull.into()),

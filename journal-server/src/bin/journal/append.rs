@@ -44,8 +44,8 @@ pub struct Args {
     /// Seconds to keep retrying while there is no leader or no disk space [default: 10, or without end with --resend]
     #[arg(long, value_name = "SECONDS")]
     retry_for: Option<u64>,
-    /// Send entries again whose outcome is unknown, so that each is in the journal at least once. Each begins with an id and
-    /// a tab, by which readers can drop repetitions
+    /// Send entries again whose outcome is unknown, so that each is in the journal at least once. Each begins with an
+    /// id and a tab, by which readers can drop repetitions
     #[arg(long)]
     resend: bool,
 }
