@@ -11,6 +11,7 @@
 //! | bad last frame, nothing after it | torn | cut; its entries come back from peers |
 //! | bad last frame, an idle mark or a clean stop after it | damaged | hole |
 //! | the last block of entries is lost, after a long idle time or a clean stop | damaged | hole |
+//! | bad frames, and a later segment truncates some of them | damaged | hole up to the truncation |
 //! | bad last write batch, but its purge mark has allowed the deletion of segments | damaged | skipped, or a hole |
 //! | a hint to an entry that is not in the log | lost in the crash | dropped, never clamped |
 //! | the log ends before the last acknowledged entry | lost data | the leader fences the node (`raft/network.rs`) |
@@ -321,6 +322,30 @@ fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
         }
         case.must_wait_for(2, 2);
     }
+}
+
+/// Only the Truncate frame has the chain checksum that proves what remains of the hole. The footer of its segment does
+/// not.
+#[test]
+fn a_hole_that_a_later_segment_truncates_is_repaired() {
+    let mut case = case(32 << 10);
+    let fill_segment = |case: &mut Case| {
+        let (path, _) = case.end();
+        while case.end().0 == path {
+            case.append(1);
+        }
+    };
+    let lost = [case.append(3), case.append(1)];
+    fill_segment(&mut case);
+    case.machine.ask(Act::Truncate(Some(LogId::new(1, 2))));
+    fill_segment(&mut case);
+    case.power_cut();
+    lost.iter().for_each(|frame| case.flip(frame));
+    // Without its footer, the start reads the frames of the first segment.
+    let (path, _) = &lost[0];
+    let trailer = case.machine.disk.durable_bytes(path).unwrap().len() as u64 - 64;
+    case.flip(&(path.clone(), trailer));
+    case.must_wait_for(2, 2);
 }
 
 #[test]

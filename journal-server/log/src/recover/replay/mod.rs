@@ -251,6 +251,11 @@ impl Replay {
         if seal.offset > next.previous_end {
             return Ok(false);
         }
+        // A truncation may shorten a hole. Only its frame has the id and the chain checksum at the new end of the hole,
+        // and the hole cannot be repaired without them.
+        if seal.truncations > 0 && !self.open_holes.is_empty() {
+            return Ok(false);
+        }
         // If this is the oldest segment, its first frame states where the log begins.
         let Some((state, versions)) = self.first_state(begun)? else { return Ok(false) };
         if state.last != self.registers.outline.last() || state.chain != self.registers.chain {
@@ -278,9 +283,6 @@ impl Replay {
         self.registers.chain = seal.chain;
         self.registers.outline.settle(seal.last, seal.purged);
         self.take_registers(&seal);
-        if seal.truncations > 0 {
-            self.cut_holes(seal.truncated_low, None, None);
-        }
         self.end_segment(begun, seal.end(), true);
         self.tail = None;
         Ok(true)
