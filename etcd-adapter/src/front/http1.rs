@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
+use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use proto::Trouble;
@@ -30,17 +31,25 @@ use crate::memory::answers::{PAYER, Payer};
 const HEADERS_MAX: Duration = Duration::from_secs(300);
 /// Limit on the headers of a request, and on buffered output, in bytes. Some clients send 80 KiB of metadata.
 const BUFFER_BYTES: usize = 128 << 10;
+/// Most bytes of a request that are skipped after its handler has stopped reading, as in etcd, and the timeout for them.
+/// Beyond either limit the connection is closed.
+const SKIP_BYTES_MAX: usize = 256 << 10;
+const SKIP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a connection until the client closes it. Once `leaving` is cancelled, the connection closes after the current
 /// request.
-pub async fn serve<I, F>(io: I, leaving: &CancellationToken, respond: impl Fn(Request<Incoming>) -> F) -> io::Result<()>
+pub async fn serve<I, F>(
+    io: I,
+    leaving: &CancellationToken,
+    respond: impl Fn(Request<RequestBody>) -> F,
+) -> io::Result<()>
 where
     I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     F: Future<Output = Response<Body>>,
 {
     let overdue = CancellationToken::new();
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
-        let (responding, overdue) = (respond(request), overdue.clone());
+        let (responding, overdue) = (respond(request.map(|body| RequestBody(Some(body)))), overdue.clone());
         async { Ok::<_, Infallible>(SentBody::response(responding.await, overdue)) }
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
@@ -74,6 +83,40 @@ where
         }
     };
     PAYER.scope(Payer::default(), serving).await
+}
+
+/// The body of a request; `None` after its end. If it is dropped earlier, the rest is read and skipped. Otherwise hyper
+/// would close the connection without announcing that in the response, and the client's next request would fail.
+pub struct RequestBody(Option<Incoming>);
+
+impl http_body::Body for RequestBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let Some(body) = &mut self.0 else { return Poll::Ready(None) };
+        let frame = ready!(Pin::new(body).poll_frame(context));
+        if !matches!(frame, Some(Ok(_))) {
+            self.0 = None;
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.as_ref().is_none_or(Incoming::is_end_stream)
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        if let Some(body) = self.0.take().filter(|body| !http_body::Body::is_end_stream(body))
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let mut rest = Limited::new(body, SKIP_BYTES_MAX);
+            let skip = async move { while let Some(Ok(_)) = rest.frame().await {} };
+            runtime.spawn(tokio::time::timeout(SKIP_TIMEOUT, skip));
+        }
+    }
 }
 
 /// The body of a response. It reports to the memory budget how many bytes were sent.

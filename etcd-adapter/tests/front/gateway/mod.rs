@@ -17,6 +17,24 @@ use tokio::time::timeout;
 use crate::world::{World, bytes};
 use client::Client;
 
+/// The response is sent before the last chunk of the request has arrived.
+#[tokio::test]
+async fn gw_3_a_connection_outlives_a_request_that_is_refused_early() {
+    let world = World::new().await;
+    let mut socket = TcpStream::connect(&world.adapter.addresses[0]).await.unwrap();
+    for path in ["/v3/kv/range", "/v3/unknown", "/v3/kv/range"] {
+        let head = format!("POST {path} HTTP/1.1\r\nHost: adapter\r\nTransfer-Encoding: chunked\r\n\r\n");
+        socket.write_all(format!("{head}2\r\n[]\r\n").as_bytes()).await.unwrap();
+        let mut response = Vec::new();
+        while !response.contains(&b'}') {
+            let read = timeout(Duration::from_secs(10), socket.read_buf(&mut response)).await.unwrap();
+            assert!(read.is_ok_and(|bytes| bytes > 0), "the connection was closed before {path}");
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        socket.write_all(b"0\r\n\r\n").await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn gw_4_a_watch_gets_one_line_per_response() {
     let mut world = World::new().await;
