@@ -93,8 +93,8 @@ mod tests {
     async fn an_emptied_rule_file_denies_all() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rules.toml");
-        let everybody = "[[rule]]\nwho = [\"*\"]\nmay = [\"read\"]\njournals = [\"*\"]";
-        let rules = Rules::parse(&path, everybody, None).unwrap();
+        let read_for_all = "[[rule]]\nwho = [\"*\"]\nmay = [\"read\"]\njournals = [\"*\"]";
+        let rules = Rules::parse(&path, read_for_all, None).unwrap();
         std::fs::write(&path, "").unwrap();
         let denied = async {
             while rules.decide(&Caller::Anonymous, Action::Read, "a").is_ok() {
