@@ -17,17 +17,18 @@ use tonic_prost::ProstEncoder;
 
 use crate::etcd::TxnRequest;
 
-/// Most fields that a message may have at its outermost level. An official client never sends more entries than this in
-/// one message, because each entry counts for at least [`crate::ENTRY_OVERHEAD_BYTES`].
+/// Maximum number of fields that a message may have at its outermost level. An official client never sends more entries
+/// than this in one message, because each entry counts for at least [`crate::ENTRY_OVERHEAD_BYTES`].
 pub const FIELDS_MAX: usize = 1 << 16;
 
-/// Bytes of unknown fields that are always allowed, even in a message with fewer bytes of known fields. This leaves
-/// space for fields of later releases, because a refused message ends its stream. Such a short message pins no buffer
-/// in journal-server, which copies the payloads out of messages with few payload bytes.
+/// Bytes of unknown fields that are always allowed, even in a message with fewer bytes of known fields. The allowance
+/// lets later releases add fields; without it their messages would be refused, which ends the stream. It does not let a
+/// message pin a buffer, because journal-server copies the payloads out of messages with few payload bytes.
 const UNKNOWN_BYTES_MIN: usize = 8 << 10;
 
-/// Most comparisons and operations in a Txn, including nested Txns, regardless of `--max-txn-ops`. An empty operation
-/// takes two bytes on the wire and about 150 once it is decoded, so this limits a decoded request to about 15 MB.
+/// Maximum number of comparisons and operations in a Txn, including nested Txns, regardless of `--max-txn-ops`. An
+/// empty operation takes two bytes on the wire and about 150 once it is decoded, so this limits a decoded request to
+/// about 15 MB.
 pub const TXN_OPERATIONS_MAX: usize = 100_000;
 /// Levels of nested Txns that are counted. prost refuses messages that are nested deeper.
 const TXN_DEPTH_MAX: usize = 100;
@@ -70,12 +71,12 @@ impl<U: Message + Default> Decoder for BoundedDecoder<U> {
 fn decode<U: Message + Default>(mut buffer: impl Buf) -> Result<U, Status> {
     let length = buffer.remaining();
     if fields(buffer.chunk()).nth(FIELDS_MAX).is_some() {
-        return Err(Status::invalid_argument(format!("a message may have {FIELDS_MAX} fields, and this one has more")));
+        return Err(Status::invalid_argument(format!("the message has more than {FIELDS_MAX} fields")));
     }
     let message = U::decode(&mut buffer).map_err(|error| Status::internal(error.to_string()))?;
     let known_bytes = message.encoded_len();
     if length > known_bytes + known_bytes.max(UNKNOWN_BYTES_MIN) {
-        let why = format!("of the {length} bytes of this message only {known_bytes} are known here");
+        let why = format!("too many unknown fields: only {known_bytes} of the message's {length} bytes are known");
         return Err(Status::invalid_argument(why));
     }
     Ok(message)
@@ -189,7 +190,7 @@ mod tests {
         assert!(decode_etcd::<TxnRequest>(&largest.encode_to_vec()[..]).unwrap() == largest);
         let refused = decode_etcd::<TxnRequest>(&nested(TXN_OPERATIONS_MAX - 1).encode_to_vec()[..]).map(drop);
         assert!(refused.unwrap_err().message().contains("too many operations"));
-        assert!(size_of::<RequestOp>().max(size_of::<Compare>()) <= 160, "the limit permits more memory than it says");
+        assert!(size_of::<RequestOp>().max(size_of::<Compare>()) <= 160, "update the doc of TXN_OPERATIONS_MAX");
     }
 
     #[test]
@@ -201,9 +202,9 @@ mod tests {
             bytes.resize(bytes.len() + length, 0);
         };
         unknown(&mut bytes, 4 << 10);
-        decode::<AppendRequest>(&bytes[..]).expect("a later release may say more");
+        decode::<AppendRequest>(&bytes[..]).expect("a later release may add small fields");
         unknown(&mut bytes, 4 << 20);
         let refused = decode::<AppendRequest>(&bytes[..]).unwrap_err();
-        assert!(refused.message().contains("known here"), "{refused}");
+        assert!(refused.message().contains("unknown fields"), "{refused}");
     }
 }

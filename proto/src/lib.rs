@@ -19,11 +19,11 @@ pub const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// The metadata key for the id of the cluster that a call is meant for.
 pub const CLUSTER_METADATA: &str = "journal-cluster";
 
-/// Between journal nodes.
+/// The protocol between journal nodes.
 pub use generated::journal::peer::v1 as peer;
 /// Control entries, and the replicated state as it is stored on disk.
 pub use generated::journal::state::v1 as state;
-/// For clients and operators.
+/// The journal's API for clients and operators.
 pub use generated::journal::v1 as journal;
 
 /// The standard gRPC health service.

@@ -1,5 +1,5 @@
-//! The short names of troubles. Logs, health pages, `journal status`, metrics and alerts use them, and
-//! `docs/operations/troubles.md` explains what each one means and what to do.
+//! The short names of troubles (conditions that need an operator). Logs, health pages, `journal status`, metrics and
+//! alerts use them, and `docs/operations/troubles.md` explains what each one means and what to do.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ macro_rules! troubles {
 }
 
 troubles! {
-    // Of the cluster.
+    // Troubles of the cluster.
     NODE_DOWN = "node-down",
     NO_MAJORITY = "no-majority",
     NO_LEADER = "no-leader",
@@ -32,7 +32,7 @@ troubles! {
     TRIM_WAITS = "trim-waits",
     NO_ADAPTER = "no-adapter",
     SEVERAL_CLUSTERS = "several-clusters",
-    // Of a node.
+    // Troubles of a node.
     DISK_FILLING = "disk-filling",
     DISK_LOW = "disk-low",
     DISK_SLOW = "disk-slow",
@@ -43,13 +43,13 @@ troubles! {
     NODE_FENCED = "node-fenced",
     NODE_REMOVED = "node-removed",
     NO_CLUSTER = "no-cluster",
-    // Of a node or an adapter.
+    // Troubles of a node or an adapter.
     STARTING = "starting",
     STOPPING = "stopping",
     CERTIFICATE_EXPIRES = "certificate-expires",
     RELOAD_FAILED = "reload-failed",
     UPGRADE_NEEDED = "upgrade-needed",
-    // Of an adapter.
+    // Troubles of an adapter.
     ADAPTER_DOWN = "adapter-down",
     FAILED_OVER = "failed-over",
     NO_JOURNAL = "no-journal",
