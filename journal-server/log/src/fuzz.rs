@@ -1,5 +1,5 @@
-//! Entry points for fuzzing the on-disk format: arbitrary bytes serve as a log's segments. Not used by the node;
-//! `chaos/fuzz/` and `tests/fuzz/` call it.
+//! Entry points for fuzzing the on-disk format: arbitrary bytes serve as a log's segments. A node does not use this
+//! module; `chaos/fuzz/` and `tests/fuzz/` call it.
 //!
 //! Opening, reading, verifying and dumping must terminate without a panic on any input. A log that opens once must
 //! reopen with the same state.
@@ -24,8 +24,8 @@ const IDS: Ids = Ids { cluster: 5, node: 6, group: 7 };
 /// Bytes of one segment in an input.
 const SEGMENT_BYTES: usize = 32 << 10;
 const SEGMENTS_MAX: usize = 4;
-/// The offset at which a single frame is assumed to lie. It is large, so that the earlier offsets that the frame refers
-/// to are valid.
+/// The offset at which a single frame is assumed to lie. It is large, because a header is valid only if the offsets
+/// that it refers to lie before it.
 const OFFSET: u64 = 1 << 30;
 /// A flag in the first byte of an input: recompute all checksums, so that the fuzzer also reaches the code after the
 /// checksum checks.
@@ -41,7 +41,7 @@ pub fn formats(data: &[u8]) -> &'static str {
     if let Some(header) = &header {
         let mut again = vec![0; FRAME_HEADER_BYTES];
         header.encode(&IDS, &mut again);
-        assert_eq!(FrameHeader::decode(&again, &IDS, 1, OFFSET).as_ref(), Some(header), "it reads back as another");
+        assert_eq!(FrameHeader::decode(&again, &IDS, 1, OFFSET).as_ref(), Some(header), "the header changed in a round trip");
         let payload = &bytes[FRAME_HEADER_BYTES..];
         if header.kind == FrameKind::Entries {
             let _ = decode_table(header, payload);
@@ -54,7 +54,7 @@ pub fn formats(data: &[u8]) -> &'static str {
     if let Some(index) = SealIndex::decode(data) {
         let mut again = Vec::new();
         index.encode(&mut again);
-        assert!(again == data, "an index reads back as another");
+        assert!(again == data, "the index changed in a round trip");
     }
     let _ = decode_versions(&data.to_vec().into());
     if header.is_some() { "a header" } else { "no header" }
@@ -66,7 +66,7 @@ pub fn log(data: &[u8]) -> &'static str {
     let disk = FaultDisk::new(1);
     let fs = disk.mount();
     let dir = Path::new(DIR);
-    fs.create_dir(dir).expect("an honest disk makes directories");
+    fs.create_dir(dir).expect("no fault is injected");
     for (number, bytes) in (1..).zip(data.chunks(SEGMENT_BYTES).take(SEGMENTS_MAX)) {
         let mut bytes = bytes.to_vec();
         bytes.resize(SEGMENT_BYTES, 0);
@@ -75,12 +75,12 @@ pub fn log(data: &[u8]) -> &'static str {
         }
         put(fs.as_ref(), &dir.join(file_name(number)), &bytes);
     }
-    fs.sync_dir(dir).expect("an honest disk syncs");
+    fs.sync_dir(dir).expect("no fault is injected");
 
-    let verdict = verify::verify(fs.as_ref(), dir, IDS, Arc::new(|_| {})).expect("an honest disk reads");
-    for path in dump::segments(fs.as_ref(), dir).expect("an honest disk lists") {
+    let verdict = verify::verify(fs.as_ref(), dir, IDS, Arc::new(|_| {})).expect("no fault is injected");
+    for path in dump::segments(fs.as_ref(), dir).expect("no fault is injected") {
         let dumped = dump::dump(fs.as_ref(), &path, |_| Ok(()), |_| Ok(()));
-        dumped.expect("an honest disk reads");
+        dumped.expect("no fault is injected");
     }
     match open(fs.clone(), dir, IDS, options()) {
         Ok(Opened::Ready { log, mut writer, .. }) => {
@@ -89,9 +89,9 @@ pub fn log(data: &[u8]) -> &'static str {
             close(&log, &mut writer);
             drop((log, writer));
             match open(fs, dir, IDS, options()) {
-                Ok(Opened::Ready { log, .. }) => assert_eq!(picture(&log), before, "it opens as another log"),
-                Ok(Opened::Damaged(damaged)) => panic!("it opened, and is damaged now: {:?}", damaged.holes()),
-                Err(error) => panic!("it opened, and does not any more: {error}"),
+                Ok(Opened::Ready { log, .. }) => assert_eq!(picture(&log), before, "reopening changed the state"),
+                Ok(Opened::Damaged(damaged)) => panic!("the reopened log is damaged: {:?}", damaged.holes()),
+                Err(error) => panic!("the log does not reopen: {error}"),
             }
             if verdict.is_sound() { "opened" } else { "opened, not sound" }
         }
@@ -100,7 +100,7 @@ pub fn log(data: &[u8]) -> &'static str {
             "damaged"
         }
         Err(Error::Invalid { .. } | Error::Lost(_)) => "refused",
-        Err(error) => panic!("an honest disk fails: {error}"),
+        Err(error) => panic!("disk error although no fault is injected: {error}"),
     }
 }
 
@@ -114,7 +114,7 @@ pub fn logs() -> Vec<Vec<u8>> {
         }
         let mut bytes = vec![(lives & 1) as u8];
         for path in disk.files(Path::new(DIR)) {
-            let mut file = disk.durable_bytes(&path).expect("it was listed");
+            let mut file = disk.durable_bytes(&path).expect("a listed file exists");
             file.resize(SEGMENT_BYTES, 0);
             bytes.extend(file);
         }
@@ -144,9 +144,9 @@ fn options() -> Options {
 }
 
 fn put(fs: &dyn Fs, path: &Path, bytes: &[u8]) {
-    let file = fs.create(path).expect("an honest disk makes files");
-    file.write_all_at(&[IoSlice::new(bytes)], 0).expect("an honest disk writes");
-    file.sync().expect("an honest disk syncs");
+    let file = fs.create(path).expect("no fault is injected");
+    file.write_all_at(&[IoSlice::new(bytes)], 0).expect("no fault is injected");
+    file.sync().expect("no fault is injected");
 }
 
 type Picture = (Option<LogId>, Option<LogId>, Option<Vote>, Option<LogId>, Vec<Version>);
@@ -166,7 +166,7 @@ fn read_all(log: &Log) {
         match log.read_blocking(at, end, 4096) {
             Ok(entries) => {
                 let Some(last) = entries.last() else { break };
-                assert!(entries.iter().all(|entry| crc32fast::hash(&entry.body) == entry.crc), "unchecked");
+                assert!(entries.iter().all(|entry| crc32fast::hash(&entry.body) == entry.crc), "bad checksum");
                 assert!(entries.iter().zip(at..).all(|(entry, at)| entry.id.position == at), "not in order");
                 at = last.id.position + 1;
             }
@@ -193,8 +193,8 @@ fn close(log: &Log, writer: &mut Writer) {
 }
 
 fn live(fs: Arc<dyn Fs>, life: u64, entries: u64) {
-    let opened = open(fs, Path::new(DIR), IDS, options()).expect("an honest log opens");
-    let Opened::Ready { log, mut writer, .. } = opened else { unreachable!("an honest log is whole") };
+    let opened = open(fs, Path::new(DIR), IDS, options()).expect("an undamaged log opens");
+    let Opened::Ready { log, mut writer, .. } = opened else { unreachable!("nothing has damaged this log") };
     log.save_vote(Vote { term: life, node: 6, committed: true }, Box::new(|_| {}));
     let next = log.last().map_or(0, |last| last.position + 1);
     for position in next..next + entries {
@@ -212,7 +212,7 @@ fn live(fs: Arc<dyn Fs>, life: u64, entries: u64) {
             run(&mut writer);
         }
         if position > 0 && position % 18 == 0 {
-            log.purge(log.log_id_at(position - 9).expect("it was not purged before"));
+            log.purge(log.log_id_at(position - 9).expect("this position is not purged yet"));
         }
     }
     log.truncate_after(log.last().and_then(|last| log.log_id_at(last.position - 1)));
@@ -226,7 +226,7 @@ fn live(fs: Arc<dyn Fs>, life: u64, entries: u64) {
 
 /// Offsets at which frames seem to begin.
 fn frames_of(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
-    // One byte precedes the segments in an input.
+    // Start at 1, because the first byte of an input holds the flags.
     (1..bytes.len()).step_by(8).filter(|at| bytes.get(*at..at + 4) == Some(&FRAME_MAGIC.to_le_bytes()[..]))
 }
 

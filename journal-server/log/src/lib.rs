@@ -4,8 +4,8 @@
 //! [`open`] runs crash recovery and returns three things: the [`Log`], a handle that can be cloned freely; the
 //! [`Writer`], which one thread or task drives; the [`Keeper`], which preallocates and deletes files in the background.
 //!
-//! Imports go one way: `types`, `disk` ← `format` ← `shared` ← `write` ← `recover` ← `repair` ← `read` ← `log` ←
-//! `open`.
+//! Each module imports only from the modules to its left: `types`, `disk` ← `format` ← `shared` ← `write` ← `recover` ←
+//! `repair` ← `read` ← `log` ← `open`.
 
 pub mod disk;
 mod format;

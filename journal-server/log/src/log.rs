@@ -6,7 +6,7 @@
 //! recent entries), and all other entries through the index.
 //!
 //! The queue has no limit of its own, because admission control (backpressure) limits the bytes before entries reach
-//! Raft. Code that admits more must check [`Log::queued_bytes`] first.
+//! Raft. Admission must check [`Log::queued_bytes`] before it admits more entries.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,8 +24,8 @@ use crate::read;
 use crate::read::scrub::Scrubber;
 use crate::shared::{Item, Shared, State, failed_error};
 
-/// Most chain checksums from other nodes that a log remembers. A few are enough, because each node reports only the
-/// checksum at its own purge mark.
+/// Maximum number of chain checksums from other nodes that a log remembers. A few are enough, because each node reports
+/// only the checksum at its own purge mark.
 const REPORTED_CHAINS_MAX: usize = 8;
 
 /// A handle to the log of one journal on this node. Cheap to clone.
@@ -75,7 +75,7 @@ impl Log {
                 return;
             }
         };
-        done(Err(refused.expect("the other way out returned")));
+        done(Err(refused.expect("an accepted append has returned above")));
     }
 
     /// Stores the vote. `done` is called when the vote and all requests before it are durable.
@@ -147,9 +147,9 @@ impl Log {
         self.hint(|hints| hints.applied = Some(applied));
     }
 
-    /// A hint never overtakes earlier requests, because it may refer to their entries and versions. If a crash lost
-    /// those requests, recovery would drop the hint. The previous, valid hint would then be lost too, because recovery
-    /// uses only the last hint.
+    /// Queues a hint behind all earlier requests, because it may refer to their entries and versions. If the hint were
+    /// written first and a crash lost those requests, recovery would drop the hint. The previous, valid hint would then
+    /// be lost too, because recovery uses only the last hint.
     fn hint(&self, note: impl FnOnce(&mut Hints)) {
         let mut state = self.shared.state.lock();
         if state.queue.is_empty() {
@@ -229,12 +229,12 @@ impl Log {
         self.shared.state.lock().written
     }
 
-    /// The commit hint found at startup, if exactly that id was in the log or is its purge mark.
+    /// The commit hint found at startup. `None` unless its exact id was in the log or was the purge mark.
     pub fn recovered_commit(&self) -> Option<LogId> {
         self.shared.state.lock().recovered_commit
     }
 
-    /// The applied hint found at startup, if exactly that id was in the log or is its purge mark.
+    /// The applied hint found at startup. `None` unless its exact id was in the log or was the purge mark.
     pub fn recovered_applied(&self) -> Option<LogId> {
         self.shared.state.lock().recovered_applied
     }
@@ -297,15 +297,15 @@ impl Log {
     }
 
     /// Reads and verifies entries of `[from, to)`, up to `max_bytes`, but at least one entry if the range has any.
-    /// Stops early at the end of the log, and before a hole that does not begin at `from`.
+    /// Stops early at the end of the log or before a hole. If `from` itself is in a hole, returns [`Error::Damaged`].
     pub fn read_blocking(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<LogEntry>, Error> {
         read::read_blocking(&self.shared, from, to, max_bytes)
     }
 
     /// Offers entries from a peer to repair holes. They are accepted only if they are provably the lost entries: their
-    /// ids and the resulting chain checksum must match. A segment is rewritten when all its holes are complete and the
-    /// writer has moved on to another segment. Until then the offered entries are kept, and the next offer retries the
-    /// rewrite.
+    /// ids and the resulting chain checksum must match. A segment is rewritten when the entries of all its holes have
+    /// been offered and the writer has moved on to another segment. Until then the offered entries are kept, and the
+    /// next offer retries the rewrite.
     pub fn patch_blocking(&self, entries: &[LogEntry]) -> Result<(), Error> {
         super::repair::patch_blocking(&self.shared, entries)
     }
@@ -325,13 +325,13 @@ impl Log {
         self.shared.holes.lock().iter().map(|open_hole| open_hole.hole.clone()).collect()
     }
 
-    /// Segments with holes that are still open.
+    /// Number of segments with holes that are not repaired yet.
     pub fn damaged_segments(&self) -> u64 {
         let holes = self.shared.holes.lock();
         holes.iter().map(|open_hole| open_hole.hole.segment).collect::<BTreeSet<u64>>().len() as u64
     }
 
-    /// Holes repaired by this process, including those found at startup.
+    /// Number of holes repaired by this process, including those found at startup.
     pub fn repaired(&self) -> u64 {
         self.shared.repaired.load(Ordering::Relaxed)
     }
@@ -356,7 +356,7 @@ impl Log {
         self.shared.index.read().bytes_above(position)
     }
 
-    /// Bytes that were requested and are not synced yet.
+    /// Bytes of entries and versions that are queued or being written, and not synced yet.
     pub fn queued_bytes(&self) -> usize {
         self.shared.queued_bytes.load(Ordering::Relaxed)
     }
@@ -471,7 +471,7 @@ mod tests {
     use crate::{Ids, Kind, Opened, Options, Step};
 
     #[test]
-    fn the_bytes_above_a_position_are_those_of_its_later_entries() {
+    fn bytes_above_counts_the_entries_after_a_position() {
         const ENTRY_BYTES: u64 = 10_000;
         let ids = Ids { cluster: 1, node: 1, group: 1 };
         let options = Options { segment_bytes: 128 << 10, index_step_bytes: 16 << 10, ..Options::default() };

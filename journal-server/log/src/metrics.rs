@@ -19,7 +19,7 @@ pub(crate) struct Metrics {
     pub damaged_segments: Gauge,
     pub scrub_bytes: Counter,
     pub scrub_passes: Counter,
-    /// Completed share of the current pass.
+    /// Completed share of the scrubber's current pass, from 0 to 1.
     pub scrub_progress: Gauge,
     pub disk_bytes: Gauge,
 }

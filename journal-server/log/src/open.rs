@@ -65,8 +65,8 @@ fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Resu
         })
     };
     let mut continuation = Continuation::on(&place, &mut replay, unused, lookup, true);
-    // The State frame of the new incarnation makes recovery's removals permanent, and proves that all earlier frames
-    // were synced.
+    // The State frame of the new incarnation makes permanent whatever recovery has dropped, and proves that all earlier
+    // frames were synced.
     let begin_incarnation = |layout: &mut FrameLayout, ops: &mut DiskOps, opened: bool| {
         if opened { Ok(()) } else { layout.state(ops, SUB_INCARNATION) }
     };

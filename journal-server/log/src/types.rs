@@ -1,5 +1,5 @@
-//! The types of the storage engine: log ids, votes, entries, versions, holes, errors. Plain values; only the `format`
-//! module knows how they are encoded on disk.
+//! The types of the storage engine: log ids, votes, entries, versions, holes, errors. They are plain values; only the
+//! `format` module knows how they are encoded on disk.
 
 use std::fmt;
 use std::io;
@@ -80,9 +80,9 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// Time is stored in six bytes: enough for 8,900 years.
+    /// The latest time that fits into the six bytes on disk: about 8,900 years after 1970.
     pub const TIME_MS_MAX: u64 = (1 << 48) - 1;
-    /// The length of a name is stored in one byte.
+    /// Maximum length of a writer's name in bytes, because the length is stored in one byte.
     pub const WRITER_BYTES_MAX: usize = u8::MAX as usize;
 
     /// Creates a stamp that fits the format: clamps the time to `TIME_MS_MAX` and truncates the name to
@@ -103,8 +103,8 @@ impl Stamp {
     }
 }
 
-/// The distinct writers of some entries, so that each entry names its writer by a small number: 0 is no writer, and `n`
-/// is the name at `n - 1`.
+/// The distinct writers (client names) of a list of entries. Each entry refers to its writer by a small number: 0 means
+/// no writer, and `n` means the name at index `n - 1`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriterTable(Vec<Arc<str>>);
 
@@ -213,14 +213,15 @@ pub struct Options {
     pub preallocate: bool,
     /// Bytes of synced entries kept in memory for readers. Entries that are not synced are kept in any case.
     pub ring_bytes: usize,
-    /// A limit on the memory of such entries that several logs share.
+    /// A second limit on the entries kept in memory, shared by several logs.
     pub ring_budget: Arc<RingBudget>,
-    /// Most bytes that one sync covers (a single append may exceed it).
+    /// Maximum number of bytes that one sync covers (a single append may exceed it).
     pub batch_bytes: usize,
     pub batch_entries: usize,
-    /// Most bytes of entries in one frame (a single entry may exceed it).
+    /// Maximum number of bytes of entries in one frame (a single entry may exceed it).
     pub frame_bytes: usize,
-    /// How long the queue must have been empty before an idle mark is written.
+    /// How long the queue must have been empty before the writer adds an idle mark: a frame that proves that the last
+    /// write batch was synced.
     pub idle_mark: Duration,
     /// Distance in bytes between the frames that the sparse index points to.
     pub index_step_bytes: u64,
@@ -239,8 +240,9 @@ pub struct Options {
     pub name: Arc<str>,
 }
 
-/// A memory budget that several logs share for their recent entries. Each log keeps at most as many bytes as the budget
-/// has free, so busy logs get equal shares. Idle logs free their memory, so they do not reduce those shares.
+/// A memory budget that several logs share for their recent entries. Each log evicts entries until it holds no more
+/// bytes than are still free in the budget. With this rule, busy logs converge to equal shares. Idle logs free their
+/// memory, so they do not reduce those shares.
 #[derive(Debug)]
 pub struct RingBudget {
     bytes_max: usize,
@@ -312,7 +314,8 @@ impl Default for Options {
     }
 }
 
-/// The completion callback of a request, called once. The log may drop it uncalled only if the request documents that.
+/// The completion callback of a request, called once. The log drops it without a call only where the request's
+/// documentation says so (see [`crate::Log::append`]).
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Positions that were synced on this node and cannot be read any more.
@@ -353,7 +356,7 @@ pub enum Error {
     #[error("{}: {why}", path.display())]
     Invalid { path: PathBuf, why: String },
     /// Segments that must exist are missing at this path, so entries and votes of this node are lost.
-    #[error("{}: missing, and with it entries and votes of this node: it must be replaced (journal members replace)", .0.display())]
+    #[error("{}: missing, so this node has lost entries and votes: it must be replaced (journal members replace)", .0.display())]
     Lost(PathBuf),
     #[error("damaged: {hole}")]
     Damaged { hole: Box<Hole> },

@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-/// Few different names, so that calls often concern the same file.
+/// A file name. There are only four, so that calls often concern the same file.
 type Name = u8;
 
 #[derive(Debug, Clone)]
@@ -142,7 +142,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn the_failing_disk_answers_as_the_real_one_does(
+    fn the_simulated_disk_behaves_like_the_real_one(
         calls in prop::collection::vec(call(), 1..60),
         seed in any::<u64>(),
     ) {

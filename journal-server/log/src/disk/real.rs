@@ -1,4 +1,4 @@
-//! The real disk: [`Fs`] and [`File`] on Linux system calls. Owns nothing but file descriptors.
+//! The real disk: [`Fs`] and [`File`] on Linux system calls. The only state is the file descriptors.
 //!
 //! Interrupted calls are repeated, and short writes continue. Every other error goes to the caller unchanged and is
 //! never retried, because after a failed `fdatasync` a second one succeeds without having written anything. Calls block
@@ -23,7 +23,7 @@ use super::{File, Fs, Space, write_zeros};
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealFs;
 
-/// Most buffers that the kernel accepts in one `pwritev`.
+/// Maximum number of buffers that the kernel accepts in one `pwritev`.
 const IOV_MAX: usize = libc::UIO_MAXIOV as usize;
 /// Only the owner may read a journal, because its entries are the clients' data.
 const FILE_MODE: u32 = 0o600;
@@ -127,7 +127,7 @@ impl File for RealFile {
         let through = |file: &RealFile| write_zeros(from, to, |zeros, at| file.write_all_at(zeros, at));
         let aligned = from.is_multiple_of(DIRECT_ALIGN) && to.is_multiple_of(DIRECT_ALIGN);
         match aligned.then(|| through(&self.direct()?)) {
-            // Some file systems support neither direct writes nor this alignment.
+            // Fall back to the page cache, because some file systems refuse direct writes or this alignment.
             Some(Err(error)) if error.kind() == ErrorKind::InvalidInput => through(self),
             None => through(self),
             Some(done) => done,
@@ -207,8 +207,8 @@ fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Maps "too many open files" to `QuotaExceeded`, because, like a full disk, it may be temporary and is not a disk
-/// failure.
+/// Maps "too many open files" to `QuotaExceeded`, so that callers treat it like a full disk: the condition may be
+/// temporary, and the disk has not failed.
 pub(crate) fn opened<T>(result: io::Result<T>) -> io::Result<T> {
     result.map_err(|error| match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => io::Error::new(ErrorKind::QuotaExceeded, error),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn short_and_interrupted_writes_go_on_where_they_stopped() {
+    fn short_and_interrupted_writes_resume_where_they_stopped() {
         let parts: Vec<Vec<u8>> = vec![vec![1; 5], vec![], vec![2; 1], vec![3; 9]];
         let mut written = Vec::new();
         let mut calls = 0;
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_real_disk_reports_full_as_full() {
+    fn a_full_device_returns_enospc() {
         // `/dev/full` is a device that is always full.
         let file = RealFs.open(Path::new("/dev/full")).unwrap();
         let error = file.write_all_at(&[IoSlice::new(b"abc")], 0).unwrap_err();

@@ -1,10 +1,10 @@
-//! The on-disk format: segment header, frame header, payloads. Encodes and decodes, and opens no files.
-//! `docs/FORMATS.md` describes every byte of it; change both together.
+//! The on-disk format: segment header, frame header, payloads. This module only encodes and decodes; it opens no files.
+//! `docs/FORMATS.md` describes every byte of the format, and must change together with this module.
 //!
-//! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. A frame is a header of
-//! [`FRAME_HEADER_BYTES`] and a payload. Every frame header repeats all the small state of the log at that point (vote,
-//! purge mark, hints, last id, chain), so any later frame restores that state if a frame is lost. Only entries and
-//! versions of the state can be lost with a frame.
+//! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. The seal and the trailer together are
+//! called the footer. A frame is a header of [`FRAME_HEADER_BYTES`] and a payload. Every frame header repeats all the
+//! small state of the log at that point (vote, purge mark, hints, last id, chain), so any later frame restores that
+//! state if a frame is lost. Only entries and versions of the state can be lost with a frame.
 //!
 //! All numbers are little-endian; frames begin at multiples of 8.
 
@@ -28,7 +28,8 @@ pub(crate) const BLOCK: u64 = 4096;
 pub(crate) const DATA_START: u64 = 2 * BLOCK;
 pub(crate) const FRAME_HEADER_BYTES: usize = 192;
 pub(crate) const ENTRY_RECORD_BYTES: usize = 16;
-/// Most distinct writers among the entries of one frame, because a row of the table has one byte for its writer.
+/// Maximum number of distinct writers (clients) among the entries of one frame, because a row of the table has one byte
+/// for its writer.
 pub(crate) const FRAME_WRITERS_MAX: usize = u8::MAX as usize;
 pub(crate) const TRAILER_BYTES: u64 = 64;
 /// Largest payload in bytes that is written twice. Applies only to frame kinds that have two copies.
@@ -44,21 +45,22 @@ pub(crate) const fn align8(value: u64) -> u64 {
     align_up(value, 8)
 }
 
-/// The type of a frame. The numbers are on disk.
+/// The type of a frame. The numbers are stored on disk. `at`, `aux` and `sub` are fields of [`FrameHeader`] whose
+/// meaning depends on the type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// The whole state at this point, without entries. Opens each segment, and each incarnation within a segment.
-    /// Payload: the versions. `aux`: the chain at the purge mark.
+    /// The whole state of the log at this point, without entries. It is the first frame of each segment, and of each
+    /// incarnation (opening of the log) within a segment. Payload: the versions. `aux`: the chain at the purge mark.
     State = 1,
     /// Consecutive entries of one term. `at`: the first entry's id. `aux`: the length of the table. Payload: the table,
     /// then the bodies.
     Entries = 2,
-    /// The vote is in the header.
+    /// A new vote. There is no payload, because the header holds the vote.
     Vote = 3,
     /// Removes all entries after `at`, or all entries if `at` is absent. `aux`: the chain at `at`.
     Truncate = 4,
-    /// The purge mark is in the header. `aux`: the chain at the mark. `sub` 1: all entries were dropped.
+    /// A new purge mark, which the header holds. `aux`: the chain at the mark. `sub` 1: all entries were dropped.
     Purge = 5,
     /// A version of the state in force from `at` on. Payload: its bytes.
     Version = 6,
@@ -82,8 +84,8 @@ impl FrameKind {
     /// True if the frame is written twice, in two different blocks, before the same sync. One good copy is enough.
     ///
     /// A mark shares its block with the frames that it proves to be synced, so the loss of that block would look like
-    /// the end of the log. The mark's second copy prevents that. The idle mark has no second copy, because an idle mark
-    /// may follow every entry, and a second copy uses up to a block.
+    /// the end of the log. The mark's second copy prevents that. Only the idle mark (`SUB_IDLE`) has no second copy,
+    /// because it may be written after every entry, and each second copy costs up to a block of disk space.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
         matches!(self, State | Vote | Truncate | Purge | Version | Snapshot) || (self == Mark && sub != SUB_IDLE)
@@ -128,11 +130,11 @@ pub struct FrameHeader {
     /// CRC-32 of the payload. In an Entries frame it covers only the table, because each body has its own CRC.
     pub payload_crc: u32,
     pub count: u32,
-    /// Number of truncations (and drops of all entries) in this segment before this frame, and the lowest position that
-    /// they removed.
+    /// Number of truncations (and drops of all entries) in this segment before this frame, and (in `truncated_low`) the
+    /// lowest position that they removed.
     pub truncations: u32,
     pub truncated_low: u64,
-    /// Version and Snapshot frames in this segment before this frame.
+    /// Number of Version and Snapshot frames in this segment before this frame.
     pub versions: u32,
     /// Everything in this segment below this offset, and all segments before it, are known to be synced.
     pub synced_upto: u64,
@@ -386,12 +388,12 @@ impl FrameHeader {
 
     /// The first id of an Entries frame.
     pub(crate) fn first(&self) -> LogId {
-        self.at.expect("an Entries header without its first id is not sane")
+        self.at.expect("a valid Entries header has a first id")
     }
 
     /// Offset of the bodies in the payload of an Entries frame.
     pub(crate) fn table_bytes(&self) -> usize {
-        self.aux.expect("an Entries header without the length of its table is not sane") as usize
+        self.aux.expect("a valid Entries header has the length of its table") as usize
     }
 
     /// The last position of an Entries frame.
@@ -431,7 +433,7 @@ pub(crate) fn encode_table<'a>(entries: impl IntoIterator<Item = &'a LogEntry>, 
     let mut writers = WriterTable::default();
     for entry in entries {
         let writer = writers.number_of(entry.stamp.writer());
-        assert!(writer as usize <= FRAME_WRITERS_MAX, "a frame of more writers than it can name");
+        assert!(writer as usize <= FRAME_WRITERS_MAX, "too many distinct writers in one frame");
         out.extend_from_slice(&(entry.body.len() as u32).to_le_bytes());
         out.extend_from_slice(&entry.crc.to_le_bytes());
         out.extend_from_slice(&[entry.kind as u8, writer as u8]);
@@ -516,7 +518,7 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<Version>> {
     (at == payload.len()).then_some(versions)
 }
 
-/// A starting point for scans: the frame at `offset` holds `position`.
+/// An entry of the sparse index, at which a scan can start: the frame at `offset` holds `position`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     pub position: u64,
@@ -526,7 +528,7 @@ pub(crate) struct Place {
 /// The payload of a Seal frame.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SealIndex {
-    /// The places of this segment that were not truncated, sorted by position.
+    /// The sparse index of this segment, sorted by position, without the places of truncated entries.
     pub places: Vec<Place>,
     /// The first id of each term among this segment's current entries.
     pub term_starts: Vec<LogId>,

@@ -122,8 +122,8 @@ impl Outline {
         }
         let keep = self.term_starts.partition_point(|start| start.position < first_removed);
         self.term_starts.truncate(keep);
-        // The terms in a hole are guessed from the id at its end, and may be too high. The frame that truncates the
-        // hole records the id at which the log now ends, so use the term of that id.
+        // The terms in a hole are guessed from the id at its end, and may be too high. So prefer the term of `before`,
+        // which the Truncate frame records as the new last id of the log.
         let stated = before.filter(|before| before.position + 1 == first_removed);
         if let (Some(stated), Some(start)) = (stated, self.term_starts.last_mut())
             && stated.term < start.term
@@ -215,7 +215,8 @@ impl Versions {
         self.0.truncate(count);
     }
 
-    /// Removes versions that no truncation can bring back into force.
+    /// Removes the versions before the one that is in force at `upto`. They are never needed again, because the log
+    /// cannot be truncated below its purge mark.
     pub(crate) fn purge(&mut self, upto: LogId) {
         let keep_from = self.0.partition_point(|version| version.at <= upto).saturating_sub(1);
         self.0.drain(..keep_from);
@@ -225,7 +226,7 @@ impl Versions {
         self.0.retain(|version| version.at.position < first_removed);
     }
 
-    /// Drops every version whose id is neither in the log nor at or below its purge mark.
+    /// Keeps only the versions whose id is in the log, or at or below its purge mark. Returns how many it dropped.
     pub(crate) fn drop_unknown(&mut self, outline: &Outline) -> usize {
         let before = self.0.len();
         self.0

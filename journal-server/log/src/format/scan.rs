@@ -60,8 +60,9 @@ impl Window {
         self.unreadable.range(offset / BLOCK * BLOCK..).copied()
     }
 
-    /// Reads a piece block by block, and skips the bad blocks. Returns the error if neither a block of the piece nor
-    /// the first block of the file can be read, because then the whole device is unavailable, perhaps only briefly.
+    /// After a read of `piece` has failed with `error`, reads it block by block and skips the bad blocks. Returns
+    /// `error` if all its blocks are unreadable and the first block of the file is unreadable too, because then the
+    /// whole device is unavailable, perhaps only briefly.
     fn read_around(&mut self, piece: &mut [u8], offset: u64, error: io::Error) -> io::Result<()> {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return Err(error);
@@ -143,10 +144,12 @@ pub(crate) enum Look {
     Other(FrameHeader, Bytes),
     /// The header is good, but the payload is not.
     Headed(FrameHeader),
+    /// There is no valid header, or the frame would end beyond the readable range.
     Nothing,
 }
 
-/// The frame header at `offset`, if there is one. Ignores a header older than `incarnation`, because it is a leftover.
+/// The frame header at `offset`, if there is one. Ignores a header older than `incarnation`, because an earlier opening
+/// of the log left it behind.
 pub(crate) fn header_at(
     window: &mut Window,
     ids: &Ids,
@@ -178,8 +181,8 @@ pub(crate) fn look(window: &mut Window, ids: &Ids, segment: u64, offset: u64, in
     })
 }
 
-/// Finds the second copy of the frame at `offset`, whose first copy is damaged. The copy's header has its own offset,
-/// and the next frame begins where the copy ends.
+/// Finds the second copy of the frame at `offset`, whose first copy is damaged. The returned header has the offset of
+/// the second copy, so its `end()` is the offset of the next frame.
 pub(crate) fn second_copy(
     window: &mut Window,
     ids: &Ids,

@@ -1,5 +1,5 @@
-//! Verifies a log offline, byte by byte, while no node uses it. It changes nothing: it neither repairs damage nor does
-//! the cleanup that the next start would do.
+//! Verifies a log offline, byte by byte, while no node uses it. It changes nothing: it does not repair damage, and it
+//! skips the cleanup that the next start would do.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -72,12 +72,12 @@ pub fn verify(
             }
             Ok(header) => {
                 if begun.last().is_some_and(|last: &BegunSegment| last.number + 1 != number) {
-                    invalid.push(format!("the segment before {} is missing, or cannot be told", path.display()));
+                    invalid.push(format!("the segment before {} is missing or unreadable", path.display()));
                 }
                 begun.push(BegunSegment { number, path, file, file_bytes, header });
             }
             Err(BadHeader::Version(version)) => {
-                invalid.push(format!("{} has format version {version}, which is not known here", path.display()));
+                invalid.push(format!("{} has format version {version}, which this build does not know", path.display()));
             }
             Err(BadHeader::Damaged) => {
                 let mut window = Window::new(file, file_bytes, 1 << 20);
@@ -109,7 +109,7 @@ pub fn verify(
         invalid.push(error.to_string());
     }
     if begun.is_empty() && invalid.is_empty() {
-        invalid.push(format!("{} holds no segment that was begun", dir.display()));
+        invalid.push(format!("{} holds no segment with a valid header", dir.display()));
     }
     let registers = &replay.registers;
     verdict.segments = begun.len();

@@ -1,5 +1,5 @@
-//! Reads entries from synced segments and verifies their checksums. Every reader scans frames forward from a place in
-//! the index. It reads large pieces of the file, and entry bodies are slices of those pieces.
+//! Reads entries from synced segments and verifies their checksums. Every reader scans frames forward from an offset
+//! that the sparse index gives it. It reads large pieces of the file, and entry bodies are slices of those pieces.
 
 pub(crate) mod scrub;
 
@@ -30,7 +30,7 @@ impl From<Error> for Stop {
     }
 }
 
-/// A scan over the Entries frames of a segment, starting at a place of the index.
+/// A scan over the Entries frames of a segment, starting at an offset from the sparse index.
 struct SegmentScan<'a> {
     shared: &'a Shared,
     segment: Segment,
@@ -56,7 +56,7 @@ impl<'a> SegmentScan<'a> {
                     return Ok(Some(frame));
                 }
                 Look::Other(header, _) => self.offset = header.end(),
-                // Readers need nothing else from this frame.
+                // Skip the damaged frame, because it holds no entry at or after `position`.
                 Look::Headed(header) if header.kind != FrameKind::Entries || header.last_position() < position => {
                     self.offset = header.end();
                 }
@@ -86,7 +86,7 @@ fn read_at<T>(shared: &Shared, position: u64, mut read: impl FnMut() -> Result<T
         Stop::Error(error) => error,
         Stop::Damage { segment } => Error::Invalid {
             path: shared.spares.dir.join(file_name(segment)),
-            why: format!("position {position} cannot be read, and is in no hole"),
+            why: format!("position {position} cannot be read, although no hole covers it"),
         },
     })
 }
@@ -140,7 +140,7 @@ pub(crate) fn read_blocking(shared: &Shared, from: u64, to: u64, max_bytes: usiz
             }
             return Err(Error::Invalid {
                 path: shared.spares.dir.clone(),
-                why: format!("position {at} is in the log and in no segment"),
+                why: format!("position {at} is in the log, but no segment holds it"),
             });
         }
         at += (out.len() - before) as u64;
@@ -180,7 +180,7 @@ fn read_disk(
                 return if at > from { Ok(false) } else { Err(Stop::Damage { segment: walk.segment.number }) };
             };
             if entry.id.position != at {
-                return Err(reading(&walk.segment, io::Error::other(format!("{at} is not before {}", entry.id))).into());
+                return Err(reading(&walk.segment, io::Error::other(format!("expected position {at}, found {}", entry.id))).into());
             }
             if !out.is_empty() && *bytes + entry.weight() > max_bytes {
                 return Ok(true);

@@ -60,7 +60,7 @@ impl Scrubber {
         }
         let mut bytes = offset.min(segment.end) - from;
         if damaged {
-            // Finds all other damage in the segment as well.
+            // Inspect the whole segment, which also finds any other damage in it.
             inspect_all(&shared, segment.number)?;
             bytes = segment.end - from;
         } else if offset < segment.end {

@@ -1,5 +1,5 @@
-//! The central decision of crash recovery: is an unreadable frame a torn write, or data corruption? A pure function of
-//! what the scan found.
+//! The central decision of crash recovery: is an unreadable frame a torn write, or data corruption? The decision is a
+//! pure function of the scan's results.
 
 /// The cause of an unreadable frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,12 +16,15 @@ pub(crate) enum BadFrame {
 ///
 /// These inputs suffice, because the writer syncs one write batch before it lays out the next, and every header records
 /// the offset up to which earlier batches are synced. So every batch proves that all earlier batches were synced. Only
-/// the last batch has no such proof: either it was never acknowledged, or it was synced and nothing records that. The
-/// idle mark supplies the proof ten milliseconds after the last write. That mark may be lost together with the batch,
-/// because they may share a block. So after two seconds, and at a clean stop, the writer adds another mark, which has a
-/// copy in the next block. A following segment is a proof too, because a segment is sealed and synced before the first
-/// write to the next segment. (The caller checks one more proof: a segment is deleted only after the purge mark that
-/// allows the deletion is synced.)
+/// the last batch has no such proof: either it was never acknowledged, or it was synced and nothing records that.
+///
+/// To supply the proof, the writer adds a Mark frame (the idle mark) ten milliseconds after the last write. That mark
+/// may be lost together with the batch, because they may share a block. So after two seconds, and at a clean stop, the
+/// writer adds another mark, which has a copy in the next block.
+///
+/// A following segment is a proof too, because a segment is sealed and synced before the first write to the next
+/// segment. (The caller checks one more proof: a segment is deleted only after the purge mark that allows the deletion
+/// is synced.)
 pub(crate) fn classify(at: u64, promises: impl IntoIterator<Item = u64>, followed: bool) -> BadFrame {
     let promised = promises.into_iter().any(|synced_upto| synced_upto > at);
     if promised || followed { BadFrame::Damaged } else { BadFrame::Torn }
@@ -36,7 +39,7 @@ mod tests {
         let rows: &[(&str, &[u64], bool, BadFrame)] = &[
             ("nothing after it", &[], false, BadFrame::Torn),
             ("frames of its own write batch after it", &[4096, 4096], false, BadFrame::Torn),
-            ("a frame that promises all before it, but not it", &[8192], false, BadFrame::Torn),
+            ("a frame whose synced_upto ends just before it", &[8192], false, BadFrame::Torn),
             ("a frame of the next write batch", &[8193], false, BadFrame::Damaged),
             ("frames of its own write batch, then one of the next", &[4096, 4096, 9000], false, BadFrame::Damaged),
             ("a mark", &[8500], false, BadFrame::Damaged),

@@ -18,7 +18,7 @@ pub(crate) struct Place {
     pub dir: PathBuf,
     pub ids: Ids,
     pub options: Options,
-    /// Holes that were repaired before this opening.
+    /// Number of holes that were repaired before this opening.
     pub repaired: u64,
 }
 
@@ -38,8 +38,9 @@ pub(crate) struct Continuation {
 }
 
 impl Continuation {
-    /// Moves the registers, index and tail out of `replay`. Pass `seals = false` for a log with holes: then no segment
-    /// is sealed, because the next start would trust the footer, skip the frames and miss the hole.
+    /// Moves the state of the log, the index and the last segment out of `replay`. Pass `seals = false` for a log with
+    /// holes: then no segment is sealed, because the next start would trust the footer, skip the frames and miss the
+    /// hole.
     pub(crate) fn on(
         place: &Place,
         replay: &mut Replay,
@@ -89,7 +90,8 @@ impl Continuation {
         Continuation { layout, spares, index, begins }
     }
 
-    /// Writes and syncs, and begins a segment first if necessary.
+    /// Writes and syncs the frames that `what` lays out. Begins a new segment first if necessary; the last argument of
+    /// `what` is then true.
     pub(crate) fn write(
         &mut self,
         what: impl FnOnce(&mut FrameLayout, &mut DiskOps, bool) -> std::io::Result<()>,

@@ -1,8 +1,8 @@
 //! Crash recovery: opens a journal's files and rebuilds the log from them, or reports what is missing.
 //!
-//! **Torn or damaged.** See `classify.rs`. A torn end is cut, zeroed and synced, without asking other nodes. Damage is
-//! never cut: the log does not run until its peers have repaired the damage, or have confirmed that they never had
-//! those entries ([`crate::Damaged`]).
+//! **Torn or damaged.** `classify.rs` decides whether a bad frame is a torn write or damage to synced data. A torn end
+//! is cut, zeroed and synced, without asking other nodes. Damage is never cut: the log does not run until its peers
+//! have repaired the damage, or have confirmed that they never had those entries ([`crate::Damaged`]).
 //!
 //! **Order.** Recovery first syncs unsealed segments and the directory, because a killed process may have written bytes
 //! that it never synced, and bytes that are only in the page cache must not be acknowledged. Then recovery drops the
@@ -84,8 +84,9 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
         let file_bytes = file.len().map_err(Error::io(format!("reading {}", path.display())))?;
         opened.push((number, path, file, file_bytes));
     }
-    // Segments before the last one with a header are sealed, and were synced before that header was written. All later
-    // ones may hold unsynced bytes, because one write batch may begin several segments.
+    // Find the last segment that has a header. The segments before it are sealed, and were synced before that header
+    // was written. That segment and all later files may hold unsynced bytes, because one write batch may begin several
+    // segments.
     let last_begun = opened.iter().rposition(|(_, _, file, bytes)| read_header(file, *bytes).is_ok());
     let maybe_unsynced = last_begun.unwrap_or(0).saturating_sub(1);
     let mut begun: Vec<BegunSegment> = Vec::new();
@@ -122,7 +123,7 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
                     }
                     from = frame.offset + 8;
                 }
-                // Never begun, or torn in its first write batch: nothing in it was ever acknowledged.
+                // The segment was never begun, or its first write batch is torn, so nothing in it was acknowledged.
                 if unused.is_some() {
                     fs.unlink(&path).map_err(io("removing"))?;
                     continue;

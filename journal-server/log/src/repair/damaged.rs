@@ -24,7 +24,7 @@ use crate::types::{Error, Hole, LogEntry, LogId, Version, Vote, next_position};
 pub struct Damaged {
     pub(crate) place: Place,
     open_holes: Vec<OpenHole>,
-    /// Holes for which peers have not supplied all entries yet.
+    /// Holes that are not complete. A hole is complete once peers have supplied all its entries.
     holes: Vec<Hole>,
     vote: Option<Vote>,
     purged: Option<LogId>,
@@ -39,8 +39,8 @@ pub struct Damaged {
     metrics: Metrics,
 }
 
-/// Most unreadable positions that one call of [`Damaged::read`] returns, so that a large hole does not make the answer
-/// large. The caller asks again for the rest.
+/// Maximum number of unreadable positions that one call of [`Damaged::read`] returns, so that a large hole does not
+/// make the answer large. The caller asks again for the rest.
 const BAD_MAX: usize = 4096;
 
 impl std::fmt::Debug for Damaged {
@@ -105,7 +105,8 @@ impl Damaged {
         &self.holes
     }
 
-    /// The durable vote. Proven damage cannot lose it, because every later frame repeats it.
+    /// The durable vote. It survives damage to its frame, because a frame counts as damaged only if something was
+    /// written after it, and every later frame repeats the vote.
     pub fn vote(&self) -> Option<Vote> {
         self.vote
     }
@@ -143,7 +144,7 @@ impl Damaged {
         self.continuation.layout.registers.versions.as_slice()
     }
 
-    /// Holes repaired so far.
+    /// Number of holes repaired so far.
     pub fn repaired(&self) -> u64 {
         self.place.repaired
     }
@@ -158,8 +159,9 @@ impl Damaged {
         self.failed.as_ref().map(|(kind, why)| io::Error::new(*kind, why.clone()))
     }
 
-    /// Returns the readable entries of `[from, to)`, at least one and up to `max_bytes`, and the unreadable positions
-    /// among them. A hole counts as readable once peers have supplied all its entries.
+    /// Reads `[from, to)`, and returns the readable entries and the unreadable positions. The entries are limited to
+    /// `max_bytes`, but the first one is returned whatever its size. A hole counts as readable once peers have supplied
+    /// all its entries.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> (Vec<LogEntry>, Vec<u64>) {
         let (mut entries, mut bad) = (Vec::new(), Vec::new());
         let mut at = from.max(next_position(self.purged));
@@ -227,7 +229,7 @@ impl Damaged {
                 Look::Headed(header) if header.kind != FrameKind::Entries || header.last_position() < *at => {
                     offset = header.end();
                 }
-                // The caller continues after the damage, at another place of the index.
+                // The caller continues after the damage, at the next offset in the index.
                 Look::Headed(_) | Look::Nothing => match second_copy(&mut window, ids, segment.number, offset, 0)? {
                     Some((header, _)) => offset = header.end(),
                     None => return Ok(()),
@@ -237,8 +239,8 @@ impl Damaged {
         Ok(())
     }
 
-    /// Offers entries from a peer for the holes. A segment is rewritten once all of its holes are complete. Returns
-    /// true when no hole is left; then call [`Damaged::reopen`].
+    /// Offers entries from a peer for the holes. A segment is rewritten once peers have supplied the entries of all its
+    /// holes. Returns true when no hole is left; then call [`Damaged::reopen`].
     ///
     /// [`Error::Refused`] means that the offered entries are not the lost ones. Other peers may offer theirs.
     pub fn fill(&mut self, entries: &[LogEntry]) -> Result<bool, Error> {
@@ -312,7 +314,7 @@ impl Damaged {
     /// Makes a vote durable. Refuses a vote that is older than the stored one.
     pub fn store_vote(&mut self, vote: Vote) -> Result<(), Error> {
         if self.vote.is_some_and(|old| (vote.term, vote.committed) < (old.term, old.committed)) {
-            return Err(Error::Refused { why: format!("{:?} is stored, which is newer", self.vote) });
+            return Err(Error::Refused { why: format!("a newer vote is stored: {:?}", self.vote) });
         }
         self.write(|continuation| continuation.write(|layout, ops, _| layout.vote(ops, vote)))?;
         self.vote = Some(vote);
@@ -324,7 +326,7 @@ impl Damaged {
     /// was committed.
     pub fn cut(&mut self, from: u64) -> Result<(), Error> {
         if let Some(committed) = self.committed.filter(|id| id.position >= from) {
-            return Err(Error::Refused { why: format!("{committed} was committed, as this node knows") });
+            return Err(Error::Refused { why: format!("this node knows that {committed} was committed") });
         }
         self.cut_anyway(from)
     }
@@ -348,11 +350,11 @@ impl Damaged {
             return refused("only the lowest hole can be cut, together with all later entries");
         }
         if from < next_position(self.purged) {
-            return refused("it lies below the purge mark");
+            return refused("the hole lies below the purge mark");
         }
         let (before, chain) = (lowest.before, lowest.chain_before);
         let Some(chain) = chain.filter(|_| from == 0 || before.is_some()) else {
-            return refused("what lies below the hole is not known: this node must be replaced");
+            return refused("the entry before the hole is not known: this node must be replaced");
         };
         self.write(|continuation| continuation.write(|layout, ops, _| layout.truncate_to(ops, before, chain)))?;
         self.open_holes.clear();
@@ -364,10 +366,10 @@ impl Damaged {
     fn write(&mut self, what: impl FnOnce(&mut Continuation) -> io::Result<()>) -> Result<(), Error> {
         self.check_usable()?;
         if self.open_holes.is_empty() {
-            return Err(Error::Refused { why: "the log is whole, and must be opened anew".into() });
+            return Err(Error::Refused { why: "the log has no holes left, and must be reopened".into() });
         }
         if self.chain_lost {
-            return Err(Error::Refused { why: "the newest entries must be filled first".into() });
+            return Err(Error::Refused { why: "the hole at the end of the log must be repaired first".into() });
         }
         let written = self.open_footers().and_then(|()| what(&mut self.continuation));
         written.map_err(|error| {

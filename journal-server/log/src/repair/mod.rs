@@ -1,9 +1,9 @@
 //! Repair of holes that are found while the log is in use, by readers or by the scrubber. When a peer has the same
 //! entries, the whole segment is rewritten (`rewrite.rs`).
 //!
-//! To find all damage, the segment is read once more (`replay`) and compared with the current log. Damage is not a hole
-//! if it destroyed no entries, or only entries that have since been truncated or purged. The index then directs readers
-//! past the damage.
+//! To find all damage, the segment is read once more (`replay`) and compared with the current log. Damage is a hole
+//! only if it destroyed entries that the log still needs, which excludes truncated and purged entries. The index
+//! directs readers past all other damage.
 
 pub(crate) mod damaged;
 pub(crate) mod rewrite;
@@ -146,7 +146,7 @@ fn next_header(shared: &Shared, segment: &Segment) -> Option<SegmentHeader> {
     read_header(&next.file, next.file_bytes).ok()
 }
 
-/// The holes that still matter to the current log, completed with what the log knows about them.
+/// The holes of `replay` whose entries the current log still needs, with their ids filled in from the log's outline.
 fn needed(shared: &Shared, segment: &Segment, replay: Replay) -> Vec<OpenHole> {
     replay.open_holes.into_iter().filter_map(|open_hole| as_needed(shared, segment, open_hole)).collect()
 }
@@ -190,7 +190,7 @@ fn as_needed(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> Opt
     is_there.then_some(open_hole)
 }
 
-/// Offers entries for holes. A segment is rewritten once all of its holes are complete.
+/// Offers entries for holes. A segment is rewritten once the entries of all its holes have been offered.
 pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<(), Error> {
     let _alone = shared.patching.lock();
     if shared.state.lock().closing {

@@ -1,9 +1,9 @@
 //! Repairs a damaged segment by rewriting it: copies the readable frames of the old file, and adds the entries from
 //! peers.
 //!
-//! The new file replaces the old one by a rename, so a crash leaves one or the other, and readers keep the old handle.
-//! Before the rename, the recovery code reads the new file back, and compares its chain checksum with the header of the
-//! next segment.
+//! The new file replaces the old one by a rename, so a crash leaves either the old file or the new one. Running readers
+//! keep their handle to the old file. Before the rename, the recovery code reads the new file back, and compares its
+//! chain checksum with the header of the next segment.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,13 +28,13 @@ use crate::write::ops::DiskOps;
 /// writer's own syncs wait for it.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// Lower bound in bytes for the frame size limit during a repair: several times the writer's limit. Each frame repeats
-/// the names of its writers, so more frames than before could make the repaired segment longer than the original, which
-/// is not allowed.
+/// A repair fills frames up to at least this many bytes, several times the normal limit, so that it needs no more
+/// frames than were lost. More frames could make the repaired segment longer than the original, because each frame
+/// repeats the names of the clients that wrote its entries. A longer segment is refused.
 const FRAME_BYTES_MIN: usize = 4 << 20;
 
-/// A repair leaves the segment size divided by this number free on the disk, besides the new file. With the default
-/// segment size that is 8 MiB, enough for a thousand votes.
+/// A repair starts only if `segment_bytes / KEPT_FREE_PART` bytes stay free after it has written the new file. With the
+/// default segment size that is 8 MiB, enough for a thousand votes.
 const KEPT_FREE_PART: u64 = 8;
 
 /// The log that the segment belongs to.
@@ -46,16 +46,16 @@ pub(crate) struct Site<'a> {
 
 /// The state at the end of the segment.
 pub(crate) enum End {
-    /// The header of the next segment states it.
+    /// Another segment follows, and its header records that state.
     Followed(SegmentHeader),
     /// The log ends in this segment. `last` is the last id and its chain, or `None` if the newest entries were lost;
     /// then the last entry from the peers ends the log.
     Last { last: Option<(Option<LogId>, u64)>, stamp: HeaderState },
 }
 
-/// Rewrites the segment with the entries offered for `open_holes`, all of which must be complete, and replaces the old
-/// file. Returns the replay of the new segment: its index has the new file and places, and any holes left in it are in
-/// entries that the log does not need.
+/// Rewrites the segment with the entries offered for `open_holes`, and replaces the old file. Every hole must have all
+/// its entries. Returns the replay of the new segment: its index has the new file and places, and any holes left in it
+/// are in entries that the log does not need.
 pub(crate) fn rewrite(site: &Site<'_>, old: &Segment, end: &End, open_holes: &[&OpenHole]) -> Result<Replay, Error> {
     let path = old.path.with_extension("tmp");
     let fs = &site.spares.fs;
@@ -111,7 +111,7 @@ fn write(
     let is_left =
         |open_hole: &&OpenHole| replay.open_holes.iter().any(|left| open_hole.offered.keys().any(|at| left.lacks(*at)));
     if let Some(open_hole) = open_holes.iter().find(|open_hole| is_left(open_hole)) {
-        return Err(Error::Refused { why: format!("what was offered does not read back ({})", open_hole.hole) });
+        return Err(Error::Refused { why: format!("the offered entries cannot be read back from the new file ({})", open_hole.hole) });
     }
     // A footer does not record holes. So a segment that lacks trimmed or truncated entries gets no footer, and recovery
     // reads it frame by frame.
@@ -158,7 +158,7 @@ impl<'a> Copy<'a> {
     /// Copies the frames before the Seal. Returns whether the segment is sealed.
     fn frames(&mut self, old: &Segment, end: &End, open_holes: &[&OpenHole]) -> Result<bool, Error> {
         let reading = || |error| Error::Refused { why: format!("reading {}: {error}", old.path.display()) };
-        let writing = || Error::io(format!("writing {} anew", old.path.display()));
+        let writing = || Error::io(format!("rewriting {}", old.path.display()));
         let (ids, number) = (self.site.ids, old.number);
         let upto = match end {
             End::Followed(next) => next.previous_end.min(old.file_bytes),
@@ -187,7 +187,7 @@ impl<'a> Copy<'a> {
                 Look::Other(header, payload) => (header, payload),
                 unread => match second_copy(&mut window, ids, number, at, incarnation).map_err(reading())? {
                     Some(copy) => copy,
-                    // Skip it: the log does not need this frame, or a later header repeats its state.
+                    // Skip the unreadable frame, because the log does not need it or a later header repeats its state.
                     None => {
                         let headed = match unread {
                             Look::Headed(header) => Some(header),

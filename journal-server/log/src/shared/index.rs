@@ -33,18 +33,18 @@ pub(crate) struct Index {
     /// Sorted by position, and therefore also by segment number.
     spots: VecDeque<Spot>,
     segments: BTreeMap<u64, Segment>,
-    /// Purge mark and last position of the log *as written*. Requests that are not synced yet do not count, because a
-    /// crash may undo them, and the log then still needs the segments.
+    /// Purge mark and last position of the log *as written*. Requests that are not synced yet are not included, because
+    /// a crash may undo them, and the log then still needs the segments.
     purged: Option<u64>,
     last: Option<u64>,
 }
 
-/// A part of a segment, to be scanned for positions in `[from, limit)`.
+/// The part of a segment between two places of the index. A reader scans it from `offset`, for positions below `limit`.
 #[derive(Debug)]
 pub(crate) struct Stretch {
     pub segment: Segment,
     pub offset: u64,
-    /// The position of the next place. Entries in this stretch at or beyond that position are stale.
+    /// The position of the next place. Entries in this stretch at or beyond that position were truncated.
     pub limit: u64,
 }
 
@@ -75,8 +75,8 @@ impl Index {
         self.spots.iter().map(|spot| spot.place)
     }
 
-    /// Adds the places that a full read of a segment found, if the log still uses them. Entries that were truncated
-    /// during that read are recognized by their offsets, which are lower than the offsets of their replacements.
+    /// Adds the places that a full read of a segment found, if the log still uses them. Skips the places of entries
+    /// that were truncated during that read. Such a place has a lower offset than the entries that replaced it.
     pub(crate) fn add_places(&mut self, segment: u64, places: impl Iterator<Item = Place>) {
         for place in places.filter(|place| Some(place.position) <= self.last) {
             let after = self.spots.partition_point(|spot| spot.place.position <= place.position);
@@ -196,7 +196,7 @@ mod tests {
         index.set_written(None, Some(LogId::new(2, 20)));
         index.add_places(1, found.into_iter());
         let offset_for = |index: &Index, position| index.find(position).map(|stretch| stretch.offset);
-        assert_eq!(offset_for(&index, 14), Some(700), "this leads to the entry that was truncated");
+        assert_eq!(offset_for(&index, 14), Some(700), "the index points to the truncated entry");
         index.add_places(1, [place(14, 900)].into_iter());
         assert_eq!(offset_for(&index, 14), Some(900));
     }

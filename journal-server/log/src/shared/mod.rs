@@ -75,7 +75,7 @@ pub(crate) struct State {
     pub recovered_applied: Option<LogId>,
     pub failed: Option<Arc<str>>,
     pub closing: bool,
-    /// The writer's driver is waiting for work.
+    /// The thread or task that runs the writer is waiting for work.
     pub parked: bool,
 }
 
@@ -84,7 +84,8 @@ impl State {
         !self.queue.is_empty() || self.closing || self.failed.is_some()
     }
 
-    /// Updates the last durable id after a sync, given the truncations and snapshots that are still queued.
+    /// Updates the last durable id after a sync. Entries that a queued truncation or snapshot removes do not count as
+    /// durable.
     pub(crate) fn settle_durable(&mut self, written: Option<LogId>) {
         self.written = written;
         let mut durable = written;
@@ -116,18 +117,18 @@ pub(crate) struct Shared {
     pub queued_bytes: AtomicUsize,
     pub keeper: KeeperWakeup,
     pub holes: Mutex<Vec<OpenHole>>,
-    /// Set with `state.failed`.
+    /// Becomes true when `state.failed` is set.
     pub has_failed: watch::Sender<bool>,
     /// Held while a segment is inspected or repaired, or its file removed.
     pub patching: Mutex<()>,
     pub holes_count: watch::Sender<usize>,
-    /// Holes that were repaired since the process started, including those repaired before the log was ready.
+    /// Number of holes that were repaired since the process started, including those repaired before the log was ready.
     pub repaired: AtomicU64,
     pub metrics: Metrics,
 }
 
 impl Shared {
-    /// Wakes the writer's driver if it waits.
+    /// Wakes the thread or task that runs the writer, if it is waiting.
     pub(crate) fn wake_writer(&self, state: &mut State) {
         if state.parked {
             state.parked = false;

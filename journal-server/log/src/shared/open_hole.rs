@@ -10,7 +10,7 @@ use crate::format::scan::EntriesFrame;
 use crate::format::{HeaderState, chain_after};
 use crate::types::{Hole, LogEntry, LogId, chain_next};
 
-/// The state at the start of a gap.
+/// The state of the log before a gap (a run of unreadable frames).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Start {
     pub last: Option<LogId>,
@@ -96,8 +96,8 @@ impl OpenHole {
         self.hole.first > self.hole.last
     }
 
-    /// Accepts entries that may belong in this hole. Once the hole is complete, all entries are verified together. If
-    /// the verification fails, all are dropped, so that another peer can offer its entries.
+    /// Accepts entries that may belong in this hole. Once every position has an entry, all entries are verified
+    /// together. If the verification fails, all are dropped, so that another peer can offer its entries.
     pub(crate) fn offer(&mut self, entries: &[LogEntry]) -> Result<(), Refusal> {
         for entry in entries {
             let position = entry.id.position;
@@ -105,7 +105,7 @@ impl OpenHole {
                 continue;
             }
             if crc32fast::hash(&entry.body) != entry.crc {
-                return Err(format!("the entry offered for {} is damaged itself", entry.id));
+                return Err(format!("the entry offered for {} has a bad checksum", entry.id));
             }
             self.offered.insert(position, entry.clone());
         }
@@ -146,13 +146,13 @@ impl OpenHole {
             below = entry.id.term;
         }
         if self.offered.values().next_back().map(|entry| entry.id) != Some(hole.after) {
-            return Err(format!("what was offered does not arrive at {}", hole.after));
+            return Err(format!("the offered entries do not end at {}", hole.after));
         }
         let chain = hole.chain_before.ok_or("the chain below the hole is not known")?;
         let over = |chain, entry: &LogEntry| chain_next(chain, entry.id, entry.kind, entry.crc, &entry.stamp);
         match hole.chain_after {
             Some(arrives) if self.offered.values().fold(chain, over) == arrives => Ok(()),
-            Some(_) => Err("the chain does not close: this is not what was there".into()),
+            Some(_) => Err("the chain checksum differs: the offered entries are not the lost ones".into()),
             None if hole.identities.is_some() => Ok(()),
             None => Err("neither ids nor chain are known: this node must be replaced".into()),
         }

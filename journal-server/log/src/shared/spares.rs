@@ -116,9 +116,10 @@ impl SpareSegments {
         Ok(Unready { file: self.create_or_open(&path)?, path, zeroed: 0 })
     }
 
-    /// Zeroes and syncs one more piece. One sync for the whole file would delay the writer's syncs until the disk has
-    /// written a whole segment. Returns true if the spare is complete and now has the next segment's name. After an
-    /// error (a full disk, for example) the file is deleted, and the writer works without a spare.
+    /// Zeroes and syncs one more piece of the spare. It works in pieces, because one sync for the whole file would
+    /// delay the writer's syncs until the disk has written a whole segment. Returns true if the spare is complete and
+    /// now has the next segment's name. After an error (a full disk, for example) the file is deleted, and the writer
+    /// works without a spare.
     pub(crate) fn go_on(&self, spare: &mut Unready) -> io::Result<bool> {
         match self.zero_piece(spare) {
             Ok(()) if spare.zeroed < self.segment_bytes => Ok(false),
@@ -140,8 +141,8 @@ impl SpareSegments {
         spare.file.sync()
     }
 
-    /// Refuses to write `bytes` into a new file unless `kept` bytes stay free. The writer can work without a spare, and
-    /// a repair can wait, but a vote that cannot be written is fatal for the log.
+    /// Returns `StorageFull` if writing `bytes` more would leave less than `kept` bytes free. This reserves the last
+    /// free space for votes: failing to write a vote is fatal for the log, whereas a spare or a repair can wait.
     pub(crate) fn leave_room(&self, bytes: u64, kept: u64) -> io::Result<()> {
         match self.fs.space(&self.dir) {
             Ok(space) if space.free_bytes < bytes + kept => Err(ErrorKind::StorageFull.into()),

@@ -122,7 +122,7 @@ mod tests {
         }
     }
 
-    /// Notes how many writes the disk has performed when a batch begins, and when it ends.
+    /// Records how many writes the disk has performed when a batch begins, and when it ends.
     #[derive(Debug, Clone)]
     struct WatchedBatches {
         disk: FaultDisk,
@@ -204,8 +204,8 @@ mod tests {
             (20..40).for_each(append);
             returned.send(()).unwrap();
         });
-        returns.recv_timeout(Duration::from_secs(10)).expect("a caller waits for the disk");
-        assert!(synced.try_recv().is_err(), "the disk does not stall");
+        returns.recv_timeout(Duration::from_secs(10)).expect("append must not wait for the disk");
+        assert!(synced.try_recv().is_err(), "an append was answered although the disk is stalled");
         drop(stalled);
         assert!(synced.recv().unwrap());
         log.close();

@@ -94,7 +94,7 @@ impl Keeper {
         if is_full(error) {
             tracing::warn!(journal, %error, "no disk space for the next segment, trying again")
         } else {
-            tracing::error!(journal, %error, "looking after the segments failed")
+            tracing::error!(journal, %error, "preallocating or deleting a segment failed")
         }
     }
 
@@ -173,7 +173,8 @@ mod tests {
     use crate::disk::fault::FaultDisk;
     use crate::{Ids, Kind, LogEntry, LogId, Opened, Options, Step};
 
-    /// Each attempt creates a file and logs a line, and a busy journal writes thousands of batches a second.
+    /// The keeper must not retry after every write batch, because each attempt creates a file and logs a line, and a
+    /// busy journal writes thousands of batches a second.
     #[test]
     fn write_batches_do_not_hasten_the_retry_on_a_full_disk() {
         const SEGMENT_BYTES: u64 = 1 << 20;
@@ -185,7 +186,7 @@ mod tests {
             panic!("an empty disk is not damaged")
         };
         disk.set_capacity(disk.used_bytes() + SEGMENT_BYTES);
-        assert!(keeper.step().is_err_and(|error| is_full(&error)), "there is room for a spare segment");
+        assert!(keeper.step().is_err_and(|error| is_full(&error)), "the spare segment must not fit");
         // Fill half of the segment.
         for position in 1..=5 {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; ENTRY_BYTES]);
@@ -195,6 +196,6 @@ mod tests {
             writer.done(batch, result);
         }
         assert_eq!(log.failed(), None);
-        assert!(!log.shared.keeper.state.lock().requested, "the keeper does not pause");
+        assert!(!log.shared.keeper.state.lock().requested, "the writer woke the keeper during its pause");
     }
 }

@@ -31,7 +31,7 @@ const COPY_BODY_MAX: usize = 2048;
 /// of the log needs no read from disk.
 const RECENT_CHAINS: usize = 8192;
 
-/// The state at one point of the log.
+/// The state of the log at one point: everything except the entries themselves.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Registers {
     pub outline: Outline,
@@ -66,10 +66,10 @@ pub(crate) struct Active {
     pub truncated_low: u64,
     pub versions: u32,
     pub index: SealIndex,
-    /// The next Entries frame must be in the index, however close the last place is.
+    /// The next Entries frame must be in the index, even if the last indexed frame is close.
     pub place_due: bool,
-    /// End offset of the State frame that opened the segment. A segment is not rotated for size until it has a later
-    /// frame.
+    /// End offset of the State frame that opened the segment. A segment without a later frame is never rotated for
+    /// size.
     pub opened_upto: u64,
 }
 
@@ -114,13 +114,13 @@ pub(crate) struct FrameLayout {
     pub proof: SyncProof,
 }
 
-/// How the log on disk proves that its last write batch was synced.
+/// Which Mark frame on disk proves that the last write batch was synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncProof {
     Missing,
-    /// By a mark that may be in the same block as the batch.
+    /// A mark that may be in the same block as the batch.
     Single,
-    /// By a mark that has a second copy in another block.
+    /// A mark that has a second copy in another block.
     Double,
 }
 
@@ -514,7 +514,7 @@ impl FrameLayout {
         }
     }
 
-    #[expect(clippy::too_many_arguments, reason = "one line of a table each")]
+    #[expect(clippy::too_many_arguments, reason = "each call fits on one line")]
     fn put_frame(
         &mut self,
         ops: &mut DiskOps,
@@ -640,7 +640,7 @@ impl FrameLayout {
     }
 }
 
-/// What a segment header states about the previous segment, besides the registers.
+/// What a segment header states about the previous segment, besides the last id and the chain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PreviousSegment {
     pub end: u64,

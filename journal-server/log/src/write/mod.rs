@@ -1,5 +1,5 @@
-//! The writer: takes queued requests, lays them out as a write batch, performs it, and reports the outcome. A plain
-//! state machine; `drive.rs` drives it.
+//! The writer: takes queued requests, lays them out as a write batch, performs it, and reports the outcome. It is a
+//! plain state machine, which `drive.rs` runs.
 //!
 //! Group commit: while one batch is being synced, requests for the next batch accumulate. At most one batch is being
 //! written at any time, so a crash loses at most a part of one batch.
@@ -25,7 +25,7 @@ use crate::shared::{Item, Shared, failed_error};
 use crate::write::layout::{FrameLayout, SyncProof};
 use crate::write::ops::{DiskOps, apply_effect};
 
-/// Most bytes of staging memory that are kept from one batch to the next. A larger buffer is freed.
+/// Maximum number of bytes of staging memory that are kept from one batch to the next. A larger buffer is freed.
 const KEEP_STAGED_BYTES: usize = 1 << 20;
 
 /// Time without requests after which a journal writes a mark with two copies, and frees its memory so that idle
@@ -33,11 +33,11 @@ const KEEP_STAGED_BYTES: usize = 1 << 20;
 const LONG_IDLE: Duration = Duration::from_secs(2);
 
 /// The writer's next step.
-#[expect(clippy::large_enum_variant, reason = "write batches are what it is for")]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the common one")]
 pub enum Step {
     /// Perform this batch, then report with [`Writer::done`].
     Write(WriteBatch),
-    /// Nothing is queued. With `mark_due`, write [`Writer::mark`] if the queue stays empty for
+    /// Nothing is queued. If `mark_due` is true, write the batch from [`Writer::mark`] when the queue stays empty for
     /// [`crate::Options::idle_mark`].
     Idle { mark_due: bool },
     /// The log was closed or has failed. Nothing will ever be written again.
@@ -130,8 +130,9 @@ impl Writer {
         Step::Write(batch)
     }
 
-    /// Lays out the idle mark or, if the log already ends with an idle mark, the mark that has two copies. Returns
-    /// `None` if the log already ends with a two-copy mark, or if a request has been queued in the meantime.
+    /// Lays out a Mark frame, which proves that the last batch was synced. The first mark after a batch is the idle
+    /// mark, with one copy. The second mark has two copies. Returns `None` if the log already ends with a two-copy
+    /// mark, or if a request has been queued in the meantime.
     pub fn mark(&mut self) -> Option<WriteBatch> {
         let sub = match self.layout.proof {
             SyncProof::Missing => SUB_IDLE,

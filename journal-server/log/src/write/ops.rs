@@ -10,7 +10,7 @@ use crate::disk::File;
 use crate::format::Place;
 use crate::shared::index::{Index, Segment};
 
-/// Most slices in one vectored write: Linux accepts no more (IOV_MAX).
+/// Maximum number of slices in one vectored write: the limit of Linux (IOV_MAX).
 const SLICES_MAX: usize = 1024;
 
 #[derive(Debug)]

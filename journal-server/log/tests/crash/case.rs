@@ -36,7 +36,7 @@ pub fn run(seed: u64, view: View) -> Result<Counts, String> {
     let mut counts = Counts { cases: 1, ..Counts::default() };
     let mut machine = Machine::new(&mut rng, view);
     let judged = panic::catch_unwind(AssertUnwindSafe(|| lives(&mut machine, &mut rng, &mut counts)))
-        .unwrap_or_else(|_| Err("it panicked, as told above".into()));
+        .unwrap_or_else(|_| Err("the case panicked; see the message above".into()));
     judged.map_err(|why| {
         let story = machine.oracle.story();
         format!("{why}\n{story}\nreplay: CRASH_SEED={seed} cargo test -p journal-log --test crash")
@@ -44,8 +44,8 @@ pub fn run(seed: u64, view: View) -> Result<Counts, String> {
     Ok(counts)
 }
 
-/// Stops the process for this seed at each disk step in turn, ends it in several ways at each step, and checks the log.
-/// Returns the number of endings.
+/// Runs the process for this seed once for each of its disk steps, and stops it at that step. Then tries a kill and
+/// several kinds of power cut, and checks the log after each. Returns the number of such checks.
 pub fn end_at_every_step(seed: u64, view: View) -> Result<u64, String> {
     let steps = a_life(seed, view, |_| {})?.disk.steps();
     let mut endings = 0;
@@ -122,7 +122,7 @@ fn stays_failed(machine: &mut Machine, rng: &mut SmallRng) -> Result<(), String>
     }
     machine.settle()?;
     let after = (machine.disk.steps(), machine.oracle.answered());
-    check(before == after, || format!("a failed log goes on: {before:?}, {after:?}"))
+    check(before == after, || format!("a failed log still writes or answers: {before:?}, {after:?}"))
 }
 
 /// How a process ends.
@@ -155,8 +155,8 @@ fn shows_what_it_keeps(machine: &mut Machine, rng: &mut SmallRng, counts: &mut C
     machine.read_all()
 }
 
-/// Opens the log. Each attempt may be stopped or fail, with a probability that starts at `chance_to_fail`, and is then
-/// retried.
+/// Opens the log. An attempt may be interrupted or get a disk error, and is then retried. The probability of an
+/// interruption starts at `chance_to_fail`, and halves with each retry.
 fn open(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts, chance_to_fail: f64) -> Result<(), String> {
     let mut chance = chance_to_fail;
     loop {
@@ -177,7 +177,7 @@ fn open(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts, chance_t
                 return Ok(());
             }
             Err(Shut::Wrong(why)) => return Err(why),
-            Err(Shut::Refused(why)) if !error => return Err(format!("it does not open: {why}")),
+            Err(Shut::Refused(why)) if !error => return Err(format!("the log does not open: {why}")),
             Err(Shut::Refused(_)) => counts.errors += 1,
             Err(Shut::Stopped) => counts.stops_in_opening += 1,
         }
@@ -264,7 +264,7 @@ impl fmt::Display for Counts {
         write!(
             f,
             "crash cases: {} (power cuts {}, kills {}, stopped at a step {}, stopped in opening {}, \
-             disk errors {}, disk full {}, clean stops {}, openings {}, with a torn end {}, acts {}, \
+             disk errors {}, disk full {}, clean stops {}, openings {}, with a torn end {}, requests {}, \
              answered {})",
             self.cases,
             self.crashes,

@@ -36,11 +36,12 @@ fn damaged_lives(count: usize) -> impl Iterator<Item = (Machine, SmallRng)> {
 fn damaged(machine: &Machine) -> Damaged {
     match open(machine) {
         Opened::Damaged(damaged) => damaged,
-        Opened::Ready { .. } => panic!("it runs"),
+        Opened::Ready { .. } => panic!("the damage was not found"),
     }
 }
 
-/// Cuts the power at every single step of `repair`, and passes the result to `classify`.
+/// Interrupts `repair` at each of its disk steps in turn, by a power cut or a kill. Passes the reopened log to
+/// `classify`, and whether the repair had finished.
 fn end_at_every_step(
     machine: &Machine,
     rng: &mut SmallRng,
@@ -75,7 +76,7 @@ fn must_be(log: &Log, whole: &Picture) {
 }
 
 #[test]
-fn a_filling_that_is_cut_off_leaves_a_hole_or_none() {
+fn an_interrupted_repair_at_startup_is_atomic() {
     let (mut waited, mut whole_again) = (0, 0);
     for (machine, mut rng) in damaged_lives(40) {
         let whole = machine.oracle.asked.clone();
@@ -91,8 +92,8 @@ fn a_filling_that_is_cut_off_leaves_a_hole_or_none() {
                 counts.set((counts.get().0, counts.get().1 + 1));
             }
             Opened::Damaged(mut damaged) => {
-                assert!(damaged.fill(&whole.entries).unwrap(), "it was repaired before it was cut off");
-                let Ok(Opened::Ready { log, .. }) = damaged.reopen() else { panic!("filled, and it does not run") };
+                assert!(damaged.fill(&whole.entries).unwrap(), "the repeated repair left a hole");
+                let Ok(Opened::Ready { log, .. }) = damaged.reopen() else { panic!("the repaired log is not ready") };
                 must_be(&log, &whole);
                 counts.set((counts.get().0 + 1, counts.get().1));
             }
@@ -100,7 +101,7 @@ fn a_filling_that_is_cut_off_leaves_a_hole_or_none() {
         waited += counts.get().0;
         whole_again += counts.get().1;
     }
-    super::tell(&format!("fillings cut off: {waited} left a hole, {whole_again} did not"));
+    super::tell(&format!("interrupted repairs at startup: {waited} left a hole, {whole_again} did not"));
     assert!(waited >= 40 && whole_again > 40);
 }
 
@@ -155,9 +156,9 @@ fn an_interrupted_repair_is_atomic() {
             drop((log, writer));
             let again = ending.fork();
             again.disk.crash(&mut rng);
-            let Opened::Ready { log, mut writer, .. } = open(&again) else { panic!("it ran before") };
+            let Opened::Ready { log, mut writer, .. } = open(&again) else { panic!("the log is no longer ready") };
             if read_picture(&log).is_err() {
-                assert!(!finished, "it was repaired, and is damaged");
+                assert!(!finished, "the log is damaged after a finished repair");
                 before += 1;
                 patch(&log, &mut writer, &whole.entries).unwrap();
             } else {
@@ -172,7 +173,7 @@ fn an_interrupted_repair_is_atomic() {
             break;
         }
     }
-    super::tell(&format!("repairs of running logs cut off: {before} left the hole, {after} did not"));
+    super::tell(&format!("interrupted repairs of running logs: {before} left the hole, {after} did not"));
     assert!(before > 40 && after >= 20);
 }
 
@@ -210,8 +211,8 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
         let counts = std::cell::Cell::new((0, 0));
         end_at_every_step(&machine, &mut rng, cut, |opened, finished| match opened {
             Opened::Ready { log, .. } => {
-                assert!(!known, "what is known to be committed was cut");
-                assert_eq!(log.vote(), Some(vote), "cut without the vote");
+                assert!(!known, "entries known to be committed were cut");
+                assert_eq!(log.vote(), Some(vote), "the log was cut, but the vote is lost");
                 let left = if kept.is_empty() {
                     Vec::new()
                 } else {
@@ -221,7 +222,7 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
                 counts.set((counts.get().0, counts.get().1 + 1));
             }
             Opened::Damaged(damaged) => {
-                assert!(!finished || known, "it was cut, and is still damaged");
+                assert!(!finished || known, "the log is still damaged after a finished cut");
                 assert!(damaged.vote() == old || damaged.vote() == Some(vote));
                 assert_eq!(damaged.last(), whole.last(), "the end of the log is lost");
                 counts.set((counts.get().0 + 1, counts.get().1));
@@ -230,7 +231,7 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
         before += counts.get().0;
         after += counts.get().1;
     }
-    super::tell(&format!("cuts cut off: {before} left the hole, {after} did not"));
+    super::tell(&format!("interrupted cuts: {before} left the hole, {after} did not"));
     assert!(before > 40 && after > 20);
 }
 
@@ -242,7 +243,7 @@ fn an_accepted_loss_is_exactly_the_reported_one() {
         let whole = &machine.oracle.asked;
         let (from, to) = waiting.accept_loss().unwrap().expect("something was lost");
         assert_eq!((from, Some(to)), (first, whole.last().map(|id| id.position)));
-        let Ok(Opened::Ready { log, .. }) = waiting.reopen() else { panic!("accepted, and it does not run") };
+        let Ok(Opened::Ready { log, .. }) = waiting.reopen() else { panic!("the log is not ready after the loss") };
         let found = read_picture(&log).unwrap();
         let kept: Vec<_> = whole.entries.iter().filter(|entry| entry.id.position < from).cloned().collect();
         let expected = Picture { entries: kept, versions: found.versions.clone(), ..whole.clone() };

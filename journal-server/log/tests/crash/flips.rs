@@ -67,7 +67,7 @@ fn an_unreadable_sector_loses_no_synced_entry_silently() {
             }
         }
     }
-    super::tell(&format!("unreadable sectors: {seen:?}, at the end of what was written {refused}"));
+    super::tell(&format!("unreadable sectors: {seen:?}, logs that did not open: {refused}"));
     assert_eq!((seen.not_repaired, seen.not_repaired_at_start), (0, 0), "{seen:?}");
     assert!(seen.repaired_at_start > 20 && seen.repaired > 20, "{seen:?}");
 }
@@ -85,7 +85,7 @@ fn reported_or_whole(machine: &Machine, seen: &mut Seen) -> Result<bool, String>
     match read_picture(&log) {
         Ok(found) => {
             seen.harmless += 1;
-            check(found == *whole, || format!("{found:?} is left, and nothing is reported"))?;
+            check(found == *whole, || format!("the log changed to {found:?}, but no damage is reported"))?;
         }
         Err(_) => heal(&log, &mut writer, whole, seen)?,
     }
@@ -98,7 +98,7 @@ pub fn some_life(rng: &mut SmallRng) -> Result<Machine, String> {
     machine.keep_before = true;
     match machine.open() {
         Ok(_) => {}
-        Err(Shut::Stopped) => return Err("it stopped".into()),
+        Err(Shut::Stopped) => return Err("the disk stopped although no fault is injected".into()),
         Err(Shut::Wrong(why) | Shut::Refused(why)) => return Err(why),
     }
     for _ in 0..rng.random_range(5..120) {
@@ -163,7 +163,7 @@ fn classify(machine: &Machine, proven: usize, unproven: bool, seen: &mut Seen) -
     let (log, mut writer, report) = match opened {
         Ok(Opened::Ready { log, writer, report, .. }) => (log, writer, report),
         Ok(Opened::Damaged(damaged)) => {
-            check(!unproven, || format!("called damaged, not torn: {:?}", damaged.holes()))?;
+            check(!unproven, || format!("a torn write was classified as damage: {:?}", damaged.holes()))?;
             return heal_at_start(damaged, whole, seen);
         }
         // One flipped bit must never stop the log from opening, because the neighbouring frames describe the damaged
@@ -177,12 +177,12 @@ fn classify(machine: &Machine, proven: usize, unproven: bool, seen: &mut Seen) -
                 seen.harmless += 1;
             } else {
                 seen.cut += 1;
-                check(report.torn_frames > 0, || format!("{reached} acts are left, and no cut was reported"))?;
+                check(report.torn_frames > 0, || format!("only {reached} requests survived, but no cut was reported"))?;
             }
             Ok(())
         }
         Err(_) => {
-            check(!unproven, || "called damaged while reading, not torn at the start".into())?;
+            check(!unproven, || "a reader found damage that recovery should have cut as torn".into())?;
             heal(&log, &mut writer, whole, seen)
         }
     }
@@ -198,9 +198,9 @@ fn heal_at_start(mut damaged: Damaged, whole: &Picture, seen: &mut Seen) -> Resu
         return Ok(());
     }
     let lies: Vec<LogEntry> = whole.entries.iter().map(another).collect();
-    check(!matches!(damaged.fill(&lies), Ok(true)), || "a hole took what was never there".into())?;
+    check(!matches!(damaged.fill(&lies), Ok(true)), || "the repair accepted wrong entries".into())?;
     match damaged.fill(&whole.entries) {
-        Ok(filled) => check(filled, || format!("all was offered, and {:?} is left", damaged.holes()))?,
+        Ok(filled) => check(filled, || format!("all entries were offered, but {:?} is left", damaged.holes()))?,
         Err(Error::Refused { .. }) => {
             seen.not_repaired_at_start += 1;
             return Ok(());
@@ -209,13 +209,13 @@ fn heal_at_start(mut damaged: Damaged, whole: &Picture, seen: &mut Seen) -> Resu
     }
     let log = match damaged.reopen() {
         Ok(Opened::Ready { log, .. }) => log,
-        Ok(Opened::Damaged(damaged)) => return Err(format!("filled, and still damaged: {:?}", damaged.holes())),
-        Err(error) => return Err(format!("filled, and now it does not open: {error}")),
+        Ok(Opened::Damaged(damaged)) => return Err(format!("still damaged after the repair: {:?}", damaged.holes())),
+        Err(error) => return Err(format!("the repaired log does not open: {error}")),
     };
     let found = read_picture(&log)?;
     // Lost versions are computed again when the entries are applied.
     let kept = found.versions.len();
-    check(found.versions.as_slice() == whole.versions.get(..kept).unwrap_or_default(), || "other versions".into())?;
+    check(found.versions.as_slice() == whole.versions.get(..kept).unwrap_or_default(), || "the versions differ".into())?;
     if kept < whole.versions.len() {
         check(log.recovered_applied().is_none(), || "versions were lost, and the applied hint was kept".into())?;
     }
@@ -235,7 +235,7 @@ fn another(entry: &LogEntry) -> LogEntry {
 /// Repairs the holes of a log in use, with the original entries, as peers would.
 fn heal(log: &Log, writer: &mut Writer, whole: &Picture, seen: &mut Seen) -> Result<(), String> {
     let holes = log.holes();
-    check(!holes.is_empty(), || "something cannot be read, and no hole is known".into())?;
+    check(!holes.is_empty(), || "a read failed, but the log reports no hole".into())?;
     match patch(log, writer, &whole.entries) {
         Ok(()) => {
             let found = read_picture(log)?;

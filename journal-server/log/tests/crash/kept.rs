@@ -73,7 +73,7 @@ fn written() -> Machine {
 }
 
 #[test]
-fn segments_of_the_first_version_are_read_for_ever() {
+fn segments_of_format_1_stay_readable() {
     let mut machine = written().fork();
     let whole = machine.oracle.asked.clone();
     machine.disk = FaultDisk::new(1);
@@ -95,7 +95,7 @@ fn segments_of_the_first_version_are_read_for_ever() {
 /// A difference means that the format or the layout has changed. If that is intended, and the checked-in files belong
 /// to a release, keep them, and add the new files beside them. `KEPT_WRITE=1` writes the files.
 #[test]
-fn what_is_written_is_the_first_version_to_the_byte() {
+fn written_segments_equal_the_format_1_files() {
     for (path, bytes) in segments(&written()) {
         let file = kept().join(path.file_name().unwrap());
         if number("KEPT_WRITE").is_some() {
@@ -104,6 +104,6 @@ fn what_is_written_is_the_first_version_to_the_byte() {
         }
         let known = fs::read(&file).unwrap();
         let differs = known.iter().zip(&bytes).position(|(known, byte)| known != byte);
-        assert!(known == bytes, "{} is another, from byte {differs:?} on", file.display());
+        assert!(known == bytes, "{} differs from byte {differs:?} on", file.display());
     }
 }

@@ -33,8 +33,8 @@ pub struct Machine {
     /// Makes the entries of this machine differ from those of others.
     pub salt: u64,
     running: Option<Running>,
-    /// Number of acts that were answered before the last write. If any single frame is damaged, another frame proves
-    /// that these acts were synced.
+    /// Number of requests that were answered before the last write. If any single frame is damaged, another frame
+    /// proves that these requests were synced.
     pub proven: usize,
     /// The disk before that write, if `keep_before` is set.
     pub before_last: Option<FaultDisk>,
@@ -53,13 +53,13 @@ pub struct Running {
 
 #[derive(Default)]
 struct Answers {
-    /// The newest act that was answered as durable.
+    /// The number of the newest request that was answered as durable.
     durable: usize,
     unanswered: BTreeSet<usize>,
-    /// An act was answered with an error.
+    /// A request was answered with an error.
     failed: bool,
-    /// An act that was reported as durable after such an error. Not recorded while the log runs on threads, because the
-    /// answer may already have been in flight when another thread failed.
+    /// A request that was reported as durable after such an error. Not recorded while the log runs on threads, because
+    /// the answer may already have been in flight when another thread failed.
     late: Option<usize>,
     on_threads: bool,
 }
@@ -172,7 +172,7 @@ impl Machine {
     }
 
     pub fn running(&mut self) -> &mut Running {
-        self.running.as_mut().expect("a process runs")
+        self.running.as_mut().expect("the log is open")
     }
 
     pub fn runs(&self) -> bool {
@@ -296,7 +296,7 @@ impl Machine {
         }
     }
 
-    /// Runs one step of the writer, with random events between its parts.
+    /// Lets the writer take, perform and report one batch, with random other events between those three calls.
     pub fn turn(&mut self, rng: &mut SmallRng) -> Result<(), String> {
         let batch = match self.running().writer().take() {
             Step::Write(batch) => Some(batch),
@@ -382,7 +382,7 @@ impl Machine {
 
     pub fn keep(&mut self) {
         // Ignore the error: the keeper retries after disk full, and any other error fails the log.
-        let (_, keeper) = self.running().engine.as_mut().expect("it runs on no thread");
+        let (_, keeper) = self.running().engine.as_mut().expect("`spawn` was not called");
         let _ = keeper.step();
     }
 
@@ -433,7 +433,7 @@ impl Machine {
     /// Requires that a reader sees all requested entries, durable or not.
     pub fn read_somewhere(&mut self, rng: &mut SmallRng) -> Result<(), String> {
         let asked = &self.oracle.asked;
-        let log = &self.running.as_ref().expect("a process runs").log;
+        let log = &self.running.as_ref().expect("the log is open").log;
         if log.failed().is_some() || self.disk.is_stopped() || asked.entries.is_empty() {
             return Ok(());
         }
@@ -456,40 +456,40 @@ impl Machine {
     pub fn read_all(&mut self) -> Result<(), String> {
         let found = read_picture(&self.running().log)?;
         let asked = &self.oracle.asked;
-        check(found == *asked, || format!("the log is {found:?}, asked for was {asked:?}"))
+        check(found == *asked, || format!("the log is {found:?} instead of {asked:?}"))
     }
 
     pub fn note_answers(&mut self) -> Result<(), String> {
-        let running = self.running.as_ref().expect("a process runs");
+        let running = self.running.as_ref().expect("the log is open");
         let answers = running.answers.lock();
         self.oracle.answer(answers.durable);
-        check(answers.late.is_none(), || format!("act {:?} is called durable after a failure", answers.late))
+        check(answers.late.is_none(), || format!("request {:?} was reported as durable after a failure", answers.late))
     }
 
     /// Requires that after a failure every request was answered.
     pub fn check_all_answered(&mut self) -> Result<(), String> {
-        let running = self.running.as_ref().expect("a process runs");
+        let running = self.running.as_ref().expect("the log is open");
         check(running.log.failed().is_some(), || "a failed write did not fail the log".into())?;
         let answers = running.answers.lock();
         let waiting: Vec<usize> =
             answers.unanswered.iter().copied().filter(|number| *number > answers.durable).collect();
-        check(waiting.is_empty(), || format!("acts {waiting:?} wait for ever after a failure"))
+        check(waiting.is_empty(), || format!("requests {waiting:?} were never answered after a failure"))
     }
 }
 
 impl Running {
     pub fn writer(&mut self) -> &mut Writer {
-        let (writer, _) = self.engine.as_mut().expect("it runs on no thread");
+        let (writer, _) = self.engine.as_mut().expect("`spawn` was not called");
         writer
     }
 
     /// Runs the writer and the keeper on their own threads, as a node does. The threads exit once the log is closed.
     pub fn spawn(&mut self) -> [JoinHandle<()>; 2] {
         self.answers.lock().on_threads = true;
-        let (writer, keeper) = self.engine.take().expect("it runs on no thread");
+        let (writer, keeper) = self.engine.take().expect("`spawn` was not called");
         let writer = journal_log::spawn_writer_thread(writer, "writer".into());
         let keeper = journal_log::spawn_keeper_thread(keeper, "keeper".into());
-        [writer, keeper].map(|thread| thread.expect("there are threads"))
+        [writer, keeper].map(|thread| thread.expect("a thread can be spawned"))
     }
 
     fn done(&self, number: usize, act: &Act) -> Done {

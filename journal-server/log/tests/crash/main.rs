@@ -1,5 +1,6 @@
 //! Crash tests of the storage engine: random requests on a disk with fault injection, interrupted at any moment, and
-//! checked by an oracle that knows what was answered. `docs/TESTING.md` explains how to run and replay them.
+//! checked by an oracle that knows which requests were acknowledged. `docs/TESTING.md` explains how to run and replay
+//! them.
 
 mod case;
 mod filling;
@@ -67,7 +68,7 @@ fn after_any_crash_the_log_equals_a_prefix_of_the_calls() {
 }
 
 #[test]
-fn no_step_is_a_bad_moment_to_end() {
+fn the_log_recovers_from_a_crash_at_every_disk_step() {
     let mut endings = 0;
     for seed in 0..12 {
         endings += case::end_at_every_step(seed, honest).unwrap_or_else(|why| panic!("{why}"));

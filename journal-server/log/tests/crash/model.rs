@@ -1,9 +1,9 @@
 //! The oracle of the crash tests: a second, much simpler implementation of what a log must hold. It computes the state
-//! after a list of acts (requests to the log), and checks the state found after a crash.
+//! after a list of requests to the log, and checks the state found after a crash.
 //!
 //! The requests to a log are totally ordered. So the state after a crash must be the state after some prefix of the
-//! acts, perhaps with only a part of its last append. The prefix must include the newest act that was answered. Any
-//! other state is wrong, whether it holds less, more, or a mixture.
+//! requests, perhaps with only a part of its last append. The prefix must include the newest request that was answered.
+//! Any other state is wrong, whether it holds less, more, or a mixture.
 
 use std::fmt;
 
@@ -142,18 +142,18 @@ impl fmt::Debug for Act {
 pub struct Oracle {
     base: Picture,
     acts: Vec<Act>,
-    /// Number of acts that must survive: those that were answered, and all before them.
+    /// Number of requests that must survive: those that were answered, and all before them.
     answered: usize,
     /// The expected state while nothing fails.
     pub asked: Picture,
     commit_hints: Vec<LogId>,
-    /// For each hint, the number of acts that a log with this hint must hold.
+    /// For each hint, the number of requests that a log with this hint must hold.
     applied_hints: Vec<(LogId, usize)>,
     versions_upto: usize,
 }
 
 impl Oracle {
-    /// Notes an act before it is requested, and returns its number.
+    /// Records a request before it is sent to the log, and returns its number.
     pub fn ask(&mut self, act: Act) -> usize {
         self.asked.apply(&act);
         if matches!(act, Act::SaveVersion(_) | Act::Install(..)) {
@@ -163,7 +163,7 @@ impl Oracle {
         self.acts.len()
     }
 
-    /// Notes that an act was answered, so it and all before it are durable.
+    /// Records that a request was answered, which means that it and all earlier requests are durable.
     pub fn answer(&mut self, number: usize) {
         self.answered = self.answered.max(number);
     }
@@ -206,10 +206,11 @@ impl Oracle {
         Ok(())
     }
 
-    /// The number of acts that lead to this state, if it is at least `floor`.
+    /// Returns the length of the prefix of the requests that results in `found`. Fails if there is no such prefix, or
+    /// if it is shorter than `floor`.
     pub fn explain(&self, found: &Picture, floor: usize) -> Result<usize, String> {
         let mut picture = self.base.clone();
-        // Use the longest prefix that matches, because some acts change nothing.
+        // Use the longest prefix that matches, because some requests change nothing.
         let mut reached = (picture == *found).then_some(0);
         for (number, act) in (1..).zip(&self.acts) {
             match act {
@@ -232,8 +233,8 @@ impl Oracle {
             return Ok(reached);
         }
         Err(match reached {
-            Some(number) => format!("only {number} acts are left of {floor} answered: found {found:?}"),
-            None => format!("no prefix of the acts amounts to what was found: {found:?}"),
+            Some(number) => format!("only {number} of {floor} answered requests survived: found {found:?}"),
+            None => format!("no prefix of the requests results in the found state: {found:?}"),
         })
     }
 
@@ -251,17 +252,17 @@ impl Oracle {
 
     fn judge_hints(&self, log: &Log, found: &Picture, reached: usize) -> Result<(), String> {
         if let Some(id) = log.recovered_commit() {
-            check(found.contains(id), || format!("the commit hint {id} names nothing in {found:?}"))?;
-            check(self.commit_hints.contains(&id), || format!("commit hint {id} was invented"))?;
+            check(found.contains(id), || format!("the commit hint {id} is not in {found:?}"))?;
+            check(self.commit_hints.contains(&id), || format!("commit hint {id} was never given to the log"))?;
         }
         if let Some(id) = log.recovered_applied() {
-            check(found.contains(id), || format!("the applied hint {id} names nothing in {found:?}"))?;
+            check(found.contains(id), || format!("the applied hint {id} is not in {found:?}"))?;
             let given = self.applied_hints.iter().find(|(hint, _)| *hint == id);
             let Some((_, needs)) = given else {
-                return Err(format!("applied hint {id} was invented"));
+                return Err(format!("applied hint {id} was never given to the log"));
             };
             check(*needs <= reached, || {
-                format!("applied hint {id} needs the versions of {needs} acts, and {reached} are left")
+                format!("applied hint {id} needs the versions of {needs} requests, but only {reached} survived")
             })?;
         }
         Ok(())
@@ -290,10 +291,10 @@ pub fn read_picture(log: &Log) -> Result<Picture, String> {
         entries.extend(some);
     }
     for (position, entry) in (first..).zip(&entries) {
-        check(entry.id.position == position, || format!("{} stands at {position}", entry.id))?;
-        check(crc32fast::hash(&entry.body) == entry.crc, || format!("{} is not whole", entry.id))?;
+        check(entry.id.position == position, || format!("{} was read at {position}", entry.id))?;
+        check(crc32fast::hash(&entry.body) == entry.crc, || format!("{} has a bad checksum", entry.id))?;
         check(log.log_id_at(position) == Some(entry.id), || {
-            format!("{} is read where {:?} is said to be", entry.id, log.log_id_at(position))
+            format!("{} was read, but log_id_at returns {:?}", entry.id, log.log_id_at(position))
         })?;
     }
     let picture = Picture {
@@ -310,7 +311,7 @@ pub fn read_picture(log: &Log) -> Result<Picture, String> {
     if let Some(last) = picture.entries.last() {
         let chain = log.chain_at_blocking(last.id.position).map_err(|error| error.to_string())?;
         check(chain == picture.chain_at(last.id.position), || {
-            format!("the chain at {} is not that of its entries: {picture:?}", last.id)
+            format!("the chain at {} does not match the entries: {picture:?}", last.id)
         })?;
     }
     Ok(picture)

@@ -56,15 +56,15 @@ pub fn segments(machine: &Machine) -> Vec<(PathBuf, Vec<u8>)> {
 
 /// Offset of the frame that holds the entry at `position`.
 fn frame_of(machine: &Machine, bytes: &[u8], position: u64) -> u64 {
-    let entry = machine.oracle.asked.entry_at(position).expect("it was asked for");
-    let body = bytes.windows(entry.body.len()).position(|some| some == entry.body).expect("it is written");
+    let entry = machine.oracle.asked.entry_at(position).expect("the entry was appended");
+    let body = bytes.windows(entry.body.len()).position(|some| some == entry.body).expect("the body is on disk");
     (0..body).rev().find(|at| bytes[*at..].starts_with(b"JfRm")).expect("every entry is in a frame") as u64
 }
 
 /// One write batch may fill several segments. A crash in the middle leaves several empty files, which are not damage.
-/// Nor do they prove that the segment before them was synced, because a killed process may never have synced it.
+/// Those files do not prove that the segment before them was synced, because a killed process may never have synced it.
 #[test]
-fn one_batch_begins_several_segments_and_is_lost() {
+fn a_lost_batch_that_began_several_segments_is_not_damage() {
     let mut several_unbegun = 0;
     for stop in 0.. {
         let (mut machine, mut rng) = machine();
@@ -88,13 +88,13 @@ fn one_batch_begins_several_segments_and_is_lost() {
             must_hold(&mut machine, &mut rng);
         }
     }
-    assert!(several_unbegun > 3, "the story was told {several_unbegun} times");
+    assert!(several_unbegun > 3, "the scenario occurred only {several_unbegun} times");
 }
 
 /// The footer of a sealed segment does not hold the versions and the chain at the purge mark, because the next segment
 /// opens with them. If a crash has torn that State frame, the sealed segment must be read frame by frame.
 #[test]
-fn the_state_that_opens_the_last_segment_is_torn_off() {
+fn a_torn_first_state_frame_loses_no_state() {
     let mut torn_off = 0;
     for seed in 0..600 {
         let (mut machine, _) = machine();
@@ -115,7 +115,7 @@ fn the_state_that_opens_the_last_segment_is_torn_off() {
         torn_off += u64::from(after.len() > before && last.starts_with(b"JRNLSEG\n") && !state);
         must_hold(&mut machine, &mut rng);
     }
-    assert!(torn_off > 3, "the story was told {torn_off} times");
+    assert!(torn_off > 3, "the scenario occurred only {torn_off} times");
 }
 
 /// Truncated entries stay in the segment, before their replacements. After a restart a reader must find the
@@ -130,13 +130,13 @@ fn a_replaced_entry_reads_as_its_replacement() {
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
     must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entry_at(3).expect("it is there").id, LogId::new(2, 3));
+    assert_eq!(machine.oracle.asked.entry_at(3).expect("the entry exists").id, LogId::new(2, 3));
 }
 
 /// The keeper may only delete segments that the *durable* log does not need, because a crash undoes a truncation that
 /// is not written yet.
 #[test]
-fn a_truncation_that_was_only_asked_for_lets_no_segment_go() {
+fn an_unwritten_truncation_deletes_no_segment() {
     let (mut machine, mut rng) = machine();
     append(&mut machine, 1, 3, 50);
     machine.ask(Act::Purge(LogId::new(1, 0)));
@@ -172,7 +172,7 @@ fn readers_skip_a_doubled_frame_without_its_first_copy() {
 
 /// An idle mark carries no data, so a damaged idle mark must block neither startup nor a reader.
 #[test]
-fn a_damaged_mark_is_passed() {
+fn a_damaged_idle_mark_is_skipped() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 2, 50);
     machine.settle().unwrap();
@@ -188,7 +188,7 @@ fn a_damaged_mark_is_passed() {
 
 /// Truncations and purges in the oldest segment may refer to positions in deleted segments. Recovery must accept that.
 #[test]
-fn the_oldest_segment_speaks_of_what_went_with_older_ones() {
+fn the_oldest_segment_may_refer_to_deleted_segments() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 20, 3000);
     machine.ask(Act::Truncate(Some(LogId::new(1, 10))));
@@ -215,7 +215,7 @@ fn a_segment_that_cannot_be_removed_keeps_later_ones() {
         let (mut machine, mut rng) = machine();
         for _ in 0..4 {
             append(&mut machine, 1, 2, 6000);
-            let last = machine.oracle.asked.last().expect("it was just asked for");
+            let last = machine.oracle.asked.last().expect("entries were just appended");
             machine.ask(Act::Purge(last));
             machine.settle().unwrap();
         }
@@ -227,7 +227,7 @@ fn a_segment_that_cannot_be_removed_keeps_later_ones() {
             must_hold(&mut cut_off, &mut rng);
             machine.keep();
         }
-        assert!(!machine.is_failed(), "it is tried again");
+        assert!(!machine.is_failed(), "a failed deletion must not be fatal");
         assert!(segments(&machine).len() < before, "nothing was removed in the end");
         machine = machine.fork();
         machine.disk.crash_with(Loss::ALL, &mut rng);
@@ -237,7 +237,7 @@ fn a_segment_that_cannot_be_removed_keeps_later_ones() {
 
 /// The peers have purged as well, so they only have the part of the hole above the purge mark.
 #[test]
-fn a_hole_under_a_purge_needs_only_the_entries_above() {
+fn a_partly_purged_hole_needs_only_the_unpurged_entries() {
     let (mut machine, _) = machine_of(64 << 10);
     for count in [6, 1] {
         append(&mut machine, 1, count, 300);
@@ -245,8 +245,8 @@ fn a_hole_under_a_purge_needs_only_the_entries_above() {
     }
     let (path, bytes) = segments(&machine).swap_remove(0);
     for position in [2, 4] {
-        let entry = machine.oracle.asked.entry_at(position).expect("it was asked for");
-        let at = bytes.windows(300).position(|some| some == entry.body).expect("it is written");
+        let entry = machine.oracle.asked.entry_at(position).expect("the entry was appended");
+        let at = bytes.windows(300).position(|some| some == entry.body).expect("the body is on disk");
         assert!(machine.disk.flip(&path, at as u64, 1));
     }
     let log = machine.running().log.clone();
@@ -274,7 +274,7 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     let (path, bytes) = segments(&machine).swap_remove(0);
     assert!(machine.disk.flip(&path, frame_of(&machine, &bytes, 4) + 50, 1));
     assert!(log.read_blocking(4, 5, 1 << 20).is_err());
-    assert!(log.chain_at_blocking(cut.position).is_err(), "nothing here tells it");
+    assert!(log.chain_at_blocking(cut.position).is_err(), "the chain must be unknown");
     log.note_chain(cut, chain);
 
     machine.ask(Act::Purge(cut));
@@ -292,7 +292,7 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
 
 /// After the purge, the index must still direct readers to the rest of the second frame.
 #[test]
-fn a_cut_through_two_lost_frames_stays_repairable() {
+fn a_purge_into_two_lost_frames_stays_repairable() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     machine.options.index_step_bytes = 1;
     machine = machine.fork();
@@ -351,7 +351,7 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
         |machine: &Machine| journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone());
     let must_know = |machine: &Machine| {
         let Opened::Ready { log, .. } = open(machine).unwrap() else {
-            panic!("nothing is missing but what was never synced")
+            panic!("the log is damaged, although only a torn entry is missing")
         };
         assert_eq!((log.vote(), log.last()), (Some(vote), Some(LogId::new(1, 1))));
     };
@@ -375,7 +375,7 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
 /// frame's header describes an earlier damaged frame, the log must continue in the next segment, and nothing may be
 /// cleared.
 #[test]
-fn a_seal_after_a_torn_frame_is_believed_at_no_start() {
+fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     let (mut machine, mut rng) = machine();
     append(&mut machine, 1, 1, 300);
     machine.settle().unwrap();
@@ -390,8 +390,8 @@ fn a_seal_after_a_torn_frame_is_believed_at_no_start() {
     machine.disk.crash_with(Loss::NONE, &mut rng);
     let files = segments(&machine);
     let bytes = &files[0].1;
-    assert!(bytes[bytes.len() - 64..].starts_with(b"JRNLEND\n"), "the segment was not ended");
-    assert!(files.len() == 2 && files[1].1.is_empty(), "the next one was begun");
+    assert!(bytes[bytes.len() - 64..].starts_with(b"JRNLEND\n"), "the segment was not sealed");
+    assert!(files.len() == 2 && files[1].1.is_empty(), "the next segment must be empty");
     let torn = frame_of(&machine, bytes, 1);
     for at in [before.len() as u64 + 50, torn + 300] {
         assert!(machine.disk.flip(&path, at, 1));
@@ -403,7 +403,7 @@ fn a_seal_after_a_torn_frame_is_believed_at_no_start() {
 /// Raft applies entries that are not durable yet. If their hint were written before them, a crash would lose the
 /// entries, their hint, and the earlier hints as well. openraft would then have to read the whole log again.
 #[test]
-fn a_crash_takes_no_hint_but_those_of_what_it_takes() {
+fn a_crash_loses_only_the_hints_of_lost_entries() {
     let (mut machine, _) = machine_of(64 << 10);
     machine.options.batch_entries = 4;
     machine = machine.fork();
@@ -446,7 +446,7 @@ fn a_vote_is_written_on_a_nearly_full_disk() {
         }
         machine.ask(Act::Vote(Vote { term: 2, node: 1, committed: false }));
         machine.settle().unwrap();
-        assert!(!machine.is_failed(), "no room for a vote after {tries} tries");
+        assert!(!machine.is_failed(), "no disk space for a vote after {tries} tries");
     }
 }
 
@@ -495,7 +495,7 @@ fn an_unfinished_spare_is_reused() {
 
 /// A failed sync of the directory is fatal, because a later successful sync does not make the lost changes durable.
 #[test]
-fn a_keeper_that_cannot_sync_the_directory_ends_the_log() {
+fn a_failed_directory_sync_in_the_keeper_is_fatal() {
     let (mut machine, _) = machine();
     append(&mut machine, 1, 4, 6000);
     machine.ask(Act::Purge(LogId::new(1, 3)));
@@ -505,10 +505,10 @@ fn a_keeper_that_cannot_sync_the_directory_ends_the_log() {
     assert!(machine.is_failed());
 }
 
-/// Syncing a directory needs a file descriptor. If none is left, the trim must still complete later, because deleting
-/// segments frees descriptors.
+/// Syncing a directory needs a file descriptor. If none is left, the keeper must retry later, because deleting segments
+/// is what frees descriptors.
 #[test]
-fn a_keeper_that_may_open_no_more_files_removes_segments_later() {
+fn the_keeper_retries_after_running_out_of_descriptors() {
     let (mut machine, _) = machine();
     append(&mut machine, 1, 4, 6000);
     machine.ask(Act::Purge(LogId::new(1, 3)));
@@ -516,9 +516,9 @@ fn a_keeper_that_may_open_no_more_files_removes_segments_later() {
     let before = segments(&machine).len();
     machine.disk.fail(Fault { op: Op::SyncDir, skip: 0, times: 1, errno: libc::EMFILE });
     machine.keep();
-    assert!(!machine.is_failed(), "nothing has failed");
+    assert!(!machine.is_failed(), "running out of descriptors must not be fatal");
     machine.keep();
-    assert!(segments(&machine).len() < before - 1, "no more than the first was removed");
+    assert!(segments(&machine).len() < before - 1, "the keeper removed at most one segment");
 }
 
 /// The writer may need the spare segment before its name is known to be durable.
@@ -532,7 +532,7 @@ fn a_spare_with_an_unsynced_name_is_used() {
     }
     append(&mut machine, 1, 4, 6000);
     machine.settle().unwrap();
-    assert!(!machine.is_failed(), "there was a file of that name");
+    assert!(!machine.is_failed(), "the writer must reuse the existing file");
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
     must_hold(&mut machine, &mut rng);
@@ -577,9 +577,9 @@ fn one_sync_answers_its_newest_append() {
     assert_eq!(*answered.lock(), [(5, true), (10, true), (15, true)]);
 }
 
-/// A row of a frame's table has only one byte for its writer, so the frame must end when those numbers run out.
+/// A row of a frame's table has only one byte for its writer, so a frame must end after 255 distinct writers.
 #[test]
-fn a_frame_ends_where_it_has_no_number_for_a_writer() {
+fn a_frame_ends_at_the_limit_of_distinct_writers() {
     let (mut machine, mut rng) = machine_of(256 << 10);
     machine.options.frame_bytes = 64 << 10;
     machine = machine.fork();
@@ -594,8 +594,8 @@ fn a_frame_ends_where_it_has_no_number_for_a_writer() {
     assert_eq!(machine.oracle.asked.entries[899].stamp.writer().as_ref(), "client-299");
 }
 
-/// Every frame repeats the names of its writers. If the repaired entries took more frames than before, the segment
-/// would be longer than the next segment's header states.
+/// Every frame repeats the names of the clients that wrote its entries. If the repaired entries took more frames than
+/// before, the segment would be longer than the next segment's header states.
 #[test]
 fn long_frames_are_repaired_within_their_space() {
     let (mut machine, mut rng) = machine_of(4 << 20);
@@ -661,9 +661,9 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
 }
 
 /// The rest of the file is readable, so this is damage that peers can repair, and not a temporarily unavailable device.
-/// Treating it as a read error to retry would fail the replica, and again at every start.
+/// Treating it as a read error to retry would fail the replica now and at every later start.
 #[test]
-fn a_region_that_is_larger_than_what_is_read_at_once_is_a_hole() {
+fn an_unreadable_range_larger_than_a_read_is_a_hole() {
     let (mut machine, mut rng) = machine_of(4 << 20);
     for (count, len) in [(2, 300), (20, 60 << 10), (2, 300)] {
         append(&mut machine, 1, count, len);

@@ -63,7 +63,7 @@ fn one() -> Case {
 }
 
 impl Case {
-    /// Requests entries of one write batch, without syncing them.
+    /// Queues `count` entries without running the writer, so that they end up in one write batch.
     fn ask(&mut self, count: u64) {
         let next = self.machine.oracle.asked.next();
         for position in next..next + count {
@@ -125,7 +125,7 @@ impl Case {
     fn damaged(&self) -> Damaged {
         match self.open() {
             Ok(Opened::Damaged(damaged)) => damaged,
-            Ok(Opened::Ready { report, .. }) => panic!("it runs: {report:?}"),
+            Ok(Opened::Ready { report, .. }) => panic!("no damage was found: {report:?}"),
             Err(error) => panic!("refused: {error}"),
         }
     }
@@ -139,12 +139,12 @@ impl Case {
         let holes: Vec<(u64, u64)> = damaged.holes().iter().map(|hole| (hole.first, hole.last)).collect();
         assert_eq!(holes, [(first, last)]);
         assert_eq!(damaged.last(), self.machine.oracle.asked.last(), "the end of the log is known");
-        assert!(self.bytes() == before, "something was written before it was filled");
+        assert!(self.bytes() == before, "the files changed before the repair");
         assert!(damaged.fill(&self.machine.oracle.asked.entries).unwrap());
         must_count(&recorder, "journal_segment_frames_repaired_total");
-        let Ok(Opened::Ready { log, .. }) = damaged.reopen() else { panic!("filled, and it does not run") };
+        let Ok(Opened::Ready { log, .. }) = damaged.reopen() else { panic!("the repaired log is not ready") };
         let read = log.read_blocking(0, u64::MAX, 1 << 20).unwrap();
-        assert!(read == self.machine.oracle.asked.entries, "it is not what it was");
+        assert!(read == self.machine.oracle.asked.entries, "the repaired entries differ from the originals");
     }
 
     /// Opens the log, and writes until two more segments are full.
@@ -153,7 +153,7 @@ impl Case {
         let (path, _) = self.end();
         while self.machine.disk.files(Path::new(DIR)).into_iter().filter(|later| *later > path).count() < 2 {
             self.append(1);
-            assert!(!self.machine.is_failed(), "it cannot be written on");
+            assert!(!self.machine.is_failed(), "writing to the recovered log failed");
         }
     }
 
@@ -243,8 +243,8 @@ fn damage_proven_by_a_torn_batch_stays_damage() {
     }
     let mut filling = case.damaged();
     assert!(filling.fill(&case.machine.oracle.asked.entries).unwrap());
-    let Ok(Opened::Ready { log, .. }) = filling.reopen() else { panic!("filled, and it does not run") };
-    assert_eq!(log.last().map(|id| id.position), Some(2), "the torn batch is not written anew");
+    let Ok(Opened::Ready { log, .. }) = filling.reopen() else { panic!("the repaired log is not ready") };
+    assert_eq!(log.last().map(|id| id.position), Some(2), "the repair must not restore the torn batch");
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn a_bad_frame_inside_an_unsynced_batch_is_torn() {
     case.ask(4);
     case.machine.settle().unwrap();
     case.power_cut();
-    assert!(case.end().1 > place.1 + 4 * 500, "the four have a frame each");
+    assert!(case.end().1 > place.1 + 4 * 500, "each of the four entries must have its own frame");
     case.flip(&place);
     case.must_be_cut_to(Some(1));
 }
@@ -273,7 +273,7 @@ fn unsynced_frames_are_synced_before_they_are_read() {
     case.machine.disk.kill();
     let (log, _) = case.ready();
     let found = log.last();
-    assert_eq!(found, Some(LogId::new(1, 2)), "the page cache had it");
+    assert_eq!(found, Some(LogId::new(1, 2)), "the entry must survive in the page cache");
     drop(log);
     // Entries that were readable once must survive a power cut.
     case.power_cut();
@@ -324,8 +324,8 @@ fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
     }
 }
 
-/// Only the Truncate frame has the chain checksum that proves what remains of the hole. The footer of its segment does
-/// not.
+/// Repairing the rest of the hole needs the chain checksum at the truncation point. Only the Truncate frame has that
+/// checksum, so recovery must not read its segment by the footer.
 #[test]
 fn a_hole_that_a_later_segment_truncates_is_repaired() {
     let mut case = case(32 << 10);
@@ -341,7 +341,7 @@ fn a_hole_that_a_later_segment_truncates_is_repaired() {
     fill_segment(&mut case);
     case.power_cut();
     lost.iter().for_each(|frame| case.flip(frame));
-    // Without its footer, the start reads the frames of the first segment.
+    // Damage the trailer of the first segment, so that recovery reads that segment frame by frame.
     let (path, _) = &lost[0];
     let trailer = case.machine.disk.durable_bytes(path).unwrap().len() as u64 - 64;
     case.flip(&(path.clone(), trailer));
@@ -455,7 +455,7 @@ fn a_segment_without_header_is_refused_if_it_held_data() {
     case.flip(&(path, BLOCK));
     let before = case.bytes();
     assert!(matches!(case.open(), Err(journal_log::Error::Invalid { .. })));
-    assert!(case.bytes() == before, "what is refused is not touched");
+    assert!(case.bytes() == before, "the files of a refused log must not change");
 }
 
 #[test]
@@ -512,9 +512,9 @@ fn a_log_without_its_newest_segment_does_not_open() {
     match case.open() {
         Err(journal_log::Error::Lost(path)) => assert_eq!(path, newest),
         Err(error) => panic!("refused for another reason: {error}"),
-        Ok(_) => panic!("it opened without its newest segment"),
+        Ok(_) => panic!("the log opened without its newest segment"),
     }
-    assert!(case.bytes() == before, "what is refused is not touched");
+    assert!(case.bytes() == before, "the files of a refused log must not change");
     let verdict = verify(&*case.machine.disk.mount(), Path::new(DIR), IDS, Arc::new(|_| {})).unwrap();
     assert!(!verdict.is_sound(), "{verdict:?}");
 }
@@ -527,7 +527,7 @@ fn a_known_log_without_a_begun_segment_does_not_open() {
     let options = Options { create: false, ..Options::default() };
     let must_be_lost = || {
         let opened = journal_log::open(fs.clone(), dir, IDS, options.clone());
-        assert!(matches!(opened, Err(journal_log::Error::Lost(_))), "it opened");
+        assert!(matches!(opened, Err(journal_log::Error::Lost(_))), "the log must count as lost");
     };
     must_be_lost();
     fs.create(&dir.join("0000000000000001.seg")).unwrap();
@@ -557,7 +557,7 @@ fn an_unreadable_spare_is_replaced_without_losing_its_name() {
         bytes[bytes.len().saturating_sub(64)..].starts_with(b"JRNLEND\n")
     };
     let mut case = (0..).map(cut_after).find(is_sealed).unwrap();
-    assert!(case.machine.disk.durable_bytes(&spare).unwrap().iter().all(|byte| *byte == 0), "it was begun");
+    assert!(case.machine.disk.durable_bytes(&spare).unwrap().iter().all(|byte| *byte == 0), "the spare must be unused");
     case.machine.disk.make_unreadable(&spare, SEGMENT - 1..SEGMENT);
     for stop in 0.. {
         let opening = case.machine.fork();

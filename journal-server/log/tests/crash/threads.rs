@@ -37,7 +37,7 @@ fn threads_on_one_log_read_what_was_written_and_lose_nothing() {
         match outcome.recv_timeout(STUCK_AFTER) {
             Ok(Ok(())) => {}
             Ok(Err(why)) => panic!("{why}\nreplay: THREADS_SEED={seed} cargo test -p journal-log --test crash threads"),
-            Err(mpsc::RecvTimeoutError::Timeout) => panic!("the threads wait for each other; seed {seed}"),
+            Err(mpsc::RecvTimeoutError::Timeout) => panic!("the threads are deadlocked; seed {seed}"),
             Err(mpsc::RecvTimeoutError::Disconnected) => panic!("a thread panicked; seed {seed}"),
         }
         seed += 1;
@@ -89,7 +89,7 @@ fn run(seed: u64, counts: &Counts) -> Result<(), String> {
         // Some lives have bit rot, and the others have a power failure under load. No life has both, because a bit may
         // rot in an entry that nothing proves to be synced yet.
         let rots = rng.random_bool(0.5);
-        // Without a ring, synced entries are read from the disk, where the bits rot.
+        // With bit rot, disable the cache of recent entries (the ring), so that synced entries are read from disk.
         machine.options.ring_bytes = if rots { 0 } else { ring_bytes };
         // This also checks that the log holds every request that was answered in the previous life.
         machine.open().map_err(|why| format!("{why:?}"))?;
@@ -100,7 +100,7 @@ fn run(seed: u64, counts: &Counts) -> Result<(), String> {
     machine.read_all()
 }
 
-/// One life, until the log is closed or has failed.
+/// Runs the threads on an opened log, until the log is closed or has failed.
 fn live(machine: &mut Machine, rots: bool, rng: &mut SmallRng, counts: &Counts) -> Result<(), String> {
     let engine = machine.running().spawn();
     let life = Life {
@@ -161,7 +161,7 @@ struct Life<'a> {
     salt: u64,
     /// Entries below this position are committed, so they are never truncated.
     committed: AtomicU64,
-    /// Locked while a bit rots.
+    /// True while bits may be flipped. The lock is held during a flip.
     rots: Mutex<bool>,
     ended: AtomicBool,
     /// The first error that a thread found.
@@ -170,7 +170,8 @@ struct Life<'a> {
 }
 
 impl Life<'_> {
-    /// Makes requests for a while. Then stops the machine or, if bits rot, waits until all damage is repaired.
+    /// Makes requests for a while. Then, if `rots` is true, waits until all damage is repaired. Otherwise stops the
+    /// disk, and continues until the log fails.
     fn ask(&self, machine: &mut Machine, rng: &mut SmallRng, rots: bool) -> Result<(), String> {
         let until = Instant::now() + Duration::from_millis(rng.random_range(20..200));
         while Instant::now() < until {
@@ -254,7 +255,8 @@ impl Life<'_> {
         Ok(())
     }
 
-    /// Repairs the damage that was found, with the entries that peers would have. If there is none, a bit may rot.
+    /// Repairs the damage that was found, with the entries that peers would have. If there is no damage, sometimes
+    /// flips a bit.
     fn rot_and_repair(&self, rng: &mut SmallRng) -> Result<(), String> {
         let holes = self.log.holes();
         if holes.is_empty() {

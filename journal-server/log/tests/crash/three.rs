@@ -1,6 +1,6 @@
-//! Three nodes with the same log, one a little shorter and one a little longer, and a flipped bit on each. They repair
-//! each other as they would over the network. In the end each node must hold its original log, or report what it lacks.
-//! No node may return other data, or cut anything that was proven to be synced.
+//! Three nodes hold the same log, except that one copy is a little shorter and one a little longer. Each node may have
+//! a flipped bit. The nodes repair each other as they would over the network. In the end each node must hold its
+//! original log, or report what it lacks. No node may return other data, or cut anything that was proven to be synced.
 
 use std::path::Path;
 
@@ -169,9 +169,9 @@ fn help(nodes: &mut [Node], number: usize) -> Result<bool, String> {
                 Err(error) => return Err(format!("repairing: {error}")),
                 Ok(true) => {
                     let Node::Waits(damaged) = std::mem::replace(&mut nodes[number], empty()) else {
-                        unreachable!("it was looked at just now")
+                        unreachable!("the match above found this variant")
                     };
-                    nodes[number] = node(damaged.reopen().map_err(|error| format!("filled, and refused: {error}"))?);
+                    nodes[number] = node(damaged.reopen().map_err(|error| format!("the repaired log does not open: {error}"))?);
                     return Ok(true);
                 }
             },
@@ -204,7 +204,7 @@ fn classify(
 ) -> Result<(), String> {
     let whole = &replica.whole;
     let missing = match &node {
-        Node::Waits(damaged) if damaged.is_state_lost() => return Err("the state is lost by one bit".into()),
+        Node::Waits(damaged) if damaged.is_state_lost() => return Err("one flipped bit destroyed the state".into()),
         Node::Waits(damaged) => damaged.holes().to_vec(),
         Node::Runs { log, torn, .. } => match read_picture(log) {
             Ok(found) => {
@@ -226,12 +226,12 @@ fn classify(
             Err(_) => log.holes(),
         },
     };
-    check(!unproven, || format!("called damaged, not torn: {missing:?}"))?;
-    check(!missing.is_empty(), || "something cannot be read, and nothing is said to be missing".into())?;
+    check(!unproven, || format!("a torn write was classified as damage: {missing:?}"))?;
+    check(!missing.is_empty(), || "a read failed, but the log reports no hole".into())?;
     for hole in &missing {
         let offered = |at: u64| others.iter().any(|other| other.iter().any(|entry| whole.entry_at(at) == Some(entry)));
         let all = (hole.first..=hole.last).all(offered);
-        check(!all, || format!("the others can read all of {hole}, and it is not filled"))?;
+        check(!all, || format!("{hole} is not repaired, although the other nodes can read it"))?;
     }
     seen.waits += 1;
     Ok(())

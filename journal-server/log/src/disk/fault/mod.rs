@@ -56,7 +56,8 @@ pub enum Op {
 }
 
 impl Op {
-    /// True if the operation may change what a crash leaves. [`FaultDisk::stop_after`] counts these steps.
+    /// True if the operation may change what a crash leaves. Such an operation is called a step, and
+    /// [`FaultDisk::stop_after`] counts steps.
     pub fn is_step(self) -> bool {
         !matches!(self, Op::Open | Op::List | Op::Space | Op::Read | Op::DropCache)
     }
@@ -89,13 +90,14 @@ pub struct Loss {
     torn: f64,
     /// The device wrote in order: after the first lost item nothing is kept.
     ordered: bool,
+    /// With `ordered`: an item was lost already.
     ended: bool,
 }
 
 impl Loss {
     /// Everything unsynced is lost.
     pub const ALL: Loss = Loss { kept: 0.0, torn: 0.0, ordered: false, ended: false };
-    /// Everything unsynced was written just in time.
+    /// Nothing is lost: all unsynced data reached the device before the power cut.
     pub const NONE: Loss = Loss { kept: 1.0, torn: 0.0, ordered: false, ended: false };
 
     /// Draws a random kind of crash: how much is lost (from nothing to everything), whether only a suffix is lost, and
@@ -214,7 +216,8 @@ impl FaultDisk {
     /// Cuts the power, with a given loss.
     pub fn crash_with(&self, mut loss: Loss, rng: &mut dyn RngCore) {
         let mut state = self.state.lock();
-        // Iterate in the order in which the files were created, so that `ordered` is meaningful.
+        // Iterate in the order in which the files were created, because `Loss::ordered` loses everything after the
+        // first lost item.
         for inode in state.files.values_mut() {
             inode.pages.crash(&mut loss, rng);
         }
@@ -257,7 +260,7 @@ impl FaultDisk {
         self.state.lock().faults.push(fault);
     }
 
-    /// Disarms faults and the stop. Flipped and unreadable bytes remain.
+    /// Disarms all faults, and cancels [`FaultDisk::stop_after`]. Flipped and unreadable bytes remain.
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
@@ -369,7 +372,7 @@ impl fmt::Debug for Mount {
 
 impl Mount {
     fn handle(&self, state: &mut State, file: FileNumber, path: &Path) -> Arc<dyn File> {
-        state.files.get_mut(&file).expect("a name leads to a file").handles += 1;
+        state.files.get_mut(&file).expect("every name refers to an existing file").handles += 1;
         Arc::new(Handle { state: self.state.clone(), life: self.life, file, path: path.into() })
     }
 }
@@ -549,7 +552,7 @@ impl File for Handle {
         let state = &mut *guard;
         let fate = state.begin(self.life, Op::Sync)?;
         let State { files, rng, .. } = state;
-        let pages = &mut files.get_mut(&self.file).expect("an open file stays").pages;
+        let pages = &mut files.get_mut(&self.file).expect("an open file is never freed").pages;
         match fate {
             Fate::Done => pages.sync(),
             Fate::Stopped => {}
@@ -646,7 +649,7 @@ impl State {
     }
 
     fn open_file(&mut self, file: FileNumber) -> &mut Inode {
-        self.files.get_mut(&file).expect("an open file stays")
+        self.files.get_mut(&file).expect("an open file is never freed")
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -662,7 +665,7 @@ impl State {
         self.files.values().map(|inode| Pages::allocated(inode.pages.len())).sum()
     }
 
-    /// Frees files that have no open handle and no name, and whose name no crash can bring back.
+    /// Frees the files that are unreachable: they have no open handle, no name, and no name that a crash could restore.
     fn forget_files(&mut self) {
         let named: BTreeSet<FileNumber> = self.dirs.values().flat_map(|dir| dir.names.files()).collect();
         self.files.retain(|file, inode| inode.handles > 0 || named.contains(file));

@@ -61,7 +61,7 @@ impl Names {
         self.failed = true;
     }
 
-    /// Kills the process, but not the machine.
+    /// Handles the end of a process without a power cut. Unsynced changes are lost only if a sync has failed.
     pub(super) fn kill(&mut self) {
         if std::mem::take(&mut self.failed) {
             self.live = self.durable.clone();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_is_whole_or_not_at_all() {
+    fn a_rename_is_atomic() {
         let mut names = Names::default();
         names.link("tmp".into(), 1);
         names.sync();
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_does_not_outlive_the_one_it_builds_on() {
+    fn a_lost_change_loses_later_changes_of_the_same_name() {
         let mut names = Names::default();
         names.link("tmp".into(), 1);
         names.rename("tmp".into(), "name".into());
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_sync_no_later_one_helps_what_it_gave_up() {
+    fn a_later_sync_does_not_recover_what_a_failed_sync_lost() {
         let mut names = Names::default();
         names.link("a".into(), 1);
         names.fail_sync();

@@ -1,5 +1,5 @@
 //! The bytes of one file on the simulated disk: the content of the device, the page cache over it, and the dirty
-//! sectors that are not written yet. Knows neither names nor processes.
+//! sectors that are not written yet. File names and processes are handled elsewhere.
 //!
 //! A sector (512 bytes) is the unit that the device writes or loses. Bytes that no unsynced write touched always keep
 //! their value, because a write never harms its neighbours in a sector.
@@ -18,7 +18,7 @@ const SECTOR: usize = 512;
 const SECTORS: usize = PAGE as usize / SECTOR;
 static ZEROES: [u8; PAGE as usize] = [0; PAGE as usize];
 
-/// `None` is all zeroes. Shared, so that a copy of a disk costs little.
+/// The bytes of one page; `None` means all zeroes. They are in an `Arc`, so that copying a disk is cheap.
 type Block = Option<Arc<[u8; PAGE as usize]>>;
 
 #[derive(Debug, Clone, Default)]
@@ -130,7 +130,8 @@ impl Pages {
         cache.retain(|_, it| it.stale != 0);
     }
 
-    /// Evicts clean pages from the cache. Dropped sectors then show the content of the device.
+    /// Evicts clean pages from the cache. Reads of sectors that a failed sync dropped then return the old content of
+    /// the device.
     pub(super) fn drop_cache(&mut self) {
         self.cache.retain(|_, it| it.dirty != 0);
     }
@@ -290,12 +291,13 @@ fn put(block: &mut Block, sector: usize, bytes: &[u8; SECTOR]) {
     own(block)[sector * SECTOR..][..SECTOR].copy_from_slice(bytes);
 }
 
-/// The numbers of the pages that bytes of `[from, to)` are in.
+/// The numbers of the pages that overlap the byte range `[from, to)`.
 fn pages_of(from: u64, to: u64) -> Range<usize> {
     (from / PAGE) as usize..to.div_ceil(PAGE) as usize
 }
 
-/// The pages of a range: number, range within the page, range within the caller's buffer.
+/// Splits a byte range by pages. Yields each page's number, the range within that page, and the range within the
+/// caller's buffer.
 fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (usize, Range<usize>, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -382,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_content_of_a_sector_may_be_the_one_that_stays() {
+    fn a_crash_may_keep_any_unsynced_version_of_a_sector() {
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..300 {
             let mut rng = SmallRng::seed_from_u64(seed);

@@ -53,7 +53,7 @@ fn a_killed_process_leaves_the_page_cache() {
 }
 
 #[test]
-fn what_was_synced_survives_and_a_name_needs_its_directory() {
+fn synced_data_survives_but_an_unsynced_name_may_be_lost() {
     for seed in 0..100 {
         let (disk, fs, _file) = disk_with(b"synced");
         let late = fs.create(&path("late")).unwrap();
@@ -90,7 +90,7 @@ fn a_crash_happens_at_the_requested_step() {
 }
 
 #[test]
-fn a_sync_after_a_failed_one_does_not_help() {
+fn retrying_a_failed_sync_does_not_make_the_data_durable() {
     let (disk, _fs, file) = disk_with(&[1; 8192]);
     disk.fail(Fault::eio(Op::Sync, 1));
     write(&*file, &[2; 8192], 0).unwrap();
@@ -106,7 +106,7 @@ fn a_sync_after_a_failed_one_does_not_help() {
 }
 
 #[test]
-fn a_failed_write_has_written_any_part_of_itself() {
+fn a_failed_write_leaves_a_prefix_of_its_data() {
     let (disk, _fs, file) = disk_with(&[1; 4096]);
     disk.fail(Fault { op: Op::Write, skip: 0, times: 2, errno: libc::EROFS });
     for _ in 0..2 {
@@ -114,7 +114,7 @@ fn a_failed_write_has_written_any_part_of_itself() {
     }
     write(&*file, &[3; 1], 0).unwrap();
     let bytes = content(&disk, "file").unwrap();
-    assert!(bytes[1..].is_sorted_by(|a, b| a >= b), "a prefix of what was given");
+    assert!(bytes[1..].is_sorted_by(|a, b| a >= b), "the failed writes must leave a prefix of their data");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn an_unreadable_page_heals_only_as_a_whole() {
     assert_eq!(write(&*file, &[2; 4096], 2048).unwrap_err().raw_os_error(), Some(libc::EIO));
     let mut first = [0; 4096];
     file.read_exact_at(&mut first, 0).unwrap();
-    assert_eq!(first[2048..], [2; 2048], "what comes before it has arrived");
+    assert_eq!(first[2048..], [2; 2048], "the bytes before the unreadable page must be written");
     assert!(file.read_exact_at(&mut [0], 4096).is_err());
     write(&*file, &[3; 4096], 4096).unwrap();
     file.read_exact_at(&mut first, 4096).unwrap();
@@ -133,7 +133,7 @@ fn an_unreadable_page_heals_only_as_a_whole() {
 }
 
 #[test]
-fn a_full_disk_takes_what_fits_and_overwrites_need_no_room() {
+fn a_full_disk_accepts_partial_writes_and_overwrites() {
     let (disk, fs, file) = disk_with(&[1; 4096]);
     disk.set_capacity(8192);
     assert_eq!(fs.space(dir()).unwrap(), Space { total_bytes: 8192, free_bytes: 4096 });
@@ -166,7 +166,7 @@ fn an_unlinked_file_comes_back_if_its_directory_was_not_synced() {
 }
 
 #[test]
-fn a_fork_is_another_disk_and_durable_is_what_all_loss_leaves() {
+fn fork_copies_all_data_and_durable_only_synced_data() {
     let (disk, _fs, file) = disk_with(b"one");
     write(&*file, b"two", 0).unwrap();
     let (fork, durable) = (disk.fork(), disk.durable());

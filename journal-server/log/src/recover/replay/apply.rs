@@ -1,4 +1,4 @@
-//! Applies readable frames to the registers, the index and the holes.
+//! Applies readable frames to the replayed state of the log (`Registers`), the index and the holes.
 
 use super::{Replay, Tail, Whole};
 use crate::format::outline::{Outline, Versions};
@@ -97,7 +97,8 @@ impl Replay {
         let header = &entries.header;
         let first = header.first();
         if !self.registers.outline.accepts(first) {
-            // The caller has already checked the position, so the term has decreased, which is a bug in the writer.
+            // The caller has already checked the position, so the only possible cause is a term that decreased. That is
+            // a bug in the program that wrote the log.
             tracing::error!(journal = self.ids.group, at = %first, "an entry's term is below its predecessor's");
         }
         let last = tail.places.places.last();

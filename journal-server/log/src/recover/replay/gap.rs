@@ -37,7 +37,7 @@ impl Replay {
         }
         let opens = at == DATA_START && self.report.segments == 1;
         match header.as_ref().map(|header| header.kind) {
-            // For votes, marks and seals the readable header is enough.
+            // Votes, marks and seals lose nothing with their payload, because their header has all that replay needs.
             Some(FrameKind::Seal) => {
                 (tail.sealed, tail.has_seal) = (true, true);
                 return;
@@ -49,7 +49,7 @@ impl Replay {
                 return;
             }
             Some(FrameKind::Snapshot) => {
-                let header = header.expect("it has a kind");
+                let header = header.expect("this arm matches only if there is a header");
                 self.apply(tail, Whole::Other(header, Bytes::new()));
                 self.registers.versions = Versions::default();
                 self.state_lost = true;
@@ -85,8 +85,8 @@ impl Replay {
         }
     }
 
-    /// If `opens` is true, records that the first State frame of the oldest segment is lost, together with the versions
-    /// in it.
+    /// Records that the first State frame of the oldest segment is lost, together with the versions in it. Does nothing
+    /// unless `opens` is true, which means that the scan is at the start of the oldest segment.
     pub(super) fn forget_opening(&mut self, opens: bool) {
         if opens {
             self.sound_versions = Some(0);
@@ -163,7 +163,7 @@ impl Replay {
             },
             header: None,
         });
-        // The next entries need a place of their own in the index, because a reader cannot scan across the gap.
+        // The next entries need their own index entry, because a reader cannot scan across the gap.
         tail.place_due = true;
         let (last, chain) = (self.registers.outline.last(), self.registers.chain);
         if after.last == last && after.chain == chain {

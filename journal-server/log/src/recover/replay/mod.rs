@@ -1,10 +1,11 @@
-//! Crash recovery: replays the frames of all segments into the registers and the index, and finds the holes, where
-//! frames that were synced cannot be read any more.
+//! Crash recovery: replays the frames of all segments into the state of the log (`Registers`) and the index, and finds
+//! the holes, where frames that were synced cannot be read any more.
 //!
 //! The frames around a hole describe it. Every frame header records the state before its frame: the last id, the chain,
 //! the vote, the purge mark, and how many truncations and versions its segment had. So the first readable header after
 //! a gap (a run of unreadable frames) shows everything that the gap changed, except the entries and the versions in it.
-//! A gap without entries and versions is not a hole: replay skips it, because the log is the same without it.
+//! If a gap held no entries and no versions, it is not a hole, and replay skips it because the log is the same without
+//! it.
 //!
 //! Lost versions can be computed again by applying entries, as long as the version at the purge mark survives. Replay
 //! drops the first lost version, all later versions, and the applied hint.
@@ -73,7 +74,8 @@ pub(crate) struct Tail {
     pub versions: u32,
     pub places: SealIndex,
     pub opened_upto: u64,
-    /// The next entries need a place in the index, so that readers find them without a scan of the frames before them.
+    /// The next Entries frame must be added to the index, so that readers find it without scanning the frames before
+    /// it.
     place_due: bool,
 }
 
@@ -82,7 +84,7 @@ pub(crate) struct Replay {
     index_step_bytes: u64,
     /// If true, replay zeroes torn bytes on disk. If false, it changes nothing.
     mends: bool,
-    /// Read every frame, even where the footer is enough.
+    /// Read every frame, even where a segment's footer (its Seal frame and trailer) is enough.
     pub reads_all: bool,
     pub registers: Registers,
     pub index: Index,
@@ -187,8 +189,8 @@ impl Replay {
         self.tail.as_ref().filter(|tail| tail.has_seal).map(|tail| tail.number + 1)
     }
 
-    /// Drops holes below the purge mark, and hints and versions whose exact id is not in the log (they are never
-    /// clamped to the last id). Call it once, after the last segment.
+    /// Finishes the replay; call it once, after the last segment. Drops the holes below the purge mark. Also drops
+    /// hints and versions whose exact id is not in the log; it never clamps them to the last id.
     pub(crate) fn settle(&mut self, dir: &std::path::Path) -> Result<(), Error> {
         let outline = &self.registers.outline;
         if !outline.is_complete() {
@@ -246,13 +248,13 @@ impl Replay {
             self.findings.push(Finding::Footer { segment: begun.number });
             return Ok(false);
         };
-        // This footer may be a leftover of a torn write batch: it lies after the offset from which the log continued in
-        // the next segment.
+        // Ignore a footer that lies beyond the end that the next segment's header records for this segment, because
+        // such a footer may be a leftover of a torn write batch.
         if seal.offset > next.previous_end {
             return Ok(false);
         }
-        // A truncation may shorten a hole. Only its frame has the id and the chain checksum at the new end of the hole,
-        // and the hole cannot be repaired without them.
+        // A truncation may shorten a hole. Only the Truncate frame has the id and the chain checksum at the new end of
+        // the hole, and the hole cannot be repaired without them.
         if seal.truncations > 0 && !self.open_holes.is_empty() {
             return Ok(false);
         }
@@ -359,16 +361,16 @@ impl Replay {
             }
             let (mut verdict, next) =
                 self.classify_at(&mut window, begun, at, incarnation, known_end).map_err(reading)?;
-            // Entries between the purge mark and the oldest segment are missing. Segments are deleted only after the
-            // purge mark is synced, so a synced frame with a newer mark must lie after this frame. That proves that
-            // this frame was synced.
+            // An incomplete outline means that segments with entries above the replayed purge mark were deleted.
+            // Segments are deleted only after the purge mark that allows it is synced. So a synced frame with a newer
+            // mark must lie after this frame, which proves that this frame was synced too.
             if !self.registers.outline.is_complete() {
                 verdict = BadFrame::Damaged;
             }
             if verdict == BadFrame::Torn {
                 // The readable header of a torn frame still holds the vote, and shows what the gap before it changed.
-                // That header is the only copy of both until they are written again, so it must not be overwritten. The
-                // log therefore continues in a new segment.
+                // Until that state is written again, the header is its only copy and must not be overwritten. The log
+                // therefore continues in a new segment.
                 if self.gap.is_some()
                     && let Some(header) =
                         header_at(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
@@ -467,7 +469,8 @@ impl Replay {
     }
 
     /// Refuses entries that begin at or below the last position, because only a Truncate frame may remove entries. Such
-    /// a frame has valid checksums, so the program that wrote it had a bug, and the log cannot be trusted.
+    /// a frame has valid checksums, so it is not damaged: the program that wrote it had a bug, and the log cannot be
+    /// trusted.
     fn go_on_with(&self, tail: &Tail, first: LogId) -> Result<(), Error> {
         let last = self.registers.outline.last();
         if first.position >= next_position(last) {
@@ -505,7 +508,7 @@ impl Replay {
             next.get_or_insert(header.offset);
             promises.push(header.synced_upto);
             from = header.offset + 8;
-            // One proof is enough. If another segment follows, that is the proof.
+            // Stop at the first proof that the frame was synced. A known end of the frames is such a proof.
             if header.synced_upto > at || known_end.is_some() {
                 break;
             }
@@ -514,7 +517,7 @@ impl Replay {
     }
 
     /// Cuts a torn end, which was never acknowledged. Zeroes it on disk if the writer continues in this segment
-    /// (`is_room`), because no unreadable bytes may follow the writer's new frames.
+    /// (`is_room`), because only zeros may follow the writer's new frames.
     fn cut_torn(&mut self, window: &mut Window, begun: &BegunSegment, at: u64, is_room: bool) -> Result<(), Error> {
         let reading = |error| Error::Io { what: format!("reading {}", begun.path.display()), source: error };
         let upto = dirty_end(window, at).map_err(reading)?;
@@ -560,9 +563,10 @@ impl Replay {
     }
 }
 
-/// Returns the unreadable blocks after the end of the log. Frames are written in order, so if the bytes of the next
-/// header are all zero, nothing after them was ever acknowledged, and the blocks may be cleared. Otherwise returns an
-/// error, because the blocks may have been synced: the cause is a failing device and not a torn write.
+/// Returns the unreadable blocks after the end of the log. They may be cleared only if the place of the next frame
+/// header is readable and all zeros. Frames are written in order, so nothing after those zeros was ever acknowledged.
+/// In any other case this returns an error, because the blocks may hold synced frames that a failing device cannot
+/// read.
 fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> {
     let unreadable: Vec<u64> = window.unreadable_from(end).collect();
     let header = window.get(end, FRAME_HEADER_BYTES as u64)?;
@@ -615,5 +619,5 @@ pub(crate) fn read_footer(
     })
 }
 
-// The scan moves by headers and by blocks, so a block must have room for a header.
+// The scan moves by headers and by blocks, so a header must fit into a block.
 const _: () = assert!(BLOCK as usize >= FRAME_HEADER_BYTES);
