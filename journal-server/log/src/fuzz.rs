@@ -41,7 +41,11 @@ pub fn formats(data: &[u8]) -> &'static str {
     if let Some(header) = &header {
         let mut again = vec![0; FRAME_HEADER_BYTES];
         header.encode(&IDS, &mut again);
-        assert_eq!(FrameHeader::decode(&again, &IDS, 1, OFFSET).as_ref(), Some(header), "the header changed in a round trip");
+        assert_eq!(
+            FrameHeader::decode(&again, &IDS, 1, OFFSET).as_ref(),
+            Some(header),
+            "the header changed in a round trip"
+        );
         let payload = &bytes[FRAME_HEADER_BYTES..];
         if header.kind == FrameKind::Entries {
             let _ = decode_table(header, payload);
@@ -85,11 +89,11 @@ pub fn log(data: &[u8]) -> &'static str {
     match open(fs.clone(), dir, IDS, options()) {
         Ok(Opened::Ready { log, mut writer, .. }) => {
             read_all(&log);
-            let before = picture(&log);
+            let before = state_of(&log);
             close(&log, &mut writer);
             drop((log, writer));
             match open(fs, dir, IDS, options()) {
-                Ok(Opened::Ready { log, .. }) => assert_eq!(picture(&log), before, "reopening changed the state"),
+                Ok(Opened::Ready { log, .. }) => assert_eq!(state_of(&log), before, "reopening changed the state"),
                 Ok(Opened::Damaged(damaged)) => panic!("the reopened log is damaged: {:?}", damaged.holes()),
                 Err(error) => panic!("the log does not reopen: {error}"),
             }
@@ -107,12 +111,12 @@ pub fn log(data: &[u8]) -> &'static str {
 /// Valid logs as seeds for the fuzzer.
 pub fn logs() -> Vec<Vec<u8>> {
     let mut logs = vec![vec![0], vec![RESEAL]];
-    for lives in 1..=3 {
-        let disk = FaultDisk::new(lives);
-        for life in 1..=lives {
-            live(disk.mount(), life, 40 / lives);
+    for openings in 1..=3 {
+        let disk = FaultDisk::new(openings);
+        for opening in 1..=openings {
+            write_requests(disk.mount(), opening, 40 / openings);
         }
-        let mut bytes = vec![(lives & 1) as u8];
+        let mut bytes = vec![(openings & 1) as u8];
         for path in disk.files(Path::new(DIR)) {
             let mut file = disk.durable_bytes(&path).expect("a listed file exists");
             file.resize(SEGMENT_BYTES, 0);
@@ -149,9 +153,9 @@ fn put(fs: &dyn Fs, path: &Path, bytes: &[u8]) {
     file.sync().expect("no fault is injected");
 }
 
-type Picture = (Option<LogId>, Option<LogId>, Option<Vote>, Option<LogId>, Vec<Version>);
+type LogState = (Option<LogId>, Option<LogId>, Option<Vote>, Option<LogId>, Vec<Version>);
 
-fn picture(log: &Log) -> Picture {
+fn state_of(log: &Log) -> LogState {
     (log.last(), log.purged(), log.vote(), log.recovered_applied(), log.versions())
 }
 
@@ -192,17 +196,17 @@ fn close(log: &Log, writer: &mut Writer) {
     run(writer);
 }
 
-fn live(fs: Arc<dyn Fs>, life: u64, entries: u64) {
+fn write_requests(fs: Arc<dyn Fs>, opening: u64, entries: u64) {
     let opened = open(fs, Path::new(DIR), IDS, options()).expect("an undamaged log opens");
     let Opened::Ready { log, mut writer, .. } = opened else { unreachable!("nothing has damaged this log") };
-    log.save_vote(Vote { term: life, node: 6, committed: true }, Box::new(|_| {}));
+    log.save_vote(Vote { term: opening, node: 6, committed: true }, Box::new(|_| {}));
     let next = log.last().map_or(0, |last| last.position + 1);
     for position in next..next + entries {
         let kind = if position % 7 == 0 { Kind::Control } else { Kind::Entry };
         let body = vec![position as u8; (position * 37 % 900) as usize];
         let stamp = Stamp::new(position * 1000, ["", "a", "b"][position as usize % 3].into());
-        log.append(vec![LogEntry::new(LogId::new(life, position), kind, body).stamped(stamp)], Box::new(|_| {}));
-        let id = LogId::new(life, position);
+        log.append(vec![LogEntry::new(LogId::new(opening, position), kind, body).stamped(stamp)], Box::new(|_| {}));
+        let id = LogId::new(opening, position);
         if position % 9 == 0 {
             log.commit_hint(id);
             log.save_version(Version { at: id, bytes: vec![7; 50].into() });

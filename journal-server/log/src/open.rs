@@ -14,7 +14,7 @@ use crate::format::SUB_INCARNATION;
 use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::read::chain_at;
-use crate::recover::continuation::{Continuation, Place};
+use crate::recover::continuation::{Continuation, LogLocation};
 use crate::recover::replay::Replay;
 use crate::recover::{Report, recover};
 use crate::repair::damaged::Damaged;
@@ -36,26 +36,26 @@ pub enum Opened {
 
 /// Opens the journal in `dir`. Creates it if it does not exist and [`Options::create`] allows that.
 pub fn open(fs: Arc<dyn Fs>, dir: &Path, ids: Ids, options: Options) -> Result<Opened, Error> {
-    open_at(Place { fs, dir: dir.to_owned(), ids, options, repaired: 0 })
+    open_at(LogLocation { fs, dir: dir.to_owned(), ids, options, repaired: 0 })
 }
 
-fn open_at(place: Place) -> Result<Opened, Error> {
-    let (replay, unused) = recover(&place)?;
+fn open_at(location: LogLocation) -> Result<Opened, Error> {
+    let (replay, unused) = recover(&location)?;
     if !replay.open_holes.is_empty() || replay.state_lost {
-        return Ok(Opened::Damaged(Damaged::new(place, replay, unused)));
+        return Ok(Opened::Damaged(Damaged::new(location, replay, unused)));
     }
-    start(place, replay, unused)
+    start(location, replay, unused)
 }
 
 impl Damaged {
     /// Recovers the log again from the start.
     pub fn reopen(self) -> Result<Opened, Error> {
-        open_at(self.place)
+        open_at(self.location)
     }
 }
 
 /// Writes the start of a new incarnation to disk, and builds the log.
-fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Result<Opened, Error> {
+fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>) -> Result<Opened, Error> {
     let recovered: Arc<OnceLock<Weak<Shared>>> = Arc::default();
     let lookup = {
         let recovered = recovered.clone();
@@ -64,13 +64,13 @@ fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Resu
             None => Err(Error::Refused { why: "the journal is still being opened".into() }),
         })
     };
-    let mut continuation = Continuation::on(&place, &mut replay, unused, lookup, true);
+    let mut continuation = Continuation::on(&location, &mut replay, unused, lookup, true);
     // The State frame of the new incarnation makes permanent whatever recovery has dropped, and proves that all earlier
     // frames were synced.
     let begin_incarnation = |layout: &mut FrameLayout, ops: &mut DiskOps, opened: bool| {
         if opened { Ok(()) } else { layout.state(ops, SUB_INCARNATION) }
     };
-    continuation.write(begin_incarnation).map_err(place.writing())?;
+    continuation.write(begin_incarnation).map_err(location.writing())?;
     let Continuation { mut layout, spares, mut index, .. } = continuation;
     index.set_written(layout.registers.outline.purged(), layout.registers.outline.last());
     // An idle mark is still needed, because nothing proves yet that the State frame itself was synced.
@@ -85,7 +85,7 @@ fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Resu
         hints: Default::default(),
         queue: Default::default(),
         rewinds_queued: 0,
-        ring: Ring::new(place.options.ring_bytes, place.options.ring_budget.clone()),
+        ring: Ring::new(location.options.ring_bytes, location.options.ring_budget.clone()),
         durable: last,
         written: last,
         purged_durable: registers.outline.purged(),
@@ -99,9 +99,9 @@ fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Resu
     };
     let report = replay.report;
     let shared = Arc::new(Shared {
-        ids: place.ids,
-        metrics: Metrics::new(&place.ids, &place.options),
-        options: place.options,
+        ids: location.ids,
+        metrics: Metrics::new(&location.ids, &location.options),
+        options: location.options,
         state: Mutex::new(state),
         wake: Condvar::new(),
         notify: Notify::new(),
@@ -113,7 +113,7 @@ fn start(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Resu
         has_failed: watch::Sender::new(false),
         patching: Mutex::default(),
         holes_count: watch::Sender::new(0),
-        repaired: AtomicU64::new(place.repaired),
+        repaired: AtomicU64::new(location.repaired),
     });
     shared.metrics.torn_frames.increment(report.torn_frames);
     shared.metrics.damaged_frames.increment(report.damaged_frames);

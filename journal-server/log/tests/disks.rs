@@ -78,7 +78,7 @@ impl Side {
         self.dir.join(format!("file-{name}"))
     }
 
-    fn do_it(&mut self, call: &Call) -> Option<Answer> {
+    fn perform(&mut self, call: &Call) -> Option<Answer> {
         let done = match call {
             Call::Create(name) => {
                 let made = self.fs.create(&self.path(*name));
@@ -158,7 +158,7 @@ proptest! {
             side.fs.create_dir(&side.dir).unwrap();
         }
         for call in &calls {
-            prop_assert_eq!(real.do_it(call), fault.do_it(call), "{:?}", call);
+            prop_assert_eq!(real.perform(call), fault.perform(call), "{:?}", call);
         }
         prop_assert_eq!(real.contents(), fault.contents());
 

@@ -47,7 +47,7 @@ impl Fs for RealFs {
             match self.sync_dir(parent) {
                 // Ignore the error, because this process may be allowed to traverse the parent but not to read it, or
                 // the parent's file system may not support sync.
-                Err(error) if !is_new && is_foreign(&error) => {}
+                Err(error) if !is_new && is_sync_unavailable(&error) => {}
                 synced => synced?,
             }
         }
@@ -55,7 +55,7 @@ impl Fs for RealFs {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let file = opened(OpenOptions::new().read(true).write(true).open(path))?;
+        let file = map_descriptor_limit(OpenOptions::new().read(true).write(true).open(path))?;
         Ok(Arc::new(RealFile { file }))
     }
 
@@ -77,11 +77,12 @@ impl Fs for RealFs {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        opened(fs::File::open(dir))?.sync_all()
+        map_descriptor_limit(fs::File::open(dir))?.sync_all()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let mut paths = opened(fs::read_dir(dir))?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        let mut paths =
+            map_descriptor_limit(fs::read_dir(dir))?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
         paths.sort_unstable();
         Ok(paths)
     }
@@ -155,14 +156,16 @@ impl File for RealFile {
 
 impl RealFile {
     fn create(path: &Path) -> io::Result<RealFile> {
-        let file = opened(OpenOptions::new().read(true).write(true).create_new(true).mode(FILE_MODE).open(path))?;
+        let file = map_descriptor_limit(
+            OpenOptions::new().read(true).write(true).create_new(true).mode(FILE_MODE).open(path),
+        )?;
         Ok(RealFile { file })
     }
 
     /// Opens the same file for direct writes, which bypass the page cache. Not every file system supports this.
     fn direct(&self) -> io::Result<RealFile> {
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-        let file = opened(OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path))?;
+        let file = map_descriptor_limit(OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path))?;
         Ok(RealFile { file })
     }
 
@@ -209,14 +212,14 @@ fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 
 /// Maps "too many open files" to `QuotaExceeded`, so that callers treat it like a full disk: the condition may be
 /// temporary, and the disk has not failed.
-pub(crate) fn opened<T>(result: io::Result<T>) -> io::Result<T> {
+pub(crate) fn map_descriptor_limit<T>(result: io::Result<T>) -> io::Result<T> {
     result.map_err(|error| match error.raw_os_error() {
         Some(libc::EMFILE | libc::ENFILE) => io::Error::new(ErrorKind::QuotaExceeded, error),
         _ => error,
     })
 }
 
-fn is_foreign(error: &io::Error) -> bool {
+fn is_sync_unavailable(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
         || error.raw_os_error() == Some(libc::EINVAL)
 }

@@ -137,15 +137,15 @@ impl EntriesFrame {
 }
 
 /// The result of reading at an offset where a frame should begin.
-pub(crate) enum Look {
+pub(crate) enum FrameRead {
     /// Header and table are good. The caller verifies the bodies.
     Entries(EntriesFrame),
     /// A good frame of any other kind, with the payload of its first copy.
     Other(FrameHeader, Bytes),
     /// The header is good, but the payload is not.
-    Headed(FrameHeader),
+    BadPayload(FrameHeader),
     /// There is no valid header, or the frame would end beyond the readable range.
-    Nothing,
+    NoFrame,
 }
 
 /// The frame header at `offset`, if there is one. Ignores a header older than `incarnation`, because an earlier opening
@@ -162,22 +162,28 @@ pub(crate) fn header_at(
 }
 
 /// Reads the frame at `offset`.
-pub(crate) fn look(window: &mut Window, ids: &Ids, segment: u64, offset: u64, incarnation: u32) -> io::Result<Look> {
+pub(crate) fn read_frame(
+    window: &mut Window,
+    ids: &Ids,
+    segment: u64,
+    offset: u64,
+    incarnation: u32,
+) -> io::Result<FrameRead> {
     let header = header_at(window, ids, segment, offset, incarnation)?;
     let Some(header) = header.filter(|header| header.end() <= window.end()) else {
-        return Ok(Look::Nothing);
+        return Ok(FrameRead::NoFrame);
     };
     let payload = window.get(offset + FRAME_HEADER_BYTES as u64, u64::from(header.payload_len))?;
     if payload.len() != header.payload_len as usize {
-        return Ok(Look::Headed(header));
+        return Ok(FrameRead::BadPayload(header));
     }
     Ok(match header.kind {
         FrameKind::Entries => match decode_table(&header, &payload) {
-            Some(records) => Look::Entries(EntriesFrame { header, records, payload }),
-            None => Look::Headed(header),
+            Some(records) => FrameRead::Entries(EntriesFrame { header, records, payload }),
+            None => FrameRead::BadPayload(header),
         },
-        _ if crc32fast::hash(&payload) == header.payload_crc => Look::Other(header, payload),
-        _ => Look::Headed(header),
+        _ if crc32fast::hash(&payload) == header.payload_crc => FrameRead::Other(header, payload),
+        _ => FrameRead::BadPayload(header),
     })
 }
 
@@ -199,8 +205,8 @@ pub(crate) fn second_copy(
         }
         let header = FrameHeader::decode(&head, ids, segment, at);
         if header.is_some_and(|header| header.copy && header.twin == offset) {
-            return Ok(match look(window, ids, segment, at, incarnation)? {
-                Look::Other(header, payload) => Some((header, payload)),
+            return Ok(match read_frame(window, ids, segment, at, incarnation)? {
+                FrameRead::Other(header, payload) => Some((header, payload)),
                 _ => None,
             });
         }

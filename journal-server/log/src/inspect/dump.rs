@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use crate::disk::Fs;
-use crate::format::scan::{Look, Window, look, next_header};
+use crate::format::scan::{FrameRead, Window, next_header, read_frame};
 use crate::format::{DATA_START, FrameHeader};
 use crate::recover::read_header;
 use crate::types::{Error, Ids, Kind, LogId, Stamp};
@@ -71,8 +71,8 @@ pub fn dump(
     let mut window = Window::new(file, file_bytes, 1 << 20);
     let (mut at, mut incarnation) = (DATA_START, 0);
     while at < file_bytes {
-        let found = match look(&mut window, &ids, number, at, incarnation).map_err(reading)? {
-            Look::Entries(frame) => {
+        let found = match read_frame(&mut window, &ids, number, at, incarnation).map_err(reading)? {
+            FrameRead::Entries(frame) => {
                 let bad = frame.bad_bodies();
                 let first = frame.header.first();
                 let entry = |(i, record): (usize, &crate::format::EntryRecord)| {
@@ -90,9 +90,11 @@ pub fn dump(
                 let entries = frame.records.iter().enumerate().map(entry).collect();
                 Line::Frame { header: Box::new(frame.header), entries, whole: bad.is_empty() }
             }
-            Look::Other(header, _) => Line::Frame { header: Box::new(header), entries: Vec::new(), whole: true },
-            Look::Headed(header) => Line::Frame { header: Box::new(header), entries: Vec::new(), whole: false },
-            Look::Nothing => match next_header(&mut window, &ids, number, at + 8, incarnation).map_err(reading)? {
+            FrameRead::Other(header, _) => Line::Frame { header: Box::new(header), entries: Vec::new(), whole: true },
+            FrameRead::BadPayload(header) => {
+                Line::Frame { header: Box::new(header), entries: Vec::new(), whole: false }
+            }
+            FrameRead::NoFrame => match next_header(&mut window, &ids, number, at + 8, incarnation).map_err(reading)? {
                 Some(next) => Line::Unreadable { offset: at, end: next.offset },
                 None => break,
             },

@@ -77,7 +77,8 @@ pub fn verify(
                 begun.push(BegunSegment { number, path, file, file_bytes, header });
             }
             Err(BadHeader::Version(version)) => {
-                invalid.push(format!("{} has format version {version}, which this build does not know", path.display()));
+                invalid
+                    .push(format!("{} has format version {version}, which this build does not know", path.display()));
             }
             Err(BadHeader::Damaged) => {
                 let mut window = Window::new(file, file_bytes, 1 << 20);

@@ -8,7 +8,7 @@ use std::io;
 use super::format::{FrameKind, chain_after, file_name};
 use super::repair::inspect;
 use super::types::{Error, LogEntry, LogId, next_position};
-use crate::format::scan::{EntriesFrame, Look, Window, look, second_copy};
+use crate::format::scan::{EntriesFrame, FrameRead, Window, read_frame, second_copy};
 use crate::shared::Shared;
 use crate::shared::index::{Segment, Stretch};
 
@@ -50,21 +50,25 @@ impl<'a> SegmentScan<'a> {
         while self.offset < self.segment.end {
             let (ids, number) = (&self.shared.ids, self.segment.number);
             let reading = |error| reading(&self.segment, error);
-            match look(&mut self.window, ids, number, self.offset, 0).map_err(reading)? {
-                Look::Entries(frame) => {
+            match read_frame(&mut self.window, ids, number, self.offset, 0).map_err(reading)? {
+                FrameRead::Entries(frame) => {
                     self.offset = frame.header.end();
                     return Ok(Some(frame));
                 }
-                Look::Other(header, _) => self.offset = header.end(),
+                FrameRead::Other(header, _) => self.offset = header.end(),
                 // Skip the damaged frame, because it holds no entry at or after `position`.
-                Look::Headed(header) if header.kind != FrameKind::Entries || header.last_position() < position => {
+                FrameRead::BadPayload(header)
+                    if header.kind != FrameKind::Entries || header.last_position() < position =>
+                {
                     self.offset = header.end();
                 }
-                Look::Headed(_) => return Err(Stop::Damage { segment: number }),
-                Look::Nothing => match second_copy(&mut self.window, ids, number, self.offset, 0).map_err(reading)? {
-                    Some((header, _)) => self.offset = header.end(),
-                    None => return Err(Stop::Damage { segment: number }),
-                },
+                FrameRead::BadPayload(_) => return Err(Stop::Damage { segment: number }),
+                FrameRead::NoFrame => {
+                    match second_copy(&mut self.window, ids, number, self.offset, 0).map_err(reading)? {
+                        Some((header, _)) => self.offset = header.end(),
+                        None => return Err(Stop::Damage { segment: number }),
+                    }
+                }
             }
         }
         Ok(None)
@@ -180,7 +184,11 @@ fn read_disk(
                 return if at > from { Ok(false) } else { Err(Stop::Damage { segment: walk.segment.number }) };
             };
             if entry.id.position != at {
-                return Err(reading(&walk.segment, io::Error::other(format!("expected position {at}, found {}", entry.id))).into());
+                return Err(reading(
+                    &walk.segment,
+                    io::Error::other(format!("expected position {at}, found {}", entry.id)),
+                )
+                .into());
             }
             if !out.is_empty() && *bytes + entry.weight() > max_bytes {
                 return Ok(true);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::format::scan::{Look, Window, look, second_copy};
+use crate::format::scan::{FrameRead, Window, read_frame, second_copy};
 use crate::format::{DATA_START, FrameKind};
 use crate::repair::inspect_all;
 use crate::shared::Shared;
@@ -53,7 +53,7 @@ impl Scrubber {
         }
         let mut damaged = false;
         while offset < segment.end && offset - from < shared.options.scrub_step_bytes && !damaged {
-            match self.whole(&segment, &mut window, offset)? {
+            match self.good_frame_end(&segment, &mut window, offset)? {
                 Some(end) => offset = end,
                 None => damaged = true,
             }
@@ -88,17 +88,17 @@ impl Scrubber {
 
     /// Returns the end offset of the frame at `offset` if it is good, or if its content can be read elsewhere. `None`
     /// means damage.
-    fn whole(&self, segment: &Segment, window: &mut Window, offset: u64) -> Result<Option<u64>, Error> {
+    fn good_frame_end(&self, segment: &Segment, window: &mut Window, offset: u64) -> Result<Option<u64>, Error> {
         let shared = &self.shared;
         let (ids, number) = (&shared.ids, segment.number);
         let reading = |source| Error::Io { what: format!("reading {}", segment.path.display()), source };
-        Ok(match look(window, ids, number, offset, 0).map_err(reading)? {
-            Look::Entries(frame) => frame.bad_bodies().is_empty().then_some(frame.header.end()),
-            Look::Other(header, _) => Some(header.end()),
-            Look::Headed(header) if header.kind == FrameKind::Entries => None,
+        Ok(match read_frame(window, ids, number, offset, 0).map_err(reading)? {
+            FrameRead::Entries(frame) => frame.bad_bodies().is_empty().then_some(frame.header.end()),
+            FrameRead::Other(header, _) => Some(header.end()),
+            FrameRead::BadPayload(header) if header.kind == FrameKind::Entries => None,
             // The frame's content can be read elsewhere: in its second copy, or in later headers and State frames.
-            Look::Headed(header) => Some(header.end()),
-            Look::Nothing => {
+            FrameRead::BadPayload(header) => Some(header.end()),
+            FrameRead::NoFrame => {
                 let copy = second_copy(window, ids, number, offset, 0).map_err(reading)?;
                 copy.map(|(header, _)| header.end())
             }

@@ -11,8 +11,8 @@ pub(crate) enum BadFrame {
     Damaged,
 }
 
-/// Classifies the unreadable frame at `at`. `promises` are the `synced_upto` values of all readable frames after it;
-/// `followed` is true if another segment was begun after this one.
+/// Classifies the unreadable frame at `at`. `synced_offsets` are the `synced_upto` values of all readable frames after
+/// it; `followed` is true if another segment was begun after this one.
 ///
 /// These inputs suffice, because the writer syncs one write batch before it lays out the next, and every header records
 /// the offset up to which earlier batches are synced. So every batch proves that all earlier batches were synced. Only
@@ -25,9 +25,9 @@ pub(crate) enum BadFrame {
 /// A following segment is a proof too, because a segment is sealed and synced before the first write to the next
 /// segment. (The caller checks one more proof: a segment is deleted only after the purge mark that allows the deletion
 /// is synced.)
-pub(crate) fn classify(at: u64, promises: impl IntoIterator<Item = u64>, followed: bool) -> BadFrame {
-    let promised = promises.into_iter().any(|synced_upto| synced_upto > at);
-    if promised || followed { BadFrame::Damaged } else { BadFrame::Torn }
+pub(crate) fn classify(at: u64, synced_offsets: impl IntoIterator<Item = u64>, followed: bool) -> BadFrame {
+    let is_proven = synced_offsets.into_iter().any(|synced_upto| synced_upto > at);
+    if is_proven || followed { BadFrame::Damaged } else { BadFrame::Torn }
 }
 
 #[cfg(test)]
@@ -46,8 +46,8 @@ mod tests {
             ("a segment that follows", &[], true, BadFrame::Damaged),
             ("a segment that follows, and frames of its own write batch", &[4096], true, BadFrame::Damaged),
         ];
-        for (what, promises, followed, verdict) in rows {
-            assert_eq!(classify(8192, promises.iter().copied(), *followed), *verdict, "{what}");
+        for (what, synced_offsets, followed, verdict) in rows {
+            assert_eq!(classify(8192, synced_offsets.iter().copied(), *followed), *verdict, "{what}");
         }
     }
 }

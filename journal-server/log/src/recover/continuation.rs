@@ -13,7 +13,7 @@ use crate::write::ops::{DiskOps, apply_effect};
 
 /// The location and identity of a log.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct LogLocation {
     pub fs: Arc<dyn Fs>,
     pub dir: PathBuf,
     pub ids: Ids,
@@ -22,7 +22,7 @@ pub(crate) struct Place {
     pub repaired: u64,
 }
 
-impl Place {
+impl LogLocation {
     pub(crate) fn writing(&self) -> impl FnOnce(std::io::Error) -> Error {
         Error::io(format!("writing to {}", self.dir.display()))
     }
@@ -42,7 +42,7 @@ impl Continuation {
     /// holes: then no segment is sealed, because the next start would trust the footer, skip the frames and miss the
     /// hole.
     pub(crate) fn on(
-        place: &Place,
+        location: &LogLocation,
         replay: &mut Replay,
         unused: Option<(u64, Spare)>,
         lookup: ChainLookup,
@@ -50,13 +50,17 @@ impl Continuation {
     ) -> Continuation {
         let index = std::mem::take(&mut replay.index);
         let last_number = index.segments().next_back().map_or(0, |segment| segment.number);
-        let spares =
-            Arc::new(SpareSegments::new(place.fs.clone(), &place.dir, place.options.segment_bytes, last_number));
+        let spares = Arc::new(SpareSegments::new(
+            location.fs.clone(),
+            &location.dir,
+            location.options.segment_bytes,
+            last_number,
+        ));
         if let Some((number, spare)) = unused {
             spares.put(number, spare);
         }
         // A placeholder: without a last segment, `open_segment` replaces it before anything is written.
-        let mut active = Active::new(0, Arc::new(Nowhere), 0);
+        let mut active = Active::new(0, Arc::new(NoFile), 0);
         let mut begins = Some((last_number + 1, PreviousSegment::NONE));
         if let Some(tail) = replay.tail.take() {
             let previous = PreviousSegment {
@@ -82,11 +86,11 @@ impl Continuation {
         }
         let registers = std::mem::take(&mut replay.registers);
         let incarnation = replay.incarnation + 1;
-        let mut options = place.options.clone();
+        let mut options = location.options.clone();
         if !seals {
             options.segment_bytes = u64::MAX;
         }
-        let layout = FrameLayout::new(place.ids, incarnation, &options, registers, active, spares.clone(), lookup);
+        let layout = FrameLayout::new(location.ids, incarnation, &options, registers, active, spares.clone(), lookup);
         Continuation { layout, spares, index, begins }
     }
 
@@ -113,9 +117,9 @@ impl Continuation {
 
 /// A placeholder file that is never written.
 #[derive(Debug)]
-struct Nowhere;
+struct NoFile;
 
-impl File for Nowhere {
+impl File for NoFile {
     fn read_exact_at(&self, _: &mut [u8], _: u64) -> std::io::Result<()> {
         Err(std::io::ErrorKind::NotFound.into())
     }

@@ -25,13 +25,13 @@ use super::format::{BLOCK, BadHeader, DATA_START, SegmentHeader, file_name, numb
 use super::types::{Error, Ids, Options};
 use crate::disk::{File, Fs};
 use crate::format::scan::{Window, dirty_end, next_header};
-use crate::recover::continuation::Place;
+use crate::recover::continuation::LogLocation;
 use crate::recover::replay::{BegunSegment, Replay};
 use crate::shared::spares::Spare;
 
 /// Recovers the log in the directory: cuts torn ends, and returns the spare segment if there is one.
-pub(crate) fn recover(place: &Place) -> Result<(Replay, Option<(u64, Spare)>), Error> {
-    let Place { fs, dir, ids, options, .. } = place;
+pub(crate) fn recover(location: &LogLocation) -> Result<(Replay, Option<(u64, Spare)>), Error> {
+    let LogLocation { fs, dir, ids, options, .. } = location;
     let files = find(fs.as_ref(), dir, options)?;
     let Files { begun, unused } = begun(fs.as_ref(), dir, ids, files)?;
     if begun.is_empty() && (!options.create || unused.as_ref().is_some_and(|(number, _)| *number > 1)) {

@@ -9,20 +9,20 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use crate::format::scan::{Look, Window, look, second_copy};
+use crate::format::scan::{FrameRead, Window, read_frame, second_copy};
 use crate::format::{FrameKind, TRAILER_BYTES, decode_trailer};
 use crate::metrics::Metrics;
-use crate::recover::continuation::{Continuation, Place};
+use crate::recover::continuation::{Continuation, LogLocation};
 use crate::recover::replay::{Finding, Replay};
 use crate::recover::{Report, read_header};
-use crate::repair::rewrite::{End, Site, rewrite};
+use crate::repair::rewrite::{End, RepairContext, rewrite};
 use crate::shared::index::Stretch;
 use crate::shared::open_hole::OpenHole;
 use crate::shared::spares::Spare;
 use crate::types::{Error, Hole, LogEntry, LogId, Version, Vote, next_position};
 
 pub struct Damaged {
-    pub(crate) place: Place,
+    pub(crate) location: LogLocation,
     open_holes: Vec<OpenHole>,
     /// Holes that are not complete. A hole is complete once peers have supplied all its entries.
     holes: Vec<Hole>,
@@ -46,7 +46,7 @@ const BAD_MAX: usize = 4096;
 impl std::fmt::Debug for Damaged {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Damaged")
-            .field("dir", &self.place.dir)
+            .field("dir", &self.location.dir)
             .field("holes", &self.holes)
             .field("state_lost", &self.state_lost)
             .finish_non_exhaustive()
@@ -54,7 +54,7 @@ impl std::fmt::Debug for Damaged {
 }
 
 impl Damaged {
-    pub(crate) fn new(place: Place, mut replay: Replay, unused: Option<(u64, Spare)>) -> Damaged {
+    pub(crate) fn new(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>) -> Damaged {
         let lookup = Box::new(|position| Err(Error::Refused { why: format!("the log below {position} is damaged") }));
         let registers = &replay.registers;
         let (vote, committed) = (registers.vote, registers.committed);
@@ -62,20 +62,20 @@ impl Damaged {
         let open_holes = std::mem::take(&mut replay.open_holes);
         let holes: Vec<Hole> = open_holes.iter().map(|open_hole| open_hole.hole.clone()).collect();
         for hole in &holes {
-            tracing::error!(trouble = %proto::Trouble::DAMAGED, journal = &*place.options.name, "damaged: {hole}");
+            tracing::error!(trouble = %proto::Trouble::DAMAGED, journal = &*location.options.name, "damaged: {hole}");
         }
         if replay.state_lost {
             tracing::error!(
                 trouble = %proto::Trouble::DAMAGED,
-                journal = &*place.options.name,
+                journal = &*location.options.name,
                 "damaged: the state at the purge mark is lost"
             );
         }
-        let mut continuation = Continuation::on(&place, &mut replay, unused, lookup, false);
+        let mut continuation = Continuation::on(&location, &mut replay, unused, lookup, false);
         continuation.index.set_written(purged, last);
-        let metrics = Metrics::new(&place.ids, &place.options);
+        let metrics = Metrics::new(&location.ids, &location.options);
         let damaged = Damaged {
-            place,
+            location,
             open_holes,
             holes,
             vote,
@@ -97,7 +97,7 @@ impl Damaged {
 
     /// The journal's name in log lines.
     pub fn name(&self) -> &str {
-        &self.place.options.name
+        &self.location.options.name
     }
 
     /// Open holes, lowest position first.
@@ -146,7 +146,7 @@ impl Damaged {
 
     /// Number of holes repaired so far.
     pub fn repaired(&self) -> u64 {
-        self.place.repaired
+        self.location.repaired
     }
 
     /// Number of segments with holes.
@@ -205,11 +205,11 @@ impl Damaged {
         }
         let Some(Stretch { segment, mut offset, limit }) = self.continuation.index.find(*at) else { return Ok(()) };
         let stop = end.min(limit);
-        let ids = &self.place.ids;
+        let ids = &self.location.ids;
         let mut window = Window::new(segment.file.clone(), segment.end, 256 << 10);
         while *at < stop && offset < segment.end && *bytes < max_bytes {
-            match look(&mut window, ids, segment.number, offset, 0)? {
-                Look::Entries(frame) => {
+            match read_frame(&mut window, ids, segment.number, offset, 0)? {
+                FrameRead::Entries(frame) => {
                     offset = frame.header.end();
                     for entry in frame.entries(*at, stop) {
                         let Ok(entry) = entry else { return Ok(()) };
@@ -225,15 +225,17 @@ impl Damaged {
                         out.push(entry);
                     }
                 }
-                Look::Other(header, _) => offset = header.end(),
-                Look::Headed(header) if header.kind != FrameKind::Entries || header.last_position() < *at => {
+                FrameRead::Other(header, _) => offset = header.end(),
+                FrameRead::BadPayload(header) if header.kind != FrameKind::Entries || header.last_position() < *at => {
                     offset = header.end();
                 }
                 // The caller continues after the damage, at the next offset in the index.
-                Look::Headed(_) | Look::Nothing => match second_copy(&mut window, ids, segment.number, offset, 0)? {
-                    Some((header, _)) => offset = header.end(),
-                    None => return Ok(()),
-                },
+                FrameRead::BadPayload(_) | FrameRead::NoFrame => {
+                    match second_copy(&mut window, ids, segment.number, offset, 0)? {
+                        Some((header, _)) => offset = header.end(),
+                        None => return Ok(()),
+                    }
+                }
             }
         }
         Ok(())
@@ -294,19 +296,23 @@ impl Damaged {
             },
             None => {
                 let last = (layout.registers.outline.last(), layout.registers.chain);
-                End::Last { last: (!self.chain_lost).then_some(last), stamp: layout.stamp() }
+                End::Last { last: (!self.chain_lost).then_some(last), header_state: layout.header_state() }
             }
         };
         let (of_segment, rest): (Vec<OpenHole>, Vec<OpenHole>) =
             self.open_holes.iter().cloned().partition(|open_hole| open_hole.hole.segment == number);
-        let site = Site { ids: &self.place.ids, options: &self.place.options, spares: &self.continuation.spares };
-        let replay = rewrite(&site, segment, &end, &of_segment.iter().collect::<Vec<_>>())?;
+        let context = RepairContext {
+            ids: &self.location.ids,
+            options: &self.location.options,
+            spares: &self.continuation.spares,
+        };
+        let replay = rewrite(&context, segment, &end, &of_segment.iter().collect::<Vec<_>>())?;
         self.continuation.index.replace(number, &replay.index);
         for open_hole in &of_segment {
             tracing::info!(journal = self.name(), "repaired: {}", open_hole.hole);
         }
         self.metrics.repaired.increment(of_segment.len() as u64);
-        self.place.repaired += of_segment.len() as u64;
+        self.location.repaired += of_segment.len() as u64;
         self.open_holes = rest;
         Ok(())
     }
@@ -371,16 +377,16 @@ impl Damaged {
         if self.chain_lost {
             return Err(Error::Refused { why: "the hole at the end of the log must be repaired first".into() });
         }
-        let written = self.open_footers().and_then(|()| what(&mut self.continuation));
+        let written = self.erase_trailers().and_then(|()| what(&mut self.continuation));
         written.map_err(|error| {
             self.failed = Some((error.kind(), error.to_string()));
-            self.place.writing()(error)
+            self.location.writing()(error)
         })
     }
 
     /// Erases the trailers of segments with holes. Without its trailer a segment is read frame by frame at every start,
     /// so the holes are found again, even if another segment follows.
-    fn open_footers(&self) -> io::Result<()> {
+    fn erase_trailers(&self) -> io::Result<()> {
         for open_hole in &self.open_holes {
             let Some(segment) = self.continuation.index.segment(open_hole.hole.segment) else { continue };
             let file = &segment.file;
@@ -388,7 +394,7 @@ impl Damaged {
             let mut trailer = [0; TRAILER_BYTES as usize];
             // An unreadable trailer need not be erased, because recovery cannot find the footer through it.
             if file.read_exact_at(&mut trailer, at).is_ok()
-                && decode_trailer(&trailer, &self.place.ids, segment.number).is_some()
+                && decode_trailer(&trailer, &self.location.ids, segment.number).is_some()
             {
                 file.zero(at, at + TRAILER_BYTES)?;
                 file.sync()?;

@@ -15,7 +15,7 @@ use super::format::SegmentHeader;
 use super::types::{Error, Hole, LogEntry, next_position};
 use crate::recover::read_header;
 use crate::recover::replay::{BegunSegment, Replay};
-use crate::repair::rewrite::{End, Site, rewrite};
+use crate::repair::rewrite::{End, RepairContext, rewrite};
 use crate::shared::Shared;
 use crate::shared::index::Segment;
 use crate::shared::open_hole::OpenHole;
@@ -87,7 +87,7 @@ pub(crate) fn inspect(shared: &Shared, segment: u64, position: u64) -> Result<Op
 /// Reads a whole segment and adds all holes in entries that the log still needs.
 pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
     // Wait while a repair replaces the file.
-    let _alone = shared.patching.lock();
+    let _patching = shared.patching.lock();
     let Some(segment) = shared.index.read().segment(segment).cloned() else { return Ok(()) };
     let replay = examine(shared, &segment)?;
     if replay.ends_unread {
@@ -103,9 +103,9 @@ pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
 /// Rereads the segments of all open holes. Closes holes that can be read now, because some disk errors are temporary.
 /// Also closes holes that have been purged since, because the peers may have purged those entries as well.
 pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
-    let _alone = shared.patching.lock();
-    let hurt: BTreeSet<u64> = shared.holes.lock().iter().map(|open_hole| open_hole.hole.segment).collect();
-    for number in hurt {
+    let _patching = shared.patching.lock();
+    let damaged_numbers: BTreeSet<u64> = shared.holes.lock().iter().map(|open_hole| open_hole.hole.segment).collect();
+    for number in damaged_numbers {
         let segment = shared.index.read().segment(number).cloned();
         let Some(segment) = segment else {
             shared.forget_holes(|hole| hole.segment == number);
@@ -148,10 +148,10 @@ fn next_header(shared: &Shared, segment: &Segment) -> Option<SegmentHeader> {
 
 /// The holes of `replay` whose entries the current log still needs, with their ids filled in from the log's outline.
 fn needed(shared: &Shared, segment: &Segment, replay: Replay) -> Vec<OpenHole> {
-    replay.open_holes.into_iter().filter_map(|open_hole| as_needed(shared, segment, open_hole)).collect()
+    replay.open_holes.into_iter().filter_map(|open_hole| needed_part(shared, segment, open_hole)).collect()
 }
 
-fn as_needed(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> Option<OpenHole> {
+fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> Option<OpenHole> {
     let (outline, purged_chain) = {
         let state = shared.state.lock();
         (state.outline.clone(), state.purged_chain)
@@ -192,7 +192,7 @@ fn as_needed(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> Opt
 
 /// Offers entries for holes. A segment is rewritten once the entries of all its holes have been offered.
 pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<(), Error> {
-    let _alone = shared.patching.lock();
+    let _patching = shared.patching.lock();
     if shared.state.lock().closing {
         return Err(Error::Refused { why: "the log is closed".into() });
     }
@@ -204,8 +204,8 @@ pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<()
         }
         shared.keep_offered(open_hole);
     }
-    let hurt: BTreeSet<u64> = open_holes.iter().map(|open_hole| open_hole.hole.segment).collect();
-    for number in hurt {
+    let damaged_numbers: BTreeSet<u64> = open_holes.iter().map(|open_hole| open_hole.hole.segment).collect();
+    for number in damaged_numbers {
         let of_segment: Vec<&OpenHole> =
             open_holes.iter().filter(|open_hole| open_hole.hole.segment == number).collect();
         if !of_segment.iter().all(|open_hole| open_hole.is_complete()) {
@@ -235,8 +235,8 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
     let Some(next) = next_header(shared, &segment) else {
         return Err(Error::Refused { why: format!("the header of segment {} cannot be read", number + 1) });
     };
-    let site = Site { ids: &shared.ids, options: &shared.options, spares: &shared.spares };
-    let replay = rewrite(&site, &segment, &End::Followed(next), open_holes)?;
+    let context = RepairContext { ids: &shared.ids, options: &shared.options, spares: &shared.spares };
+    let replay = rewrite(&context, &segment, &End::Followed(next), open_holes)?;
     shared.index.write().replace(number, &replay.index);
     shared.forget_holes(|hole| hole.segment == number);
     shared.metrics.repaired.increment(open_holes.len() as u64);

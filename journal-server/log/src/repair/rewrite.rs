@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use crate::disk::File;
-use crate::format::scan::{EntriesFrame, Look, Window, header_at, look, next_header, second_copy};
+use crate::format::scan::{EntriesFrame, FrameRead, Window, header_at, next_header, read_frame, second_copy};
 use crate::format::{
     DATA_START, FrameHeader, FrameKind, HeaderState, SegmentHeader, TRAILER_BYTES, encode_trailer, record_of,
 };
@@ -38,7 +38,7 @@ const FRAME_BYTES_MIN: usize = 4 << 20;
 const KEPT_FREE_PART: u64 = 8;
 
 /// The log that the segment belongs to.
-pub(crate) struct Site<'a> {
+pub(crate) struct RepairContext<'a> {
     pub ids: &'a Ids,
     pub options: &'a Options,
     pub spares: &'a Arc<SpareSegments>,
@@ -50,30 +50,35 @@ pub(crate) enum End {
     Followed(SegmentHeader),
     /// The log ends in this segment. `last` is the last id and its chain, or `None` if the newest entries were lost;
     /// then the last entry from the peers ends the log.
-    Last { last: Option<(Option<LogId>, u64)>, stamp: HeaderState },
+    Last { last: Option<(Option<LogId>, u64)>, header_state: HeaderState },
 }
 
 /// Rewrites the segment with the entries offered for `open_holes`, and replaces the old file. Every hole must have all
 /// its entries. Returns the replay of the new segment: its index has the new file and places, and any holes left in it
 /// are in entries that the log does not need.
-pub(crate) fn rewrite(site: &Site<'_>, old: &Segment, end: &End, open_holes: &[&OpenHole]) -> Result<Replay, Error> {
+pub(crate) fn rewrite(
+    context: &RepairContext<'_>,
+    old: &Segment,
+    end: &End,
+    open_holes: &[&OpenHole],
+) -> Result<Replay, Error> {
     let path = old.path.with_extension("tmp");
-    let fs = &site.spares.fs;
+    let fs = &context.spares.fs;
     // A failed attempt may have left the file.
     let _ = fs.unlink(&path);
-    let room = site.spares.leave_room(old.end, site.options.segment_bytes / KEPT_FREE_PART);
-    room.map_err(Error::io(format!("repairing {}", old.path.display())))?;
+    let space_check = context.spares.check_free_space(old.end, context.options.segment_bytes / KEPT_FREE_PART);
+    space_check.map_err(Error::io(format!("repairing {}", old.path.display())))?;
     let result = fs.create(&path).map_err(Error::io(format!("creating {}", path.display()))).and_then(|file| {
-        let replay = write(site, old, end, open_holes, &path, file)?;
+        let replay = write(context, old, end, open_holes, &path, file)?;
         let renaming = Error::io(format!("replacing {}", old.path.display()));
-        fs.rename(&path, &old.path).and_then(|()| site.spares.sync_names()).map_err(renaming)?;
+        fs.rename(&path, &old.path).and_then(|()| context.spares.sync_names()).map_err(renaming)?;
         Ok(replay)
     });
     result.inspect_err(|_| drop(fs.unlink(&path)))
 }
 
 fn write(
-    site: &Site<'_>,
+    context: &RepairContext<'_>,
     old: &Segment,
     end: &End,
     open_holes: &[&OpenHole],
@@ -82,7 +87,7 @@ fn write(
 ) -> Result<Replay, Error> {
     let writing = || Error::io(format!("writing {}", path.display()));
     let header = read_header(&old.file, old.file_bytes).ok();
-    let mut copy = Copy::new(site, old.number, file.clone());
+    let mut copy = SegmentCopy::new(context, old.number, file.clone());
     if let Some(header) = &header {
         copy.open(header);
     }
@@ -104,19 +109,21 @@ fn write(
         End::Followed(next) => Some(next),
         End::Last { .. } => None,
     };
-    let header = header.unwrap_or_else(|| SegmentHeader::unknown(site.ids, number));
+    let header = header.unwrap_or_else(|| SegmentHeader::unknown(context.ids, number));
     let begun = BegunSegment { number, path: old.path.clone(), file: file.clone(), file_bytes: offset, header };
-    let mut replay = Replay::for_inspection(*site.ids, site.options.index_step_bytes);
+    let mut replay = Replay::for_inspection(*context.ids, context.options.index_step_bytes);
     replay.inspect(&begun, next)?;
     let is_left =
         |open_hole: &&OpenHole| replay.open_holes.iter().any(|left| open_hole.offered.keys().any(|at| left.lacks(*at)));
     if let Some(open_hole) = open_holes.iter().find(|open_hole| is_left(open_hole)) {
-        return Err(Error::Refused { why: format!("the offered entries cannot be read back from the new file ({})", open_hole.hole) });
+        return Err(Error::Refused {
+            why: format!("the offered entries cannot be read back from the new file ({})", open_hole.hole),
+        });
     }
     // A footer does not record holes. So a segment that lacks trimmed or truncated entries gets no footer, and recovery
     // reads it frame by frame.
     if let Some(seal) = copy.seal.filter(|_| replay.open_holes.is_empty()) {
-        let trailer = encode_trailer(site.ids, number, seal);
+        let trailer = encode_trailer(context.ids, number, seal);
         file.write_all_at(&[std::io::IoSlice::new(&trailer)], offset).and_then(|()| file.sync()).map_err(writing())?;
         if let Some(segment) = replay.index.segment_mut(number) {
             segment.file_bytes = offset + TRAILER_BYTES;
@@ -126,26 +133,26 @@ fn write(
 }
 
 /// The new file while it is being written.
-struct Copy<'a> {
-    site: &'a Site<'a>,
+struct SegmentCopy<'a> {
+    context: &'a RepairContext<'a>,
     layout: FrameLayout,
     ops: DiskOps,
     /// The state in the newest header that was read.
-    stamp: Option<HeaderState>,
+    header_state: Option<HeaderState>,
     /// The offset of the Seal frame.
     seal: Option<u64>,
 }
 
-impl<'a> Copy<'a> {
-    fn new(site: &'a Site<'a>, number: u64, file: Arc<dyn File>) -> Self {
+impl<'a> SegmentCopy<'a> {
+    fn new(context: &'a RepairContext<'a>, number: u64, file: Arc<dyn File>) -> Self {
         // A repair looks up no chain checksums, and begins no other segment.
         let lookup = Box::new(|position| Err(Error::Refused { why: format!("{position} is being repaired") }));
         // Use few, large frames, so that the repaired entries need no more bytes than the lost ones.
-        let frame_bytes = site.options.frame_bytes.max(FRAME_BYTES_MIN);
-        let options = Options { segment_bytes: u64::MAX, frame_bytes, ..site.options.clone() };
+        let frame_bytes = context.options.frame_bytes.max(FRAME_BYTES_MIN);
+        let options = Options { segment_bytes: u64::MAX, frame_bytes, ..context.options.clone() };
         let (active, registers) = (Active::new(number, file, 0), Registers::default());
-        let layout = FrameLayout::new(*site.ids, 0, &options, registers, active, site.spares.clone(), lookup);
-        Copy { site, layout, ops: DiskOps::default(), stamp: None, seal: None }
+        let layout = FrameLayout::new(*context.ids, 0, &options, registers, active, context.spares.clone(), lookup);
+        SegmentCopy { context, layout, ops: DiskOps::default(), header_state: None, seal: None }
     }
 
     fn open(&mut self, header: &SegmentHeader) {
@@ -159,7 +166,7 @@ impl<'a> Copy<'a> {
     fn frames(&mut self, old: &Segment, end: &End, open_holes: &[&OpenHole]) -> Result<bool, Error> {
         let reading = || |error| Error::Refused { why: format!("reading {}: {error}", old.path.display()) };
         let writing = || Error::io(format!("rewriting {}", old.path.display()));
-        let (ids, number) = (self.site.ids, old.number);
+        let (ids, number) = (self.context.ids, old.number);
         let upto = match end {
             End::Followed(next) => next.previous_end.min(old.file_bytes),
             End::Last { .. } => old.end,
@@ -167,7 +174,7 @@ impl<'a> Copy<'a> {
         let mut window = Window::new(old.file.clone(), upto, 1 << 20);
         let (mut at, mut incarnation, mut filled_at) = (DATA_START, 0, None);
         while at < upto {
-            let (lost, hurt): (Vec<&OpenHole>, Vec<&OpenHole>) = open_holes
+            let (lost, with_bad_bodies): (Vec<&OpenHole>, Vec<&OpenHole>) = open_holes
                 .iter()
                 .filter(|open_hole| open_hole.hole.offset == at)
                 .partition(|open_hole| open_hole.lost.is_some());
@@ -179,24 +186,24 @@ impl<'a> Copy<'a> {
                 at = open_hole.hole.end;
                 continue;
             }
-            let (header, payload) = match look(&mut window, ids, number, at, incarnation).map_err(reading())? {
-                Look::Entries(frame) => match hurt.first() {
+            let (header, payload) = match read_frame(&mut window, ids, number, at, incarnation).map_err(reading())? {
+                FrameRead::Entries(frame) => match with_bad_bodies.first() {
                     Some(open_hole) => (frame.header.clone(), with_bodies(&frame, open_hole)),
                     None => (frame.header, frame.payload),
                 },
-                Look::Other(header, payload) => (header, payload),
+                FrameRead::Other(header, payload) => (header, payload),
                 unread => match second_copy(&mut window, ids, number, at, incarnation).map_err(reading())? {
                     Some(copy) => copy,
                     // Skip the unreadable frame, because the log does not need it or a later header repeats its state.
                     None => {
-                        let headed = match unread {
-                            Look::Headed(header) => Some(header),
+                        let readable_header = match unread {
+                            FrameRead::BadPayload(header) => Some(header),
                             _ => None,
                         };
-                        if headed.as_ref().is_some_and(|header| header.kind == FrameKind::Seal) {
+                        if readable_header.as_ref().is_some_and(|header| header.kind == FrameKind::Seal) {
                             return Ok(true);
                         }
-                        at = match headed {
+                        at = match readable_header {
                             Some(header) => header.end(),
                             None => next_header(&mut window, ids, number, at + 8, incarnation)
                                 .map_err(reading())?
@@ -207,7 +214,7 @@ impl<'a> Copy<'a> {
                 },
             };
             if header.kind == FrameKind::Seal {
-                self.stamp = Some(HeaderState::of(&header));
+                self.header_state = Some(HeaderState::of(&header));
                 return Ok(true);
             }
             self.take(&header, &payload).map_err(writing())?;
@@ -216,34 +223,35 @@ impl<'a> Copy<'a> {
         // If a Seal follows the last frame, it holds the newest vote.
         let mut window = Window::new(old.file.clone(), old.file_bytes, 4096);
         if let Some(header) = header_at(&mut window, ids, number, at, incarnation).map_err(reading())? {
-            self.stamp = Some(HeaderState::of(&header));
+            self.header_state = Some(HeaderState::of(&header));
         }
         Ok(matches!(end, End::Followed(_)))
     }
 
     fn take(&mut self, header: &FrameHeader, payload: &[u8]) -> std::io::Result<()> {
         self.layout.copy(&mut self.ops, header, payload)?;
-        self.stamp = Some(HeaderState::of(header));
+        self.header_state = Some(HeaderState::of(header));
         self.perform(STEP_BYTES)
     }
 
     /// Writes the entries offered for a hole. If a truncation was lost with them, writes that truncation first.
     fn fill(&mut self, open_hole: &OpenHole) -> std::io::Result<()> {
-        let Some((start, stamp)) = &open_hole.lost else { return Ok(()) };
+        let Some((start, header_state)) = &open_hole.lost else { return Ok(()) };
         let (layout, ops, hole) = (&mut self.layout, &mut self.ops, &open_hole.hole);
         let chain = hole.chain_before.ok_or_else(|| std::io::Error::other("the chain below a hole is not known"))?;
         if hole.first < next_position(start.last) {
-            let cut = HeaderState { truncations: start.truncations, truncated_low: start.truncated_low, ..*stamp };
-            layout.go_on_from(ops, start.last, start.chain, &cut)?;
+            let cut =
+                HeaderState { truncations: start.truncations, truncated_low: start.truncated_low, ..*header_state };
+            layout.continue_from(ops, start.last, start.chain, &cut)?;
             layout.truncate_to(ops, hole.before, chain)?;
         }
         let before = hole.before.or(start.last.filter(|_| hole.first > 0));
-        layout.go_on_from(ops, before, chain, stamp)?;
+        layout.continue_from(ops, before, chain, header_state)?;
         for entry in open_hole.offered.values() {
             layout.push(ops, entry.clone())?;
         }
         layout.flush(ops)?;
-        self.stamp = Some(*stamp);
+        self.header_state = Some(*header_state);
         self.perform(STEP_BYTES)
     }
 
@@ -251,25 +259,25 @@ impl<'a> Copy<'a> {
     /// repeats it.
     fn end(&mut self, end: &End, is_sealed: bool) -> std::io::Result<()> {
         let (layout, ops) = (&mut self.layout, &mut self.ops);
-        let (last, chain, stamp) = match end {
+        let (last, chain, header_state) = match end {
             End::Followed(next) => {
-                let stamp = HeaderState {
+                let header_state = HeaderState {
                     truncations: next.previous_truncations,
                     truncated_low: next.previous_truncated_low,
                     versions: next.previous_versions,
-                    ..self.stamp.unwrap_or(HeaderState::new(next.incarnation))
+                    ..self.header_state.unwrap_or(HeaderState::new(next.incarnation))
                 };
-                (next.previous_last, next.previous_chain, stamp)
+                (next.previous_last, next.previous_chain, header_state)
             }
-            End::Last { last, stamp } => {
+            End::Last { last, header_state } => {
                 let (last, chain) = last.unwrap_or((layout.registers.outline.last(), layout.registers.chain));
-                (last, chain, *stamp)
+                (last, chain, *header_state)
             }
         };
-        layout.go_on_from(ops, last, chain, &stamp)?;
+        layout.continue_from(ops, last, chain, &header_state)?;
         if is_sealed {
             self.seal = Some(layout.put_seal(ops));
-        } else if let Some(vote) = stamp.vote {
+        } else if let Some(vote) = header_state.vote {
             layout.vote(ops, vote)?;
         }
         self.perform(0)

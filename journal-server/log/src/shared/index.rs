@@ -92,8 +92,8 @@ impl Index {
     }
 
     /// Switches to a rewritten segment: the same entries in another file, at other offsets.
-    pub(crate) fn replace(&mut self, segment: u64, anew: &Index) {
-        let Some(file) = anew.segment(segment) else { return };
+    pub(crate) fn replace(&mut self, segment: u64, rewritten: &Index) {
+        let Some(file) = rewritten.segment(segment) else { return };
         self.segments.insert(segment, file.clone());
         let begin = self.spots.partition_point(|spot| spot.segment < segment);
         let end = self.spots.partition_point(|spot| spot.segment <= segment);
@@ -102,7 +102,7 @@ impl Index {
         self.spots.truncate(begin);
         let last = self.last;
         let holds = |place: &Place| place.position < limit && Some(place.position) <= last;
-        self.spots.extend(anew.places().filter(holds).map(|place| Spot { segment, place }));
+        self.spots.extend(rewritten.places().filter(holds).map(|place| Spot { segment, place }));
         self.spots.extend(rest);
     }
 

@@ -34,8 +34,8 @@ pub(crate) type Refusal = String;
 
 impl OpenHole {
     /// A hole that lost whole frames.
-    pub(crate) fn frames(hole: Hole, start: Start, stamp: HeaderState) -> Self {
-        OpenHole { hole, lost: Some((start, stamp)), offered: BTreeMap::new() }
+    pub(crate) fn frames(hole: Hole, start: Start, header_state: HeaderState) -> Self {
+        OpenHole { hole, lost: Some((start, header_state)), offered: BTreeMap::new() }
     }
 
     /// A hole in a frame in which only some bodies are damaged. It also covers the good entries between those bodies.

@@ -27,7 +27,7 @@ pub(crate) struct Spare {
 
 /// A spare whose zeros are not all written yet.
 #[derive(Debug)]
-pub(crate) struct Unready {
+pub(crate) struct PartialSpare {
     path: PathBuf,
     file: Arc<dyn File>,
     zeroed: u64,
@@ -38,12 +38,12 @@ pub(crate) struct SpareSegments {
     pub fs: Arc<dyn Fs>,
     pub dir: PathBuf,
     segment_bytes: u64,
-    stock: Mutex<Stock>,
+    slot: Mutex<SpareSlot>,
     spare_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Stock {
+struct SpareSlot {
     /// The highest segment number in use. A spare for this number or a lower one is useless.
     taken: u64,
     spare: Option<(u64, Spare)>,
@@ -55,17 +55,17 @@ impl SpareSegments {
             fs,
             dir: dir.to_path_buf(),
             segment_bytes,
-            stock: Mutex::new(Stock { taken, spare: None }),
+            slot: Mutex::new(SpareSlot { taken, spare: None }),
             spare_bytes: AtomicU64::new(0),
         }
     }
 
     /// Returns a file for segment `number`: its name is durable, and all its bytes are zero.
     pub(crate) fn take(&self, number: u64) -> io::Result<Spare> {
-        let mut stock = self.stock.lock();
-        stock.taken = number;
+        let mut slot = self.slot.lock();
+        slot.taken = number;
         self.spare_bytes.store(0, Ordering::Relaxed);
-        if let Some((spare_number, spare)) = stock.spare.take()
+        if let Some((spare_number, spare)) = slot.spare.take()
             && spare_number == number
         {
             return Ok(spare);
@@ -98,11 +98,11 @@ impl SpareSegments {
     /// Stores the unused spare segment that recovery found.
     pub(crate) fn put(&self, number: u64, spare: Spare) {
         self.spare_bytes.store(spare.file_bytes, Ordering::Relaxed);
-        self.stock.lock().spare = Some((number, spare));
+        self.slot.lock().spare = Some((number, spare));
     }
 
     pub(crate) fn has_spare(&self) -> bool {
-        self.stock.lock().spare.is_some()
+        self.slot.lock().spare.is_some()
     }
 
     pub(crate) fn spare_bytes(&self) -> u64 {
@@ -110,20 +110,20 @@ impl SpareSegments {
     }
 
     /// Begins the next spare segment, under a temporary name that the next start deletes.
-    pub(crate) fn begin(&self) -> io::Result<Unready> {
+    pub(crate) fn begin(&self) -> io::Result<PartialSpare> {
         // An abandoned spare that could not be deleted is overwritten.
         let path = self.dir.join(SPARE_TMP);
-        Ok(Unready { file: self.create_or_open(&path)?, path, zeroed: 0 })
+        Ok(PartialSpare { file: self.create_or_open(&path)?, path, zeroed: 0 })
     }
 
     /// Zeroes and syncs one more piece of the spare. It works in pieces, because one sync for the whole file would
     /// delay the writer's syncs until the disk has written a whole segment. Returns true if the spare is complete and
     /// now has the next segment's name. After an error (a full disk, for example) the file is deleted, and the writer
     /// works without a spare.
-    pub(crate) fn go_on(&self, spare: &mut Unready) -> io::Result<bool> {
+    pub(crate) fn advance(&self, spare: &mut PartialSpare) -> io::Result<bool> {
         match self.zero_piece(spare) {
             Ok(()) if spare.zeroed < self.segment_bytes => Ok(false),
-            Ok(()) => self.put_up(spare).map(|()| true),
+            Ok(()) => self.publish(spare).map(|()| true),
             Err(error) => {
                 // Best effort, because the next start removes a leftover file.
                 let _ = self.fs.unlink(&spare.path);
@@ -132,10 +132,10 @@ impl SpareSegments {
         }
     }
 
-    fn zero_piece(&self, spare: &mut Unready) -> io::Result<()> {
+    fn zero_piece(&self, spare: &mut PartialSpare) -> io::Result<()> {
         let piece = (self.segment_bytes / PIECES).max(PIECE_BYTES_MIN);
         let upto = (spare.zeroed + piece).min(self.segment_bytes);
-        self.leave_room(self.segment_bytes - spare.zeroed, self.segment_bytes)?;
+        self.check_free_space(self.segment_bytes - spare.zeroed, self.segment_bytes)?;
         spare.file.zero(spare.zeroed, upto)?;
         spare.zeroed = upto;
         spare.file.sync()
@@ -143,7 +143,7 @@ impl SpareSegments {
 
     /// Returns `StorageFull` if writing `bytes` more would leave less than `kept` bytes free. This reserves the last
     /// free space for votes: failing to write a vote is fatal for the log, whereas a spare or a repair can wait.
-    pub(crate) fn leave_room(&self, bytes: u64, kept: u64) -> io::Result<()> {
+    pub(crate) fn check_free_space(&self, bytes: u64, kept: u64) -> io::Result<()> {
         match self.fs.space(&self.dir) {
             Ok(space) if space.free_bytes < bytes + kept => Err(ErrorKind::StorageFull.into()),
             // Ignore the error, because a failed disk also fails the next write.
@@ -151,14 +151,14 @@ impl SpareSegments {
         }
     }
 
-    fn put_up(&self, spare: &Unready) -> io::Result<()> {
-        let mut stock = self.stock.lock();
-        let number = stock.taken + 1;
+    fn publish(&self, spare: &PartialSpare) -> io::Result<()> {
+        let mut slot = self.slot.lock();
+        let number = slot.taken + 1;
         let path = self.dir.join(file_name(number));
         self.fs.rename(&spare.path, &path)?;
         self.sync_names()?;
         self.spare_bytes.store(self.segment_bytes, Ordering::Relaxed);
-        stock.spare = Some((number, Spare { path, file: spare.file.clone(), file_bytes: self.segment_bytes }));
+        slot.spare = Some((number, Spare { path, file: spare.file.clone(), file_bytes: self.segment_bytes }));
         Ok(())
     }
 }

@@ -10,38 +10,38 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::shared::Shared;
-use crate::shared::spares::Unready;
+use crate::shared::spares::PartialSpare;
 
 /// Time until the next attempt after a failure. The usual cause is a full disk, which has free space again only after
 /// something is deleted.
-const TRY_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Pause between two pieces of a spare segment, so that other writes get most of the disk. With 64 pieces, a spare
 /// takes about a third of a second.
-const BREATH: Duration = Duration::from_millis(4);
+const PIECE_PAUSE: Duration = Duration::from_millis(4);
 
 pub struct Keeper {
     shared: Arc<Shared>,
-    unready: Option<Unready>,
+    partial: Option<PartialSpare>,
 }
 
 /// Whether a step left work for the next one.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Rest {
+pub enum WorkLeft {
     Nothing,
     More,
 }
 
 impl Keeper {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Keeper { shared, unready: None }
+        Keeper { shared, partial: None }
     }
 
     /// Does a part of the pending work. If the disk is full, the log stays usable, and the step can be retried. Any
     /// other error is fatal for the log, as it is in the writer.
-    pub fn step(&mut self) -> io::Result<Rest> {
+    pub fn step(&mut self) -> io::Result<WorkLeft> {
         if self.shared.state.lock().failed.is_some() {
-            return Ok(Rest::Nothing);
+            return Ok(WorkLeft::Nothing);
         }
         let done = self.remove_purged().and_then(|()| self.prepare_spare());
         self.shared.keeper.retries.store(done.is_err(), Ordering::Relaxed);
@@ -58,7 +58,7 @@ impl Keeper {
     fn remove_purged(&mut self) -> io::Result<()> {
         loop {
             // Wait for a running repair, because its rename would bring the segment back.
-            let _alone = self.shared.patching.lock();
+            let _patching = self.shared.patching.lock();
             let oldest = self.shared.index.read().purged_segment().cloned();
             let Some(segment) = oldest else { return Ok(()) };
             let spares = &self.shared.spares;
@@ -73,23 +73,23 @@ impl Keeper {
         }
     }
 
-    fn prepare_spare(&mut self) -> io::Result<Rest> {
+    fn prepare_spare(&mut self) -> io::Result<WorkLeft> {
         let spares = &self.shared.spares;
         if spares.has_spare() || !self.shared.options.preallocate {
-            return Ok(Rest::Nothing);
+            return Ok(WorkLeft::Nothing);
         }
-        let mut spare = match self.unready.take() {
+        let mut spare = match self.partial.take() {
             Some(spare) => spare,
             None => spares.begin()?,
         };
-        if spares.go_on(&mut spare)? {
-            return Ok(Rest::Nothing);
+        if spares.advance(&mut spare)? {
+            return Ok(WorkLeft::Nothing);
         }
-        self.unready = Some(spare);
-        Ok(Rest::More)
+        self.partial = Some(spare);
+        Ok(WorkLeft::More)
     }
 
-    fn complain(&self, error: &io::Error) {
+    fn log_error(&self, error: &io::Error) {
         let journal = &*self.shared.options.name;
         if is_full(error) {
             tracing::warn!(journal, %error, "no disk space for the next segment, trying again")
@@ -117,13 +117,13 @@ impl Keeper {
     }
 
     /// How long to wait after a step if nothing wakes the keeper. `None` means without a limit.
-    fn pause_after(&self, done: &io::Result<Rest>) -> Option<Duration> {
+    fn pause_after(&self, done: &io::Result<WorkLeft>) -> Option<Duration> {
         match done {
-            Ok(Rest::Nothing) => None,
-            Ok(Rest::More) => Some(BREATH),
+            Ok(WorkLeft::Nothing) => None,
+            Ok(WorkLeft::More) => Some(PIECE_PAUSE),
             Err(error) => {
-                self.complain(error);
-                Some(TRY_AGAIN)
+                self.log_error(error);
+                Some(RETRY_DELAY)
             }
         }
     }

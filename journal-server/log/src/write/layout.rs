@@ -194,7 +194,7 @@ impl FrameLayout {
     pub(crate) fn state(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
         self.flush(ops)?;
         let bytes: usize = self.registers.versions.as_slice().iter().map(|v| v.bytes.len() + 24).sum();
-        self.make_room(ops, double_len(bytes + 8))?;
+        self.rotate_if_full(ops, double_len(bytes + 8))?;
         self.put_state(ops, sub)
     }
 
@@ -232,7 +232,7 @@ impl FrameLayout {
         encode_table(&self.pending, &mut table);
         let payload_len = table.len() + self.pending.iter().map(|entry| entry.body.len()).sum::<usize>();
         let own = align8((FRAME_HEADER_BYTES + payload_len) as u64);
-        self.make_room(ops, own)?;
+        self.rotate_if_full(ops, own)?;
         let first = self.pending[0].id;
         let before = self.before();
         self.note_place(ops, first);
@@ -298,7 +298,7 @@ impl FrameLayout {
 
     pub(crate) fn vote(&mut self, ops: &mut DiskOps, vote: Vote) -> io::Result<()> {
         self.flush(ops)?;
-        self.make_room(ops, double_len(0))?;
+        self.rotate_if_full(ops, double_len(0))?;
         self.registers.vote = Some(vote);
         let before = self.before();
         self.put_frame(ops, FrameKind::Vote, 0, None, None, before, &[]);
@@ -321,7 +321,7 @@ impl FrameLayout {
     /// Removes everything after `last`, whose chain checksum is `chain`.
     pub(crate) fn truncate_to(&mut self, ops: &mut DiskOps, last: Option<LogId>, chain: u64) -> io::Result<()> {
         let first_removed = next_position(last);
-        self.make_room(ops, double_len(0))?;
+        self.rotate_if_full(ops, double_len(0))?;
         let before = self.before();
         self.put_frame(ops, FrameKind::Truncate, 0, last, Some(chain), before, &[]);
         self.registers.outline.cut(first_removed);
@@ -359,7 +359,7 @@ impl FrameLayout {
         if upto.position < next_position(self.registers.outline.purged()) {
             return Ok(());
         }
-        self.make_room(ops, double_len(0))?;
+        self.rotate_if_full(ops, double_len(0))?;
         let before = self.before();
         if self.registers.outline.contains(upto) {
             // Purge even if the chain cannot be read (a hole exactly at the mark), because a purge must not wait for a
@@ -387,7 +387,7 @@ impl FrameLayout {
 
     pub(crate) fn version(&mut self, ops: &mut DiskOps, version: Version) -> io::Result<()> {
         self.flush(ops)?;
-        self.make_room(ops, double_len(version.bytes.len()))?;
+        self.rotate_if_full(ops, double_len(version.bytes.len()))?;
         let before = self.before();
         self.put_frame(ops, FrameKind::Version, 0, Some(version.at), None, before, &version.bytes);
         self.active.versions += 1;
@@ -397,7 +397,7 @@ impl FrameLayout {
 
     pub(crate) fn snapshot(&mut self, ops: &mut DiskOps, version: Version, chain: u64, kept: bool) -> io::Result<()> {
         self.flush(ops)?;
-        self.make_room(ops, double_len(version.bytes.len()))?;
+        self.rotate_if_full(ops, double_len(version.bytes.len()))?;
         let before = self.before();
         let at = version.at;
         if kept {
@@ -419,7 +419,7 @@ impl FrameLayout {
     pub(crate) fn mark(&mut self, ops: &mut DiskOps, sub: u8) -> io::Result<()> {
         self.flush(ops)?;
         let is_double = FrameKind::Mark.is_double(sub);
-        self.make_room(ops, if is_double { double_len(0) } else { FRAME_HEADER_BYTES as u64 })?;
+        self.rotate_if_full(ops, if is_double { double_len(0) } else { FRAME_HEADER_BYTES as u64 })?;
         let before = self.before();
         self.put_frame(ops, FrameKind::Mark, sub, None, None, before, &[]);
         self.proof = if is_double { SyncProof::Double } else { SyncProof::Single };
@@ -542,7 +542,7 @@ impl FrameLayout {
     }
 
     /// Makes sure that a frame of `len` bytes fits, and moves on to the next segment if it does not.
-    fn make_room(&mut self, ops: &mut DiskOps, len: u64) -> io::Result<()> {
+    fn rotate_if_full(&mut self, ops: &mut DiskOps, len: u64) -> io::Result<()> {
         let active = &self.active;
         // Reserve space for one more place and one more term, which this frame may add to the index.
         let seal = (FRAME_HEADER_BYTES + active.index.encoded_len() + 32) as u64;
@@ -595,7 +595,7 @@ impl FrameLayout {
     }
 
     /// Copies a good frame from another file of the same segment. Does not update the state at the end of the log;
-    /// [`FrameLayout::go_on_from`] sets it.
+    /// [`FrameLayout::continue_from`] sets it.
     pub(crate) fn copy(&mut self, ops: &mut DiskOps, header: &FrameHeader, payload: &[u8]) -> io::Result<()> {
         self.flush(ops)?;
         match header.kind {
@@ -614,21 +614,21 @@ impl FrameLayout {
     }
 
     /// The state at the end of the log, as a header states it.
-    pub(crate) fn stamp(&self) -> HeaderState {
+    pub(crate) fn header_state(&self) -> HeaderState {
         HeaderState::of(&self.header(FrameKind::Mark, self.before()))
     }
 
     /// Sets the state for the next frame, regardless of the frames written before: the next frame follows `last`, whose
     /// chain checksum is `chain`.
-    pub(crate) fn go_on_from(
+    pub(crate) fn continue_from(
         &mut self,
         ops: &mut DiskOps,
         last: Option<LogId>,
         chain: u64,
-        stamp: &HeaderState,
+        header_state: &HeaderState,
     ) -> io::Result<()> {
         self.flush(ops)?;
-        let HeaderState { incarnation, truncations, truncated_low, versions, vote, purged, hints } = *stamp;
+        let HeaderState { incarnation, truncations, truncated_low, versions, vote, purged, hints } = *header_state;
         self.incarnation = incarnation;
         self.registers.outline = Outline::unknown_upto(last, purged);
         self.registers.chain = chain;

@@ -343,13 +343,13 @@ impl Writer {
     /// Runs when no request came within `Writer::idle_timeout`.
     pub(crate) fn idle(&mut self, mark_due: bool) -> Option<WriteBatch> {
         if !mark_due {
-            self.give_back();
+            self.free_memory();
         }
         self.mark()
     }
 
     /// Frees the memory of the ring and of the last batches. Readers then read those entries from disk.
-    fn give_back(&mut self) {
+    fn free_memory(&mut self) {
         let mut state = self.shared.state.lock();
         if !state.queue.is_empty() {
             return;

@@ -10,7 +10,7 @@ use journal_log::disk::fault::{Fault, FaultDisk, Loss, Op};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::machine::{Machine, Shut, View};
+use super::machine::{FsWrapper, Machine, OpenError};
 use super::model::check;
 
 /// Counts of what happened in a number of cases.
@@ -25,32 +25,32 @@ pub struct Counts {
     pub full: u64,
     pub clean: u64,
     pub openings: u64,
-    pub acts: u64,
+    pub requests: u64,
     pub answered: u64,
     pub torn: u64,
 }
 
 /// Runs the case of a seed. The error says what is wrong, and how to replay it.
-pub fn run(seed: u64, view: View) -> Result<Counts, String> {
+pub fn run(seed: u64, wrap_fs: FsWrapper) -> Result<Counts, String> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut counts = Counts { cases: 1, ..Counts::default() };
-    let mut machine = Machine::new(&mut rng, view);
-    let judged = panic::catch_unwind(AssertUnwindSafe(|| lives(&mut machine, &mut rng, &mut counts)))
+    let mut machine = Machine::new(&mut rng, wrap_fs);
+    let checked = panic::catch_unwind(AssertUnwindSafe(|| run_processes(&mut machine, &mut rng, &mut counts)))
         .unwrap_or_else(|_| Err("the case panicked; see the message above".into()));
-    judged.map_err(|why| {
-        let story = machine.oracle.story();
-        format!("{why}\n{story}\nreplay: CRASH_SEED={seed} cargo test -p journal-log --test crash")
+    checked.map_err(|why| {
+        let history = machine.oracle.history();
+        format!("{why}\n{history}\nreplay: CRASH_SEED={seed} cargo test -p journal-log --test crash")
     })?;
     Ok(counts)
 }
 
 /// Runs the process for this seed once for each of its disk steps, and stops it at that step. Then tries a kill and
 /// several kinds of power cut, and checks the log after each. Returns the number of such checks.
-pub fn end_at_every_step(seed: u64, view: View) -> Result<u64, String> {
-    let steps = a_life(seed, view, |_| {})?.disk.steps();
+pub fn end_at_every_step(seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
+    let steps = run_process(seed, wrap_fs, |_| {})?.disk.steps();
     let mut endings = 0;
     for stop in 0..steps {
-        let stopped = a_life(seed, view, |disk| disk.stop_after(stop))?;
+        let stopped = run_process(seed, wrap_fs, |disk| disk.stop_after(stop))?;
         for ending in 0..6 {
             let mut rng = SmallRng::seed_from_u64(seed ^ stop << 8 ^ ending << 32);
             let mut machine = stopped.fork();
@@ -60,8 +60,8 @@ pub fn end_at_every_step(seed: u64, view: View) -> Result<u64, String> {
                 2 => machine.disk.crash_with(Loss::NONE, &mut rng),
                 _ => machine.disk.crash(&mut rng),
             }
-            let judged = shows_what_it_keeps(&mut machine, &mut rng, &mut Counts::default());
-            judged.map_err(|why| format!("{why}\nseed {seed}, step {stop}, ending {ending}"))?;
+            let checked = check_durability(&mut machine, &mut rng, &mut Counts::default());
+            checked.map_err(|why| format!("{why}\nseed {seed}, step {stop}, ending {ending}"))?;
             endings += 1;
         }
     }
@@ -69,15 +69,15 @@ pub fn end_at_every_step(seed: u64, view: View) -> Result<u64, String> {
 }
 
 /// Runs the process for this seed, including its first opening, after `arm` has armed the disk's faults.
-fn a_life(seed: u64, view: View, arm: impl Fn(&FaultDisk)) -> Result<Machine, String> {
+fn run_process(seed: u64, wrap_fs: FsWrapper, arm: impl Fn(&FaultDisk)) -> Result<Machine, String> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut machine = Machine::new(&mut rng, view);
+    let mut machine = Machine::new(&mut rng, wrap_fs);
     arm(&machine.disk);
     match machine.open() {
         Ok(_) => {}
         // Nothing was acknowledged yet.
-        Err(Shut::Stopped | Shut::Refused(_)) => return Ok(machine),
-        Err(Shut::Wrong(why)) => return Err(why),
+        Err(OpenError::Stopped | OpenError::Refused(_)) => return Ok(machine),
+        Err(OpenError::Bug(why)) => return Err(why),
     }
     for _ in 0..60 {
         if machine.disk.is_stopped() || machine.is_failed() {
@@ -89,23 +89,23 @@ fn a_life(seed: u64, view: View, arm: impl Fn(&FaultDisk)) -> Result<Machine, St
 }
 
 /// Fails each call of one kind in turn, in a separate run, and checks the log. Returns the number of failures.
-pub fn fail_at_every(op: Op, errno: i32, seed: u64, view: View) -> Result<u64, String> {
-    let calls = a_life(seed, view, |_| {})?.disk.count(op);
+pub fn fail_at_every(op: Op, errno: i32, seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
+    let calls = run_process(seed, wrap_fs, |_| {})?.disk.count(op);
     let mut failures = 0;
     for skip in 0..calls {
         let fault = Fault { op, skip, times: 1, errno };
-        let mut machine = a_life(seed, view, |disk| disk.fail(fault))?;
+        let mut machine = run_process(seed, wrap_fs, |disk| disk.fail(fault))?;
         let mut rng = SmallRng::seed_from_u64(seed ^ skip << 8);
-        let judged = stays_failed(&mut machine, &mut rng).and_then(|()| {
+        let checked = stays_failed(&mut machine, &mut rng).and_then(|()| {
             machine = machine.fork();
             if rng.random_bool(0.5) {
                 machine.disk.kill()
             } else {
                 machine.disk.crash(&mut rng)
             }
-            shows_what_it_keeps(&mut machine, &mut rng, &mut Counts::default())
+            check_durability(&mut machine, &mut rng, &mut Counts::default())
         });
-        judged.map_err(|why| format!("{why}\n{}\nseed {seed}, {fault:?}", machine.oracle.story()))?;
+        checked.map_err(|why| format!("{why}\n{}\nseed {seed}, {fault:?}", machine.oracle.history()))?;
         failures += 1;
     }
     Ok(failures)
@@ -120,38 +120,44 @@ fn stays_failed(machine: &mut Machine, rng: &mut SmallRng) -> Result<(), String>
     for _ in 0..10 {
         machine.step(rng)?;
     }
-    machine.settle()?;
+    machine.write_queued()?;
     let after = (machine.disk.steps(), machine.oracle.answered());
     check(before == after, || format!("a failed log still writes or answers: {before:?}, {after:?}"))
 }
 
 /// How a process ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum ProcessEnd {
     Stop,
     Error,
     Full,
     /// A kill or a power cut from outside, at a random moment.
-    Whenever,
+    KillOrPowerCut,
     CleanStop,
 }
 
-fn lives(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) -> Result<(), String> {
+fn run_processes(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) -> Result<(), String> {
     for _ in 0..rng.random_range(1..=6) {
         open(machine, rng, counts, 0.3)?;
-        let fate = [(Fate::Stop, 50), (Fate::Error, 15), (Fate::Full, 10), (Fate::Whenever, 15), (Fate::CleanStop, 10)];
-        live(machine, draw(rng, &fate), rng, counts)?;
+        let process_end = [
+            (ProcessEnd::Stop, 50),
+            (ProcessEnd::Error, 15),
+            (ProcessEnd::Full, 10),
+            (ProcessEnd::KillOrPowerCut, 15),
+            (ProcessEnd::CleanStop, 10),
+        ];
+        run_until_end(machine, draw(rng, &process_end), rng, counts)?;
         end(machine, rng, counts);
     }
-    shows_what_it_keeps(machine, rng, counts)
+    check_durability(machine, rng, counts)
 }
 
 /// Requires that everything readable in an opened log survives a power cut.
-fn shows_what_it_keeps(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) -> Result<(), String> {
+fn check_durability(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) -> Result<(), String> {
     open(machine, rng, counts, 0.0)?;
     machine.disk.crash_with(Loss::ALL, rng);
     open(machine, rng, counts, 0.0)?;
-    machine.settle()?;
+    machine.write_queued()?;
     machine.read_all()
 }
 
@@ -176,25 +182,30 @@ fn open(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts, chance_t
                 machine.disk.heal();
                 return Ok(());
             }
-            Err(Shut::Wrong(why)) => return Err(why),
-            Err(Shut::Refused(why)) if !error => return Err(format!("the log does not open: {why}")),
-            Err(Shut::Refused(_)) => counts.errors += 1,
-            Err(Shut::Stopped) => counts.stops_in_opening += 1,
+            Err(OpenError::Bug(why)) => return Err(why),
+            Err(OpenError::Refused(why)) if !error => return Err(format!("the log does not open: {why}")),
+            Err(OpenError::Refused(_)) => counts.errors += 1,
+            Err(OpenError::Stopped) => counts.stops_in_opening += 1,
         }
         end(machine, rng, counts);
         chance /= 2.0;
     }
 }
 
-fn live(machine: &mut Machine, fate: Fate, rng: &mut SmallRng, counts: &mut Counts) -> Result<(), String> {
-    match fate {
-        Fate::Stop => machine.disk.stop_after(rng.random_range(0..100)),
-        Fate::Error => machine.disk.fail(some_error(rng, 50)),
-        Fate::Full => {
+fn run_until_end(
+    machine: &mut Machine,
+    process_end: ProcessEnd,
+    rng: &mut SmallRng,
+    counts: &mut Counts,
+) -> Result<(), String> {
+    match process_end {
+        ProcessEnd::Stop => machine.disk.stop_after(rng.random_range(0..100)),
+        ProcessEnd::Error => machine.disk.fail(some_error(rng, 50)),
+        ProcessEnd::Full => {
             let used = machine.disk.used_bytes();
             machine.disk.set_capacity(used + rng.random_range(0..60_000));
         }
-        Fate::Whenever | Fate::CleanStop => {}
+        ProcessEnd::KillOrPowerCut | ProcessEnd::CleanStop => {}
     }
     for _ in 0..rng.random_range(5..160) {
         machine.step(rng)?;
@@ -202,14 +213,14 @@ fn live(machine: &mut Machine, fate: Fate, rng: &mut SmallRng, counts: &mut Coun
             break;
         }
     }
-    if fate == Fate::CleanStop {
+    if process_end == ProcessEnd::CleanStop {
         machine.close()?;
         counts.clean += 1;
     }
     counts.stops += u64::from(machine.disk.is_stopped());
-    counts.errors += u64::from(fate == Fate::Error && machine.is_failed());
-    counts.full += u64::from(fate == Fate::Full && machine.is_failed());
-    counts.acts += machine.oracle.asked_count() as u64;
+    counts.errors += u64::from(process_end == ProcessEnd::Error && machine.is_failed());
+    counts.full += u64::from(process_end == ProcessEnd::Full && machine.is_failed());
+    counts.requests += machine.oracle.request_count() as u64;
     counts.answered += machine.oracle.answered() as u64;
     Ok(())
 }
@@ -253,7 +264,7 @@ impl AddAssign for Counts {
         self.full += other.full;
         self.clean += other.clean;
         self.openings += other.openings;
-        self.acts += other.acts;
+        self.requests += other.requests;
         self.answered += other.answered;
         self.torn += other.torn;
     }
@@ -276,7 +287,7 @@ impl fmt::Display for Counts {
             self.clean,
             self.openings,
             self.torn,
-            self.acts,
+            self.requests,
             self.answered
         )
     }

@@ -12,19 +12,19 @@ use journal_log::{self, Damaged, Log, LogId, Opened, Vote, Writer};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::flips::{some_byte, some_life};
+use super::flips::{random_log, some_byte};
 use super::machine::{DIR, IDS, Machine, patch};
-use super::model::{Picture, read_picture};
+use super::model::{LogState, read_state};
 
 fn open(machine: &Machine) -> Opened {
     journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone()).unwrap()
 }
 
 /// Logs that one flipped bit has damaged, so that they wait for repair at startup.
-fn damaged_lives(count: usize) -> impl Iterator<Item = (Machine, SmallRng)> {
+fn damaged_logs(count: usize) -> impl Iterator<Item = (Machine, SmallRng)> {
     let found = (0..).filter_map(|seed| {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let machine = some_life(&mut rng).unwrap();
+        let machine = random_log(&mut rng).unwrap();
         let (path, offset) = some_byte(&machine.disk, &mut rng);
         machine.disk.flip(&path, offset, 1 << rng.random_range(0..8));
         let waits = matches!(open(&machine.fork()), Opened::Damaged(_));
@@ -41,12 +41,12 @@ fn damaged(machine: &Machine) -> Damaged {
 }
 
 /// Interrupts `repair` at each of its disk steps in turn, by a power cut or a kill. Passes the reopened log to
-/// `classify`, and whether the repair had finished.
+/// `check_outcome`, and whether the repair had finished.
 fn end_at_every_step(
     machine: &Machine,
     rng: &mut SmallRng,
     repair: impl Fn(Damaged),
-    classify: impl Fn(Opened, bool),
+    check_outcome: impl Fn(Opened, bool),
 ) -> u64 {
     for stop in 0.. {
         let mut ending = machine.fork();
@@ -60,7 +60,7 @@ fn end_at_every_step(
             1 => ending.disk.kill(),
             _ => ending.disk.crash(rng),
         }
-        classify(open(&ending), finished);
+        check_outcome(open(&ending), finished);
         if finished {
             return stop;
         }
@@ -68,47 +68,47 @@ fn end_at_every_step(
     unreachable!("every repair ends")
 }
 
-/// Requires that the log holds exactly `whole`, except that versions may be missing.
-fn must_be(log: &Log, whole: &Picture) {
-    let found = read_picture(log).unwrap();
-    let expected = Picture { versions: found.versions.clone(), ..whole.clone() };
-    assert!(found == expected, "{found:?} instead of {whole:?}");
+/// Requires that the log holds exactly `original`, except that versions may be missing.
+fn must_be(log: &Log, original: &LogState) {
+    let found = read_state(log).unwrap();
+    let expected = LogState { versions: found.versions.clone(), ..original.clone() };
+    assert!(found == expected, "{found:?} instead of {original:?}");
 }
 
 #[test]
 fn an_interrupted_repair_at_startup_is_atomic() {
-    let (mut waited, mut whole_again) = (0, 0);
-    for (machine, mut rng) in damaged_lives(40) {
-        let whole = machine.oracle.asked.clone();
+    let (mut waited, mut repaired_already) = (0, 0);
+    for (machine, mut rng) in damaged_logs(40) {
+        let original = machine.oracle.requested.clone();
         let fill = |mut damaged: Damaged| {
-            if let Ok(true) = damaged.fill(&whole.entries) {
+            if let Ok(true) = damaged.fill(&original.entries) {
                 let _ = damaged.reopen();
             }
         };
         let counts = std::cell::Cell::new((0, 0));
         end_at_every_step(&machine, &mut rng, fill, |opened, _| match opened {
             Opened::Ready { log, .. } => {
-                must_be(&log, &whole);
+                must_be(&log, &original);
                 counts.set((counts.get().0, counts.get().1 + 1));
             }
             Opened::Damaged(mut damaged) => {
-                assert!(damaged.fill(&whole.entries).unwrap(), "the repeated repair left a hole");
+                assert!(damaged.fill(&original.entries).unwrap(), "the repeated repair left a hole");
                 let Ok(Opened::Ready { log, .. }) = damaged.reopen() else { panic!("the repaired log is not ready") };
-                must_be(&log, &whole);
+                must_be(&log, &original);
                 counts.set((counts.get().0 + 1, counts.get().1));
             }
         });
         waited += counts.get().0;
-        whole_again += counts.get().1;
+        repaired_already += counts.get().1;
     }
-    super::tell(&format!("interrupted repairs at startup: {waited} left a hole, {whole_again} did not"));
-    assert!(waited >= 40 && whole_again > 40);
+    super::print_result(&format!("interrupted repairs at startup: {waited} left a hole, {repaired_already} did not"));
+    assert!(waited >= 40 && repaired_already > 40);
 }
 
 /// Opens a log in which a reader finds a hole, and prepares it for repair.
-fn open_hurt(machine: &Machine) -> Option<(Log, Writer)> {
+fn open_with_hole(machine: &Machine) -> Option<(Log, Writer)> {
     let Opened::Ready { log, mut writer, .. } = open(machine) else { return None };
-    read_picture(&log).err()?;
+    read_state(&log).err()?;
     patch(&log, &mut writer, &[]).unwrap();
     Some((log, writer))
 }
@@ -119,17 +119,17 @@ fn a_full_disk_delays_the_repair_of_a_running_log() {
     let mut repaired = 0;
     for seed in 0..100 {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let machine = some_life(&mut rng).unwrap();
+        let machine = random_log(&mut rng).unwrap();
         let (path, offset) = some_byte(&machine.disk, &mut rng);
         machine.disk.flip(&path, offset, 1 << rng.random_range(0..8));
-        let whole = &machine.oracle.asked;
+        let original = &machine.oracle.requested;
         let machine = machine.fork();
-        let Some((log, _writer)) = open_hurt(&machine) else { continue };
+        let Some((log, _writer)) = open_with_hole(&machine) else { continue };
         machine.disk.fail(Fault { op: Op::Write, skip: 0, times: 1, errno: libc::ENOSPC });
-        let error = log.patch_blocking(&whole.entries).unwrap_err();
+        let error = log.patch_blocking(&original.entries).unwrap_err();
         assert_eq!((io::Error::from(error).kind(), log.failed()), (ErrorKind::StorageFull, None));
         log.patch_blocking(&[]).unwrap();
-        must_be(&log, whole);
+        must_be(&log, original);
         repaired += 1;
     }
     assert!(repaired > 3);
@@ -138,42 +138,42 @@ fn a_full_disk_delays_the_repair_of_a_running_log() {
 /// Wherever the repair of a log in use is interrupted, the log is either complete or has the same holes as before.
 #[test]
 fn an_interrupted_repair_is_atomic() {
-    let (mut lives, mut before, mut after) = (0, 0, 0);
+    let (mut logs_with_holes, mut before, mut after) = (0, 0, 0);
     for seed in 0.. {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let machine = some_life(&mut rng).unwrap();
+        let machine = random_log(&mut rng).unwrap();
         let (path, offset) = some_byte(&machine.disk, &mut rng);
         machine.disk.flip(&path, offset, 1 << rng.random_range(0..8));
-        let whole = machine.oracle.asked.clone();
+        let original = machine.oracle.requested.clone();
         for stop in 0.. {
             let ending = machine.fork();
-            let Some((log, writer)) = open_hurt(&ending) else { break };
-            lives += u64::from(stop == 0);
+            let Some((log, writer)) = open_with_hole(&ending) else { break };
+            logs_with_holes += u64::from(stop == 0);
             // Interrupt only the repair, not the opening.
             ending.disk.stop_after(stop);
-            let _ = log.patch_blocking(&whole.entries);
+            let _ = log.patch_blocking(&original.entries);
             let finished = !ending.disk.is_stopped();
             drop((log, writer));
             let again = ending.fork();
             again.disk.crash(&mut rng);
             let Opened::Ready { log, mut writer, .. } = open(&again) else { panic!("the log is no longer ready") };
-            if read_picture(&log).is_err() {
+            if read_state(&log).is_err() {
                 assert!(!finished, "the log is damaged after a finished repair");
                 before += 1;
-                patch(&log, &mut writer, &whole.entries).unwrap();
+                patch(&log, &mut writer, &original.entries).unwrap();
             } else {
                 after += 1;
             }
-            must_be(&log, &whole);
+            must_be(&log, &original);
             if finished {
                 break;
             }
         }
-        if lives == 20 {
+        if logs_with_holes == 20 {
             break;
         }
     }
-    super::tell(&format!("interrupted repairs of running logs: {before} left the hole, {after} did not"));
+    super::print_result(&format!("interrupted repairs of running logs: {before} left the hole, {after} did not"));
     assert!(before > 40 && after >= 20);
 }
 
@@ -181,12 +181,12 @@ fn an_interrupted_repair_is_atomic() {
 /// full, but stops the node if the disk fails.
 #[test]
 fn a_repair_on_a_full_disk_differs_from_one_on_a_bad_disk() {
-    let (machine, _) = damaged_lives(1).next().unwrap();
+    let (machine, _) = damaged_logs(1).next().unwrap();
     for (errno, kind) in [(libc::ENOSPC, ErrorKind::StorageFull), (libc::EROFS, ErrorKind::ReadOnlyFilesystem)] {
         let machine = machine.fork();
         let mut waiting = damaged(&machine);
         machine.disk.fail(Fault { op: Op::Write, skip: 0, times: 1, errno });
-        let error = waiting.fill(&machine.oracle.asked.entries).unwrap_err();
+        let error = waiting.fill(&machine.oracle.requested.entries).unwrap_err();
         assert_eq!(io::Error::from(error).kind(), kind);
         assert_eq!(waiting.failed().map(|error| error.kind()), Some(kind));
     }
@@ -195,7 +195,7 @@ fn a_repair_on_a_full_disk_differs_from_one_on_a_bad_disk() {
 #[test]
 fn an_interrupted_cut_keeps_all_entries_below_it() {
     let (mut before, mut after) = (0, 0);
-    for (machine, mut rng) in damaged_lives(40) {
+    for (machine, mut rng) in damaged_logs(40) {
         let waiting = damaged(&machine.fork());
         let first = waiting.holes().iter().map(|hole| hole.first).min().unwrap();
         let old = waiting.vote();
@@ -206,8 +206,8 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
                 let _ = damaged.cut(first);
             }
         };
-        let whole = &machine.oracle.asked;
-        let kept: Vec<_> = whole.entries.iter().filter(|entry| entry.id.position < first).cloned().collect();
+        let original = &machine.oracle.requested;
+        let kept: Vec<_> = original.entries.iter().filter(|entry| entry.id.position < first).cloned().collect();
         let counts = std::cell::Cell::new((0, 0));
         end_at_every_step(&machine, &mut rng, cut, |opened, finished| match opened {
             Opened::Ready { log, .. } => {
@@ -224,29 +224,29 @@ fn an_interrupted_cut_keeps_all_entries_below_it() {
             Opened::Damaged(damaged) => {
                 assert!(!finished || known, "the log is still damaged after a finished cut");
                 assert!(damaged.vote() == old || damaged.vote() == Some(vote));
-                assert_eq!(damaged.last(), whole.last(), "the end of the log is lost");
+                assert_eq!(damaged.last(), original.last(), "the end of the log is lost");
                 counts.set((counts.get().0 + 1, counts.get().1));
             }
         });
         before += counts.get().0;
         after += counts.get().1;
     }
-    super::tell(&format!("interrupted cuts: {before} left the hole, {after} did not"));
+    super::print_result(&format!("interrupted cuts: {before} left the hole, {after} did not"));
     assert!(before > 40 && after > 20);
 }
 
 #[test]
 fn an_accepted_loss_is_exactly_the_reported_one() {
-    for (machine, _) in damaged_lives(40) {
+    for (machine, _) in damaged_logs(40) {
         let mut waiting = damaged(&machine);
         let first = waiting.holes().iter().map(|hole| hole.first).min().unwrap();
-        let whole = &machine.oracle.asked;
+        let original = &machine.oracle.requested;
         let (from, to) = waiting.accept_loss().unwrap().expect("something was lost");
-        assert_eq!((from, Some(to)), (first, whole.last().map(|id| id.position)));
+        assert_eq!((from, Some(to)), (first, original.last().map(|id| id.position)));
         let Ok(Opened::Ready { log, .. }) = waiting.reopen() else { panic!("the log is not ready after the loss") };
-        let found = read_picture(&log).unwrap();
-        let kept: Vec<_> = whole.entries.iter().filter(|entry| entry.id.position < from).cloned().collect();
-        let expected = Picture { entries: kept, versions: found.versions.clone(), ..whole.clone() };
+        let found = read_state(&log).unwrap();
+        let kept: Vec<_> = original.entries.iter().filter(|entry| entry.id.position < from).cloned().collect();
+        let expected = LogState { entries: kept, versions: found.versions.clone(), ..original.clone() };
         assert!(found == expected, "{found:?} is left");
         let last: Option<LogId> = log.last();
         assert_eq!(last.map_or(0, |id| id.position + 1), from);

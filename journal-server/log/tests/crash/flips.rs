@@ -9,16 +9,16 @@ use journal_log::{self, Damaged, Error, Log, LogEntry, Opened, Writer};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::honest;
-use super::machine::{DIR, IDS, Machine, Shut, patch};
-use super::model::{Picture, check, read_picture};
+use super::machine::{DIR, IDS, Machine, OpenError, patch};
+use super::model::{LogState, check, read_state};
+use super::without_bug;
 
 /// Offset of the first frame of a segment. Before it lie two copies of the segment's header.
 const FIRST_FRAME: usize = 8192;
 
 /// Counts of the outcomes.
 #[derive(Debug, Default)]
-struct Seen {
+struct Outcomes {
     /// Nothing that matters changed: padding, removed entries, or one of two copies.
     harmless: u64,
     /// Nothing proved that the flipped frame was synced, so it was cut and counted.
@@ -35,17 +35,17 @@ struct Seen {
 
 #[test]
 fn a_flipped_bit_is_never_served() {
-    let mut seen = Seen::default();
+    let mut outcomes = Outcomes::default();
     for seed in 0..super::number("FLIP_CASES").unwrap_or(400) {
-        flip_some(seed, &mut seen).unwrap_or_else(|why| panic!("{why}\nflip case {seed}"));
+        flip_some(seed, &mut outcomes).unwrap_or_else(|why| panic!("{why}\nflip case {seed}"));
     }
-    super::tell(&format!("flipped bits: {seen:?}"));
-    assert_eq!((seen.not_repaired, seen.not_repaired_at_start), (0, 0), "{seen:?}");
+    super::print_result(&format!("flipped bits: {outcomes:?}"));
+    assert_eq!((outcomes.not_repaired, outcomes.not_repaired_at_start), (0, 0), "{outcomes:?}");
     for (what, count) in [
-        ("harmless", seen.harmless),
-        ("cut", seen.cut),
-        ("repaired at the start", seen.repaired_at_start),
-        ("repaired under a reader", seen.repaired),
+        ("harmless", outcomes.harmless),
+        ("cut", outcomes.cut),
+        ("repaired at the start", outcomes.repaired_at_start),
+        ("repaired under a reader", outcomes.repaired),
     ] {
         assert!(count > 20, "only {count} flips were {what}");
     }
@@ -53,59 +53,59 @@ fn a_flipped_bit_is_never_served() {
 
 #[test]
 fn an_unreadable_sector_loses_no_synced_entry_silently() {
-    let (mut seen, mut refused) = (Seen::default(), 0);
+    let (mut outcomes, mut refused) = (Outcomes::default(), 0);
     for seed in 0..150 {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let machine = some_life(&mut rng).unwrap_or_else(|why| panic!("{why}\nseed {seed}"));
+        let machine = random_log(&mut rng).unwrap_or_else(|why| panic!("{why}\nseed {seed}"));
         for _ in 0..10 {
             let machine = machine.fork();
             let (path, offset) = some_byte(&machine.disk, &mut rng);
             machine.disk.make_unreadable(&path, offset..offset + 1);
-            match reported_or_whole(&machine, &mut seen) {
+            match open_and_repair(&machine, &mut outcomes) {
                 Ok(opens) => refused += u64::from(!opens),
-                Err(why) => panic!("{why}\n{}\nseed {seed}, {} at {offset}", machine.oracle.story(), path.display()),
+                Err(why) => panic!("{why}\n{}\nseed {seed}, {} at {offset}", machine.oracle.history(), path.display()),
             }
         }
     }
-    super::tell(&format!("unreadable sectors: {seen:?}, logs that did not open: {refused}"));
-    assert_eq!((seen.not_repaired, seen.not_repaired_at_start), (0, 0), "{seen:?}");
-    assert!(seen.repaired_at_start > 20 && seen.repaired > 20, "{seen:?}");
+    super::print_result(&format!("unreadable sectors: {outcomes:?}, logs that did not open: {refused}"));
+    assert_eq!((outcomes.not_repaired, outcomes.not_repaired_at_start), (0, 0), "{outcomes:?}");
+    assert!(outcomes.repaired_at_start > 20 && outcomes.repaired > 20, "{outcomes:?}");
 }
 
 /// Opens, reads and repairs a log on a disk with unreadable sectors. Returns false if the log does not open, because no
 /// readable frame shows whether those sectors were synced.
-fn reported_or_whole(machine: &Machine, seen: &mut Seen) -> Result<bool, String> {
-    let whole = &machine.oracle.asked;
+fn open_and_repair(machine: &Machine, outcomes: &mut Outcomes) -> Result<bool, String> {
+    let original = &machine.oracle.requested;
     let (log, mut writer) = match journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone())
     {
         Ok(Opened::Ready { log, writer, .. }) => (log, writer),
-        Ok(Opened::Damaged(damaged)) => return heal_at_start(damaged, whole, seen).map(|()| true),
+        Ok(Opened::Damaged(damaged)) => return repair_at_start(damaged, original, outcomes).map(|()| true),
         Err(_) => return Ok(false),
     };
-    match read_picture(&log) {
+    match read_state(&log) {
         Ok(found) => {
-            seen.harmless += 1;
-            check(found == *whole, || format!("the log changed to {found:?}, but no damage is reported"))?;
+            outcomes.harmless += 1;
+            check(found == *original, || format!("the log changed to {found:?}, but no damage is reported"))?;
         }
-        Err(_) => heal(&log, &mut writer, whole, seen)?,
+        Err(_) => repair_running(&log, &mut writer, original, outcomes)?,
     }
     Ok(true)
 }
 
 /// A log after random requests without faults, with nothing left to write.
-pub fn some_life(rng: &mut SmallRng) -> Result<Machine, String> {
-    let mut machine = Machine::new(rng, honest);
+pub fn random_log(rng: &mut SmallRng) -> Result<Machine, String> {
+    let mut machine = Machine::new(rng, without_bug);
     machine.keep_before = true;
     match machine.open() {
         Ok(_) => {}
-        Err(Shut::Stopped) => return Err("the disk stopped although no fault is injected".into()),
-        Err(Shut::Wrong(why) | Shut::Refused(why)) => return Err(why),
+        Err(OpenError::Stopped) => return Err("the disk stopped although no fault is injected".into()),
+        Err(OpenError::Bug(why) | OpenError::Refused(why)) => return Err(why),
     }
     for _ in 0..rng.random_range(5..120) {
         machine.step(rng)?;
     }
     match rng.random_range(0..3) {
-        0 => machine.settle()?,
+        0 => machine.write_queued()?,
         1 => machine.mark()?,
         _ => machine.close()?,
     }
@@ -113,18 +113,18 @@ pub fn some_life(rng: &mut SmallRng) -> Result<Machine, String> {
     Ok(machine)
 }
 
-fn flip_some(seed: u64, seen: &mut Seen) -> Result<(), String> {
+fn flip_some(seed: u64, outcomes: &mut Outcomes) -> Result<(), String> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut machine = some_life(&mut rng)?;
+    let mut machine = random_log(&mut rng)?;
     let (proven, before) = (machine.proven, machine.before_last.take());
     for _ in 0..20 {
         let flipped = machine.fork();
         let (path, offset) = some_byte(&flipped.disk, &mut rng);
         flipped.disk.flip(&path, offset, 1 << rng.random_range(0..8));
         let unproven = before.as_ref().is_some_and(|before| in_last_batch(before, &machine.disk, &path, offset));
-        classify(&flipped, proven, unproven, seen).map_err(|why| {
-            let story = machine.oracle.story();
-            format!("{why}\n{story}\nflipped byte {offset} of {}, unproven: {unproven}", path.display())
+        check_outcome(&flipped, proven, unproven, outcomes).map_err(|why| {
+            let history = machine.oracle.history();
+            format!("{why}\n{history}\nflipped byte {offset} of {}, unproven: {unproven}", path.display())
         })?;
     }
     Ok(())
@@ -157,52 +157,52 @@ pub fn in_last_batch(before: &FaultDisk, after: &FaultDisk, path: &Path, offset:
     newest.as_deref() == Some(path) && begins >= FIRST_FRAME && offset >= begins as u64
 }
 
-fn classify(machine: &Machine, proven: usize, unproven: bool, seen: &mut Seen) -> Result<(), String> {
-    let whole = &machine.oracle.asked;
+fn check_outcome(machine: &Machine, proven: usize, unproven: bool, outcomes: &mut Outcomes) -> Result<(), String> {
+    let original = &machine.oracle.requested;
     let opened = journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone());
     let (log, mut writer, report) = match opened {
         Ok(Opened::Ready { log, writer, report, .. }) => (log, writer, report),
         Ok(Opened::Damaged(damaged)) => {
             check(!unproven, || format!("a torn write was classified as damage: {:?}", damaged.holes()))?;
-            return heal_at_start(damaged, whole, seen);
+            return repair_at_start(damaged, original, outcomes);
         }
         // One flipped bit must never stop the log from opening, because the neighbouring frames describe the damaged
         // one.
         Err(error) => return Err(format!("refused: {error}")),
     };
-    match read_picture(&log) {
+    match read_state(&log) {
         Ok(found) => {
-            let reached = machine.oracle.explain(&found, proven)?;
-            if found == *whole {
-                seen.harmless += 1;
+            let reached = machine.oracle.matching_prefix(&found, proven)?;
+            if found == *original {
+                outcomes.harmless += 1;
             } else {
-                seen.cut += 1;
+                outcomes.cut += 1;
                 check(report.torn_frames > 0, || format!("only {reached} requests survived, but no cut was reported"))?;
             }
             Ok(())
         }
         Err(_) => {
             check(!unproven, || "a reader found damage that recovery should have cut as torn".into())?;
-            heal(&log, &mut writer, whole, seen)
+            repair_running(&log, &mut writer, original, outcomes)
         }
     }
 }
 
 /// Repairs the holes of a log that does not run, with the original entries, as peers would.
-fn heal_at_start(mut damaged: Damaged, whole: &Picture, seen: &mut Seen) -> Result<(), String> {
+fn repair_at_start(mut damaged: Damaged, original: &LogState, outcomes: &mut Outcomes) -> Result<(), String> {
     for hole in damaged.holes() {
         check(hole.first <= hole.last, || format!("an empty hole: {hole:?}"))?;
     }
     if damaged.is_state_lost() {
-        seen.not_repaired_at_start += 1;
+        outcomes.not_repaired_at_start += 1;
         return Ok(());
     }
-    let lies: Vec<LogEntry> = whole.entries.iter().map(another).collect();
-    check(!matches!(damaged.fill(&lies), Ok(true)), || "the repair accepted wrong entries".into())?;
-    match damaged.fill(&whole.entries) {
+    let wrong_entries: Vec<LogEntry> = original.entries.iter().map(altered).collect();
+    check(!matches!(damaged.fill(&wrong_entries), Ok(true)), || "the repair accepted wrong entries".into())?;
+    match damaged.fill(&original.entries) {
         Ok(filled) => check(filled, || format!("all entries were offered, but {:?} is left", damaged.holes()))?,
         Err(Error::Refused { .. }) => {
-            seen.not_repaired_at_start += 1;
+            outcomes.not_repaired_at_start += 1;
             return Ok(());
         }
         Err(error) => return Err(format!("repairing: {error}")),
@@ -212,38 +212,40 @@ fn heal_at_start(mut damaged: Damaged, whole: &Picture, seen: &mut Seen) -> Resu
         Ok(Opened::Damaged(damaged)) => return Err(format!("still damaged after the repair: {:?}", damaged.holes())),
         Err(error) => return Err(format!("the repaired log does not open: {error}")),
     };
-    let found = read_picture(&log)?;
+    let found = read_state(&log)?;
     // Lost versions are computed again when the entries are applied.
     let kept = found.versions.len();
-    check(found.versions.as_slice() == whole.versions.get(..kept).unwrap_or_default(), || "the versions differ".into())?;
-    if kept < whole.versions.len() {
+    check(found.versions.as_slice() == original.versions.get(..kept).unwrap_or_default(), || {
+        "the versions differ".into()
+    })?;
+    if kept < original.versions.len() {
         check(log.recovered_applied().is_none(), || "versions were lost, and the applied hint was kept".into())?;
     }
-    let expected = Picture { versions: found.versions.clone(), ..whole.clone() };
-    check(found == expected, || format!("repaired to {found:?} instead of {whole:?}"))?;
-    seen.repaired_at_start += 1;
+    let expected = LogState { versions: found.versions.clone(), ..original.clone() };
+    check(found == expected, || format!("repaired to {found:?} instead of {original:?}"))?;
+    outcomes.repaired_at_start += 1;
     Ok(())
 }
 
 /// A different entry with the same id, as another log could hold it.
-fn another(entry: &LogEntry) -> LogEntry {
+fn altered(entry: &LogEntry) -> LogEntry {
     let mut body = entry.body.to_vec();
     body.push(1);
     LogEntry::new(entry.id, entry.kind, body).stamped(entry.stamp.clone())
 }
 
 /// Repairs the holes of a log in use, with the original entries, as peers would.
-fn heal(log: &Log, writer: &mut Writer, whole: &Picture, seen: &mut Seen) -> Result<(), String> {
+fn repair_running(log: &Log, writer: &mut Writer, original: &LogState, outcomes: &mut Outcomes) -> Result<(), String> {
     let holes = log.holes();
     check(!holes.is_empty(), || "a read failed, but the log reports no hole".into())?;
-    match patch(log, writer, &whole.entries) {
+    match patch(log, writer, &original.entries) {
         Ok(()) => {
-            let found = read_picture(log)?;
-            check(found == *whole, || format!("repaired to {found:?} instead of {whole:?}"))?;
+            let found = read_state(log)?;
+            check(found == *original, || format!("repaired to {found:?} instead of {original:?}"))?;
             check(log.holes().is_empty(), || "a hole is left after its repair".into())?;
-            seen.repaired += 1;
+            outcomes.repaired += 1;
         }
-        Err(Error::Refused { .. }) => seen.not_repaired += 1,
+        Err(Error::Refused { .. }) => outcomes.not_repaired += 1,
         Err(error) => return Err(format!("repairing: {error}")),
     }
     Ok(())

@@ -15,23 +15,23 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::machine::{DIR, Machine};
-use super::model::{Act, body, stamp};
+use super::model::{Request, body, stamp};
 use super::stories::segments;
-use super::{honest, number};
+use super::{number, without_bug};
 
 const KINDS: [Kind; 5] = [Kind::Blank, Kind::Entry, Kind::Urgent, Kind::Control, Kind::Membership];
 
-fn kept() -> PathBuf {
+fn fixture_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/crash/format-1")
 }
 
 fn append(machine: &mut Machine, term: u64, count: u64, len: usize) {
-    let next = machine.oracle.asked.next();
+    let next = machine.oracle.requested.next();
     let entry = |at| {
         let kind = KINDS[at as usize % KINDS.len()];
         LogEntry::new(LogId::new(term, at), kind, body(len, at)).stamped(stamp(at))
     };
-    machine.ask(Act::Append((next..next + count).map(entry).collect()));
+    machine.submit(Request::Append((next..next + count).map(entry).collect()));
 }
 
 fn version(at: LogId) -> Version {
@@ -41,32 +41,32 @@ fn version(at: LogId) -> Version {
 /// Writes the log of the checked-in files with the current code. One segment is sealed and one is open. Together they
 /// have every kind of frame.
 fn written() -> Machine {
-    let mut machine = Machine::new(&mut SmallRng::seed_from_u64(1), honest);
+    let mut machine = Machine::new(&mut SmallRng::seed_from_u64(1), without_bug);
     let (segment_bytes, frame_bytes, index_step_bytes) = (32 << 10, 4096, 1024);
     machine.options = Options { segment_bytes, ring_bytes: 0, frame_bytes, index_step_bytes, ..Options::default() };
     machine.open().expect("an empty disk opens");
 
-    machine.ask(Act::Vote(Vote { term: 1, node: 3, committed: true }));
+    machine.submit(Request::Vote(Vote { term: 1, node: 3, committed: true }));
     append(&mut machine, 1, 5, 40);
-    machine.settle().unwrap();
-    machine.ask(Act::Truncate(Some(LogId::new(1, 2))));
+    machine.write_queued().unwrap();
+    machine.submit(Request::Truncate(Some(LogId::new(1, 2))));
     append(&mut machine, 2, 3, 40);
-    machine.ask(Act::SaveVersion(version(LogId::new(2, 4))));
-    machine.settle().unwrap();
+    machine.submit(Request::SaveVersion(version(LogId::new(2, 4))));
+    machine.write_queued().unwrap();
     while segments(&machine).len() < 2 {
         append(&mut machine, 2, 1, 3000);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
     }
 
-    machine.ask(Act::Purge(LogId::new(2, 4)));
-    machine.ask(Act::Install(version(LogId::new(2, 5)), 0));
-    let committed = machine.oracle.asked.last().unwrap();
+    machine.submit(Request::Purge(LogId::new(2, 4)));
+    machine.submit(Request::Install(version(LogId::new(2, 5)), 0));
+    let committed = machine.oracle.requested.last().unwrap();
     let applied = LogId::new(2, committed.position - 1);
     machine.oracle.hint_commit(committed);
     machine.oracle.hint_applied(applied);
     machine.running().log.commit_hint(committed);
     machine.running().log.applied_hint(applied);
-    machine.ask(Act::Vote(Vote { term: 4, node: 2, committed: false }));
+    machine.submit(Request::Vote(Vote { term: 4, node: 2, committed: false }));
     append(&mut machine, 4, 2, 40);
     machine.mark().unwrap();
     machine
@@ -75,18 +75,18 @@ fn written() -> Machine {
 #[test]
 fn segments_of_format_1_stay_readable() {
     let mut machine = written().fork();
-    let whole = machine.oracle.asked.clone();
+    let original = machine.oracle.requested.clone();
     machine.disk = FaultDisk::new(1);
     let disk = machine.disk.mount();
     disk.create_dir(Path::new(DIR)).unwrap();
-    for file in fs::read_dir(kept()).unwrap() {
+    for file in fs::read_dir(fixture_dir()).unwrap() {
         let file = file.unwrap();
         let copy = disk.create(&Path::new(DIR).join(file.file_name())).unwrap();
         copy.write_all_at(&[IoSlice::new(&fs::read(file.path()).unwrap())], 0).unwrap();
     }
     // `open` also checks the log, including its hints.
     let report = machine.open().unwrap_or_else(|why| panic!("{why:?}"));
-    assert!(machine.oracle.asked == whole, "{:?} instead of {whole:?}", machine.oracle.asked);
+    assert!(machine.oracle.requested == original, "{:?} instead of {original:?}", machine.oracle.requested);
     assert!(report.frames < 9, "the sealed segment was not read by its footer");
     let log = &machine.running().log;
     assert!(log.recovered_commit().is_some() && log.recovered_applied().is_some(), "the hints are gone");
@@ -97,9 +97,9 @@ fn segments_of_format_1_stay_readable() {
 #[test]
 fn written_segments_equal_the_format_1_files() {
     for (path, bytes) in segments(&written()) {
-        let file = kept().join(path.file_name().unwrap());
+        let file = fixture_dir().join(path.file_name().unwrap());
         if number("KEPT_WRITE").is_some() {
-            fs::create_dir_all(kept()).unwrap();
+            fs::create_dir_all(fixture_dir()).unwrap();
             fs::write(&file, &bytes).unwrap();
         }
         let known = fs::read(&file).unwrap();

@@ -16,20 +16,20 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-use super::model::{Act, Oracle, body, check, read_picture, stamp};
+use super::model::{Oracle, Request, body, check, read_state, stamp};
 
 pub const DIR: &str = "/disk/journal";
 pub const IDS: Ids = Ids { cluster: 7, node: 3, group: 11 };
 
 /// Wraps the file system that the process sees: unchanged, or with a planted bug.
-pub type View = fn(Arc<dyn Fs>) -> Arc<dyn Fs>;
+pub type FsWrapper = fn(Arc<dyn Fs>) -> Arc<dyn Fs>;
 
 /// The log of one node, through any number of restarts.
 pub struct Machine {
     pub disk: FaultDisk,
     pub oracle: Oracle,
     pub options: Options,
-    pub view: View,
+    pub wrap_fs: FsWrapper,
     /// Makes the entries of this machine differ from those of others.
     pub salt: u64,
     running: Option<Running>,
@@ -66,13 +66,13 @@ struct Answers {
 
 /// Why a log did not open.
 #[derive(Debug)]
-pub enum Shut {
+pub enum OpenError {
     /// The machine stopped during the opening.
     Stopped,
     /// The log refused to open, with this reason.
     Refused(String),
     /// The test has found a bug.
-    Wrong(String),
+    Bug(String),
 }
 
 /// Repairs a log in use with entries from its peers. Runs the writer first, because a new hole may lie in the current
@@ -108,12 +108,12 @@ pub fn options(rng: &mut SmallRng) -> Options {
 }
 
 impl Machine {
-    pub fn new(rng: &mut SmallRng, view: View) -> Machine {
+    pub fn new(rng: &mut SmallRng, wrap_fs: FsWrapper) -> Machine {
         Machine {
             disk: FaultDisk::new(rng.next_u64()),
             oracle: Oracle::default(),
             options: options(rng),
-            view,
+            wrap_fs,
             salt: rng.next_u64(),
             running: None,
             proven: 0,
@@ -123,23 +123,23 @@ impl Machine {
     }
 
     /// Starts a process on the disk, and checks what its log holds.
-    pub fn open(&mut self) -> Result<Report, Shut> {
-        let fs = (self.view)(self.disk.mount());
+    pub fn open(&mut self) -> Result<Report, OpenError> {
+        let fs = (self.wrap_fs)(self.disk.mount());
         match journal_log::open(fs, Path::new(DIR), IDS, self.options.clone()) {
             Ok(Opened::Ready { log, writer, keeper, report }) => {
                 // Ignore the result if the machine stopped in the meantime, because the reads may have failed for that
                 // reason.
-                let judged = self.oracle.classify(&log);
+                let checked = self.oracle.check_recovered(&log);
                 if self.disk.is_stopped() {
-                    return Err(Shut::Stopped);
+                    return Err(OpenError::Stopped);
                 }
-                judged.map_err(Shut::Wrong)?;
-                let picture = &self.oracle.asked;
-                let term = picture.last().map_or(1, |id| id.term);
+                checked.map_err(OpenError::Bug)?;
+                let state = &self.oracle.requested;
+                let term = state.last().map_or(1, |id| id.term);
                 let (committed, applied) = (log.recovered_commit(), log.recovered_applied());
-                let floor = picture.purged;
+                let floor = state.purged;
                 self.running = Some(Running {
-                    term: term.max(picture.vote.map_or(0, |vote| vote.term)),
+                    term: term.max(state.vote.map_or(0, |vote| vote.term)),
                     committed: committed.max(floor),
                     applied: applied.max(floor),
                     log,
@@ -149,10 +149,10 @@ impl Machine {
                 Ok(report)
             }
             Ok(Opened::Damaged(damaged)) => {
-                Err(Shut::Wrong(format!("damage is reported where there is none: {:?}", damaged.holes())))
+                Err(OpenError::Bug(format!("damage is reported where there is none: {:?}", damaged.holes())))
             }
-            Err(_) if self.disk.is_stopped() => Err(Shut::Stopped),
-            Err(error) => Err(Shut::Refused(error.to_string())),
+            Err(_) if self.disk.is_stopped() => Err(OpenError::Stopped),
+            Err(error) => Err(OpenError::Refused(error.to_string())),
         }
     }
 
@@ -162,7 +162,7 @@ impl Machine {
             disk: self.disk.fork(),
             oracle: self.oracle.clone(),
             options: self.options.clone(),
-            view: self.view,
+            wrap_fs: self.wrap_fs,
             salt: self.salt,
             running: None,
             proven: 0,
@@ -186,20 +186,20 @@ impl Machine {
     /// Does one random step.
     pub fn step(&mut self, rng: &mut SmallRng) -> Result<(), String> {
         match rng.random_range(0..100) {
-            0..60 => self.act(rng),
-            60..90 => self.turn(rng)?,
-            90..95 => self.keep(),
+            0..60 => self.random_request(rng),
+            60..90 => self.step_writer(rng)?,
+            90..95 => self.step_keeper(),
             _ => self.read_somewhere(rng)?,
         }
         self.note_answers()
     }
 
     /// Makes one random request.
-    pub fn act(&mut self, rng: &mut SmallRng) {
-        let asked = &self.oracle.asked;
-        let (last, purged) = (asked.last(), asked.purged);
+    pub fn random_request(&mut self, rng: &mut SmallRng) {
+        let requested = &self.oracle.requested;
+        let (last, purged) = (requested.last(), requested.purged);
         let Running { committed, applied, term, .. } = *self.running();
-        let act = match rng.random_range(0..100) {
+        let request = match rng.random_range(0..100) {
             0..50 => self.some_entries(rng),
             50..60 => {
                 let running = self.running();
@@ -208,8 +208,8 @@ impl Machine {
                 let next = Vote { term: running.term, node: rng.random_range(1..4), committed: rng.random_bool(0.5) };
                 match vote {
                     Some(old) if old.term >= next.term && old.committed => return,
-                    Some(old) if old.term >= next.term => Act::Vote(Vote { committed: true, ..old }),
-                    _ => Act::Vote(next),
+                    Some(old) if old.term >= next.term => Request::Vote(Vote { committed: true, ..old }),
+                    _ => Request::Vote(next),
                 }
             }
             60..66 => {
@@ -221,21 +221,21 @@ impl Machine {
                 if purged.is_some() && kept.is_none() {
                     return;
                 }
-                Act::Truncate(kept)
+                Request::Truncate(kept)
             }
             66..72 => {
                 if let Some(upto) = self.between(rng, purged, applied) {
-                    Act::Purge(upto)
+                    Request::Purge(upto)
                 } else if rng.random_bool(0.05) {
-                    Act::Purge(LogId::new(term, self.oracle.asked.next() + rng.random_range(0..5)))
+                    Request::Purge(LogId::new(term, self.oracle.requested.next() + rng.random_range(0..5)))
                 } else {
                     return;
                 }
             }
             72..78 => {
-                let below = self.oracle.asked.versions.last().map(|version| version.at);
+                let below = self.oracle.requested.versions.last().map(|version| version.at);
                 let Some(at) = self.between(rng, below.max(purged), committed) else { return };
-                Act::SaveVersion(self.some_version(rng, at))
+                Request::SaveVersion(self.some_version(rng, at))
             }
             78..82 => {
                 let kept = self.between(rng, purged, last);
@@ -244,9 +244,9 @@ impl Machine {
                     Some(at) if committed.is_none_or(|id| at.position > id.position) => {
                         LogId::new(term + 1, at.position)
                     }
-                    _ => LogId::new(term, self.oracle.asked.next() + rng.random_range(0..9)),
+                    _ => LogId::new(term, self.oracle.requested.next() + rng.random_range(0..9)),
                 };
-                Act::Install(self.some_version(rng, at), rng.next_u64())
+                Request::Install(self.some_version(rng, at), rng.next_u64())
             }
             82..91 => {
                 if let Some(id) = self.between(rng, committed, last) {
@@ -266,38 +266,38 @@ impl Machine {
                 }
                 return;
             }
-            _ => Act::Barrier,
+            _ => Request::Barrier,
         };
-        self.ask(act);
+        self.submit(request);
     }
 
     /// Makes the given request.
-    pub fn ask(&mut self, act: Act) {
-        let number = self.oracle.ask(act.clone());
+    pub fn submit(&mut self, request: Request) {
+        let number = self.oracle.submit(request.clone());
         let running = self.running();
-        let done = running.done(number, &act);
-        match act {
-            Act::Append(entries) => {
+        let done = running.done(number, &request);
+        match request {
+            Request::Append(entries) => {
                 running.term = running.term.max(entries.last().map_or(0, |entry| entry.id.term));
                 running.log.append(entries, done);
             }
-            Act::Vote(vote) => running.log.save_vote(vote, done),
-            Act::Truncate(last) => running.log.truncate_after(last),
-            Act::Purge(upto) => {
-                running.reaches(upto);
+            Request::Vote(vote) => running.log.save_vote(vote, done),
+            Request::Truncate(last) => running.log.truncate_after(last),
+            Request::Purge(upto) => {
+                running.note_applied(upto);
                 running.log.purge(upto);
             }
-            Act::SaveVersion(version) => running.log.save_version(version),
-            Act::Install(version, chain) => {
-                running.reaches(version.at);
+            Request::SaveVersion(version) => running.log.save_version(version),
+            Request::Install(version, chain) => {
+                running.note_applied(version.at);
                 running.log.install_snapshot(version, chain, done);
             }
-            Act::Barrier => running.log.barrier(done),
+            Request::Barrier => running.log.barrier(done),
         }
     }
 
     /// Lets the writer take, perform and report one batch, with random other events between those three calls.
-    pub fn turn(&mut self, rng: &mut SmallRng) -> Result<(), String> {
+    pub fn step_writer(&mut self, rng: &mut SmallRng) -> Result<(), String> {
         let batch = match self.running().writer().take() {
             Step::Write(batch) => Some(batch),
             Step::Idle { mark_due } if rng.random_bool(if mark_due { 0.7 } else { 0.3 }) => {
@@ -307,12 +307,12 @@ impl Machine {
         };
         let Some(batch) = batch else { return Ok(()) };
         if rng.random_bool(0.1) {
-            self.keep();
+            self.step_keeper();
         }
         self.note_batch(&batch);
         let result = self.running().writer().perform(&batch);
         while rng.random_bool(0.2) {
-            self.act(rng);
+            self.random_request(rng);
         }
         if rng.random_bool(0.1) {
             self.read_somewhere(rng)?;
@@ -327,7 +327,7 @@ impl Machine {
     }
 
     /// Runs the writer until nothing is left to write.
-    pub fn settle(&mut self) -> Result<(), String> {
+    pub fn write_queued(&mut self) -> Result<(), String> {
         while let Step::Write(batch) = self.running().writer().take() {
             self.perform(batch)?;
         }
@@ -336,7 +336,7 @@ impl Machine {
 
     /// Writes the idle mark if it is due. The mark proves that all earlier frames are synced.
     pub fn mark(&mut self) -> Result<(), String> {
-        self.settle()?;
+        self.write_queued()?;
         let writer = self.running().writer();
         if let Step::Idle { mark_due: true } = writer.take()
             && let Some(batch) = writer.mark()
@@ -372,15 +372,15 @@ impl Machine {
     /// Closes the log as in a clean stop. Without an error, every request is durable afterwards.
     pub fn close(&mut self) -> Result<(), String> {
         self.running().log.close();
-        self.settle()?;
+        self.write_queued()?;
         if !self.is_failed() {
-            let all = self.oracle.asked_count();
+            let all = self.oracle.request_count();
             self.oracle.answer(all);
         }
         Ok(())
     }
 
-    pub fn keep(&mut self) {
+    pub fn step_keeper(&mut self) {
         // Ignore the error: the keeper retries after disk full, and any other error fails the log.
         let (_, keeper) = self.running().engine.as_mut().expect("`spawn` was not called");
         let _ = keeper.step();
@@ -398,10 +398,10 @@ impl Machine {
         self.disk.crash(rng);
     }
 
-    pub fn some_entries(&mut self, rng: &mut SmallRng) -> Act {
+    pub fn some_entries(&mut self, rng: &mut SmallRng) -> Request {
         let count = [1, 1, 2, 3, 8][rng.random_range(0..5)];
-        let next = self.oracle.asked.next();
-        let least = self.oracle.asked.last().map_or(1, |id| id.term);
+        let next = self.oracle.requested.next();
+        let least = self.oracle.requested.last().map_or(1, |id| id.term);
         let running = self.running();
         // A leader may also replicate entries of much older terms.
         let mut term = if rng.random_bool(0.2) { least } else { running.term.max(least) };
@@ -410,7 +410,7 @@ impl Machine {
             term += u64::from(rng.random_bool(0.05));
             entries.push(entry(self.salt, LogId::new(term, position)));
         }
-        Act::Append(entries)
+        Request::Append(entries)
     }
 
     fn some_version(&self, rng: &mut SmallRng, at: LogId) -> Version {
@@ -418,32 +418,32 @@ impl Machine {
     }
 
     fn id_at(&self, position: u64) -> Option<LogId> {
-        let asked = &self.oracle.asked;
-        let mark = asked.purged.filter(|mark| mark.position == position);
-        mark.or(asked.entry_at(position).map(|entry| entry.id))
+        let requested = &self.oracle.requested;
+        let mark = requested.purged.filter(|mark| mark.position == position);
+        mark.or(requested.entry_at(position).map(|entry| entry.id))
     }
 
     /// A random id of the log above `low` and at most `high`.
     fn between(&self, rng: &mut SmallRng, low: Option<LogId>, high: Option<LogId>) -> Option<LogId> {
-        let low = low.map_or(0, |id| id.position + 1).max(self.oracle.asked.first());
-        let high = high?.position.min(self.oracle.asked.last()?.position);
+        let low = low.map_or(0, |id| id.position + 1).max(self.oracle.requested.first());
+        let high = high?.position.min(self.oracle.requested.last()?.position);
         (low <= high).then(|| self.id_at(rng.random_range(low..=high)))?
     }
 
     /// Requires that a reader sees all requested entries, durable or not.
     pub fn read_somewhere(&mut self, rng: &mut SmallRng) -> Result<(), String> {
-        let asked = &self.oracle.asked;
+        let requested = &self.oracle.requested;
         let log = &self.running.as_ref().expect("the log is open").log;
-        if log.failed().is_some() || self.disk.is_stopped() || asked.entries.is_empty() {
+        if log.failed().is_some() || self.disk.is_stopped() || requested.entries.is_empty() {
             return Ok(());
         }
-        let from = rng.random_range(asked.first()..asked.next());
-        let to = rng.random_range(from..=asked.next() + 2);
+        let from = rng.random_range(requested.first()..requested.next());
+        let to = rng.random_range(from..=requested.next() + 2);
         let max_bytes = rng.random_range(0..4000);
         let read = log
             .read_blocking(from, to, max_bytes)
-            .map_err(|error| format!("reading {from}..{to} of {asked:?}: {error}"))?;
-        let wanted: Vec<&LogEntry> = (from..to).map_while(|at| asked.entry_at(at)).collect();
+            .map_err(|error| format!("reading {from}..{to} of {requested:?}: {error}"))?;
+        let wanted: Vec<&LogEntry> = (from..to).map_while(|at| requested.entry_at(at)).collect();
         check(read.len() <= wanted.len() && read.iter().zip(&wanted).all(|(a, b)| a == *b), || {
             format!("read {from}..{to} as {read:?} instead of {wanted:?}")
         })?;
@@ -454,9 +454,9 @@ impl Machine {
 
     /// Requires that the log in use holds exactly what was requested.
     pub fn read_all(&mut self) -> Result<(), String> {
-        let found = read_picture(&self.running().log)?;
-        let asked = &self.oracle.asked;
-        check(found == *asked, || format!("the log is {found:?} instead of {asked:?}"))
+        let found = read_state(&self.running().log)?;
+        let requested = &self.oracle.requested;
+        check(found == *requested, || format!("the log is {found:?} instead of {requested:?}"))
     }
 
     pub fn note_answers(&mut self) -> Result<(), String> {
@@ -492,9 +492,9 @@ impl Running {
         [writer, keeper].map(|thread| thread.expect("a thread can be spawned"))
     }
 
-    fn done(&self, number: usize, act: &Act) -> Done {
+    fn done(&self, number: usize, request: &Request) -> Done {
         let answers = self.answers.clone();
-        if !matches!(act, Act::Truncate(_) | Act::Purge(_) | Act::SaveVersion(_)) {
+        if !matches!(request, Request::Truncate(_) | Request::Purge(_) | Request::SaveVersion(_)) {
             answers.lock().unanswered.insert(number);
         }
         Box::new(move |result| {
@@ -510,7 +510,7 @@ impl Running {
 
     /// Notes that entries up to `id` are committed and applied, because only such entries are purged or replaced by a
     /// snapshot.
-    fn reaches(&mut self, id: LogId) {
+    fn note_applied(&mut self, id: LogId) {
         self.term = self.term.max(id.term);
         if self.committed.is_none_or(|old| old.position < id.position) {
             self.committed = Some(id);

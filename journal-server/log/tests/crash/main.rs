@@ -22,12 +22,12 @@ use case::Counts;
 use journal_log::disk::Fs;
 use journal_log::disk::fault::Op;
 
-fn honest(fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
+fn without_bug(fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
     fs
 }
 
 /// Prints even if the test passes, because the number of tried cases is part of the result.
-fn tell(what: &str) {
+fn print_result(what: &str) {
     // `println` would be captured by the test harness. Ignore errors, because a closed pipe must not fail the test.
     let _ = writeln!(io::stdout(), "{what}");
 }
@@ -40,17 +40,17 @@ fn number(name: &str) -> Option<u64> {
 #[test]
 fn after_any_crash_the_log_equals_a_prefix_of_the_calls() {
     if let Some(seed) = number("CRASH_SEED") {
-        let counts = case::run(seed, honest).unwrap_or_else(|why| panic!("{why}"));
-        tell(&counts.to_string());
+        let counts = case::run(seed, without_bug).unwrap_or_else(|why| panic!("{why}"));
+        print_result(&counts.to_string());
         return;
     }
     let cases = number("CRASH_CASES").unwrap_or(20_000);
     let first = number("CRASH_FIRST").unwrap_or(0);
     let mut counts = Counts::default();
     for seed in first..first + cases {
-        counts += case::run(seed, honest).unwrap_or_else(|why| panic!("{why}"));
+        counts += case::run(seed, without_bug).unwrap_or_else(|why| panic!("{why}"));
     }
-    tell(&counts.to_string());
+    print_result(&counts.to_string());
     // Every kind of event must have happened, because otherwise it was not tested.
     let few = cases / 100;
     for (what, count) in [
@@ -71,9 +71,9 @@ fn after_any_crash_the_log_equals_a_prefix_of_the_calls() {
 fn the_log_recovers_from_a_crash_at_every_disk_step() {
     let mut endings = 0;
     for seed in 0..12 {
-        endings += case::end_at_every_step(seed, honest).unwrap_or_else(|why| panic!("{why}"));
+        endings += case::end_at_every_step(seed, without_bug).unwrap_or_else(|why| panic!("{why}"));
     }
-    tell(&format!("endings at every step: {endings}"));
+    print_result(&format!("endings at every step: {endings}"));
     assert!(endings > 1000);
 }
 
@@ -90,9 +90,9 @@ fn any_failed_call_is_final_and_loses_no_acknowledged_entry() {
         (Op::Unlink, libc::EROFS),
     ] {
         for seed in 0..8 {
-            failures += case::fail_at_every(op, errno, seed, honest).unwrap_or_else(|why| panic!("{why}"));
+            failures += case::fail_at_every(op, errno, seed, without_bug).unwrap_or_else(|why| panic!("{why}"));
         }
     }
-    tell(&format!("failed calls: {failures}"));
+    print_result(&format!("failed calls: {failures}"));
     assert!(failures > 500);
 }

@@ -12,7 +12,7 @@ use journal_log::{Kind, Log, LogEntry, LogId, Stamp, Version, Vote, chain_next};
 
 /// A request to a log.
 #[derive(Clone)]
-pub enum Act {
+pub enum Request {
     Append(Vec<LogEntry>),
     Vote(Vote),
     Truncate(Option<LogId>),
@@ -24,7 +24,7 @@ pub enum Act {
 
 /// The state of a log.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Picture {
+pub struct LogState {
     pub purged: Option<LogId>,
     /// Chain checksum at the purge mark.
     pub chain_below: u64,
@@ -34,7 +34,7 @@ pub struct Picture {
     pub versions: Vec<Version>,
 }
 
-impl Picture {
+impl LogState {
     pub fn last(&self) -> Option<LogId> {
         self.entries.last().map(|entry| entry.id).or(self.purged)
     }
@@ -62,40 +62,40 @@ impl Picture {
         upto.fold(self.chain_below, |chain, it| chain_next(chain, it.id, it.kind, it.crc, &it.stamp))
     }
 
-    pub fn apply(&mut self, act: &Act) {
-        match act {
-            Act::Append(entries) => self.entries.extend_from_slice(entries),
-            Act::Vote(vote) => self.vote = Some(*vote),
-            Act::Truncate(last) => {
+    pub fn apply(&mut self, request: &Request) {
+        match request {
+            Request::Append(entries) => self.entries.extend_from_slice(entries),
+            Request::Vote(vote) => self.vote = Some(*vote),
+            Request::Truncate(last) => {
                 let next = last.map_or(0, |id| id.position + 1);
                 self.entries.retain(|entry| entry.id.position < next);
                 self.versions.retain(|version| version.at.position < next);
             }
-            Act::Purge(upto) if self.contains(*upto) => {
+            Request::Purge(upto) if self.contains(*upto) => {
                 self.forget_upto(*upto, self.chain_at(upto.position));
             }
-            Act::Purge(upto) => {
+            Request::Purge(upto) => {
                 self.entries.clear();
                 self.forget_upto(*upto, chain_next(0, *upto, Kind::Blank, 0, &Stamp::default()));
             }
-            Act::SaveVersion(version) => {
+            Request::SaveVersion(version) => {
                 self.versions.retain(|old| old.at < version.at);
                 self.versions.push(version.clone());
             }
-            Act::Install(version, _) if self.contains(version.at) => {
+            Request::Install(version, _) if self.contains(version.at) => {
                 self.chain_below = self.chain_at(version.at.position);
                 self.entries.retain(|entry| entry.id.position > version.at.position);
                 self.purged = Some(version.at);
                 self.versions.retain(|old| old.at > version.at);
                 self.versions.insert(0, version.clone());
             }
-            Act::Install(version, chain) => {
+            Request::Install(version, chain) => {
                 self.entries.clear();
                 self.purged = Some(version.at);
                 self.chain_below = *chain;
                 self.versions = vec![version.clone()];
             }
-            Act::Barrier => {}
+            Request::Barrier => {}
         }
     }
 
@@ -108,7 +108,7 @@ impl Picture {
     }
 }
 
-impl fmt::Debug for Picture {
+impl fmt::Debug for LogState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut runs: Vec<String> = Vec::new();
         for run in self.entries.chunk_by(|a, b| a.id.term == b.id.term) {
@@ -120,19 +120,19 @@ impl fmt::Debug for Picture {
     }
 }
 
-impl fmt::Debug for Act {
+impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Act::Append(entries) => {
+            Request::Append(entries) => {
                 let ids: Vec<String> = entries.iter().map(|entry| entry.id.to_string()).collect();
                 write!(f, "append {}", ids.join(" "))
             }
-            Act::Vote(vote) => write!(f, "{vote:?}"),
-            Act::Truncate(last) => write!(f, "truncate after {last:?}"),
-            Act::Purge(upto) => write!(f, "purge up to {upto}"),
-            Act::SaveVersion(version) => write!(f, "save version {}", version.at),
-            Act::Install(version, _) => write!(f, "install {}", version.at),
-            Act::Barrier => write!(f, "barrier"),
+            Request::Vote(vote) => write!(f, "{vote:?}"),
+            Request::Truncate(last) => write!(f, "truncate after {last:?}"),
+            Request::Purge(upto) => write!(f, "purge up to {upto}"),
+            Request::SaveVersion(version) => write!(f, "save version {}", version.at),
+            Request::Install(version, _) => write!(f, "install {}", version.at),
+            Request::Barrier => write!(f, "barrier"),
         }
     }
 }
@@ -140,12 +140,12 @@ impl fmt::Debug for Act {
 /// All requests since the log was last checked, and what must remain of them.
 #[derive(Debug, Clone, Default)]
 pub struct Oracle {
-    base: Picture,
-    acts: Vec<Act>,
+    base: LogState,
+    requests: Vec<Request>,
     /// Number of requests that must survive: those that were answered, and all before them.
     answered: usize,
     /// The expected state while nothing fails.
-    pub asked: Picture,
+    pub requested: LogState,
     commit_hints: Vec<LogId>,
     /// For each hint, the number of requests that a log with this hint must hold.
     applied_hints: Vec<(LogId, usize)>,
@@ -154,13 +154,13 @@ pub struct Oracle {
 
 impl Oracle {
     /// Records a request before it is sent to the log, and returns its number.
-    pub fn ask(&mut self, act: Act) -> usize {
-        self.asked.apply(&act);
-        if matches!(act, Act::SaveVersion(_) | Act::Install(..)) {
-            self.versions_upto = self.acts.len() + 1;
+    pub fn submit(&mut self, request: Request) -> usize {
+        self.requested.apply(&request);
+        if matches!(request, Request::SaveVersion(_) | Request::Install(..)) {
+            self.versions_upto = self.requests.len() + 1;
         }
-        self.acts.push(act);
-        self.acts.len()
+        self.requests.push(request);
+        self.requests.len()
     }
 
     /// Records that a request was answered, which means that it and all earlier requests are durable.
@@ -173,12 +173,12 @@ impl Oracle {
     }
 
     /// The requests since the log was last checked.
-    pub fn acts(&self) -> &[Act] {
-        &self.acts
+    pub fn requests(&self) -> &[Request] {
+        &self.requests
     }
 
-    pub fn asked_count(&self) -> usize {
-        self.acts.len()
+    pub fn request_count(&self) -> usize {
+        self.requests.len()
     }
 
     pub fn hint_commit(&mut self, id: LogId) {
@@ -190,14 +190,14 @@ impl Oracle {
     }
 
     /// Checks the state of a log after a crash. The found state becomes the new base, because readers may have seen it.
-    pub fn classify(&mut self, log: &Log) -> Result<(), String> {
-        let found = read_picture(log)?;
-        let reached = self.explain(&found, self.answered)?;
-        self.judge_hints(log, &found, reached)?;
+    pub fn check_recovered(&mut self, log: &Log) -> Result<(), String> {
+        let found = read_state(log)?;
+        let reached = self.matching_prefix(&found, self.answered)?;
+        self.check_hints(log, &found, reached)?;
         let commit = log.recovered_commit();
         let applied = log.recovered_applied();
         *self = Oracle {
-            asked: found.clone(),
+            requested: found.clone(),
             base: found,
             commit_hints: commit.into_iter().collect(),
             applied_hints: applied.into_iter().map(|id| (id, 0)).collect(),
@@ -208,24 +208,24 @@ impl Oracle {
 
     /// Returns the length of the prefix of the requests that results in `found`. Fails if there is no such prefix, or
     /// if it is shorter than `floor`.
-    pub fn explain(&self, found: &Picture, floor: usize) -> Result<usize, String> {
-        let mut picture = self.base.clone();
+    pub fn matching_prefix(&self, found: &LogState, floor: usize) -> Result<usize, String> {
+        let mut state = self.base.clone();
         // Use the longest prefix that matches, because some requests change nothing.
-        let mut reached = (picture == *found).then_some(0);
-        for (number, act) in (1..).zip(&self.acts) {
-            match act {
+        let mut reached = (state == *found).then_some(0);
+        for (number, request) in (1..).zip(&self.requests) {
+            match request {
                 // An unanswered append may survive in part.
-                Act::Append(entries) if number > floor => {
+                Request::Append(entries) if number > floor => {
                     for entry in entries {
-                        if same(&picture, found) {
+                        if same(&state, found) {
                             reached = Some(number - 1);
                         }
-                        picture.entries.push(entry.clone());
+                        state.entries.push(entry.clone());
                     }
                 }
-                act => picture.apply(act),
+                request => state.apply(request),
             }
-            if same(&picture, found) {
+            if same(&state, found) {
                 reached = Some(number);
             }
         }
@@ -239,18 +239,18 @@ impl Oracle {
     }
 
     /// The requests since the log was last checked, as text.
-    pub fn story(&self) -> String {
-        let acts: Vec<String> = (1..).zip(&self.acts).map(|(n, act)| format!("{n}: {act:?}")).collect();
+    pub fn history(&self) -> String {
+        let requests: Vec<String> = (1..).zip(&self.requests).map(|(n, request)| format!("{n}: {request:?}")).collect();
         format!(
             "began as {:?}\nasked for {:?}\nanswered up to {}\n{}",
             self.base,
-            self.asked,
+            self.requested,
             self.answered,
-            acts.join("\n")
+            requests.join("\n")
         )
     }
 
-    fn judge_hints(&self, log: &Log, found: &Picture, reached: usize) -> Result<(), String> {
+    fn check_hints(&self, log: &Log, found: &LogState, reached: usize) -> Result<(), String> {
         if let Some(id) = log.recovered_commit() {
             check(found.contains(id), || format!("the commit hint {id} is not in {found:?}"))?;
             check(self.commit_hints.contains(&id), || format!("commit hint {id} was never given to the log"))?;
@@ -269,9 +269,9 @@ impl Oracle {
     }
 }
 
-fn same(picture: &Picture, found: &Picture) -> bool {
+fn same(state: &LogState, found: &LogState) -> bool {
     // The cheap comparisons come first, because this runs for every prefix.
-    picture.last() == found.last() && picture.entries.len() == found.entries.len() && picture == found
+    state.last() == found.last() && state.entries.len() == found.entries.len() && state == found
 }
 
 pub fn check(right: bool, why: impl FnOnce() -> String) -> Result<(), String> {
@@ -279,7 +279,7 @@ pub fn check(right: bool, why: impl FnOnce() -> String) -> Result<(), String> {
 }
 
 /// Reads the whole log in every way that the API offers, and requires that the answers agree.
-pub fn read_picture(log: &Log) -> Result<Picture, String> {
+pub fn read_state(log: &Log) -> Result<LogState, String> {
     let (purged, last) = (log.purged(), log.last());
     let first = purged.map_or(0, |mark| mark.position + 1);
     let end = last.map_or(0, |id| id.position + 1);
@@ -297,7 +297,7 @@ pub fn read_picture(log: &Log) -> Result<Picture, String> {
             format!("{} was read, but log_id_at returns {:?}", entry.id, log.log_id_at(position))
         })?;
     }
-    let picture = Picture {
+    let state = LogState {
         purged,
         chain_below: match purged {
             Some(mark) => log.chain_at_blocking(mark.position).map_err(|error| error.to_string())?,
@@ -307,14 +307,14 @@ pub fn read_picture(log: &Log) -> Result<Picture, String> {
         vote: log.vote(),
         versions: log.versions(),
     };
-    check(picture.last() == last, || format!("the last entry is {:?}, not {last:?}", picture.last()))?;
-    if let Some(last) = picture.entries.last() {
+    check(state.last() == last, || format!("the last entry is {:?}, not {last:?}", state.last()))?;
+    if let Some(last) = state.entries.last() {
         let chain = log.chain_at_blocking(last.id.position).map_err(|error| error.to_string())?;
-        check(chain == picture.chain_at(last.id.position), || {
-            format!("the chain at {} does not match the entries: {picture:?}", last.id)
+        check(chain == state.chain_at(last.id.position), || {
+            format!("the chain at {} does not match the entries: {state:?}", last.id)
         })?;
     }
-    Ok(picture)
+    Ok(state)
 }
 
 /// A stamp with one of a few writers: a very long name, several short names, or no writer.

@@ -88,9 +88,9 @@ fn lying<const BUG: usize>(fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
 }
 
 /// Requires that one of the first `cases` cases finds the bug.
-fn must_be_found(what: &str, cases: u64, view: super::machine::View) {
-    let found = (0..cases).find(|seed| case::run(*seed, view).is_err() && case::run(*seed, |fs| fs).is_ok());
-    super::tell(&format!("planted bug: {what}: found by case {found:?}"));
+fn must_be_found(what: &str, cases: u64, wrap_fs: super::machine::FsWrapper) {
+    let found = (0..cases).find(|seed| case::run(*seed, wrap_fs).is_err() && case::run(*seed, |fs| fs).is_ok());
+    super::print_result(&format!("planted bug: {what}: found by case {found:?}"));
     assert!(found.is_some(), "{cases} cases pass with a planted bug: {what}");
 }
 

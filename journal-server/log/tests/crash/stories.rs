@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use super::honest;
 use super::machine::{DIR, IDS, Machine};
-use super::model::{Act, body};
+use super::model::{Request, body};
+use super::without_bug;
 
 /// Offset of the first frame of a segment.
 const FIRST_FRAME: usize = 8192;
@@ -25,16 +25,16 @@ fn machine() -> (Machine, SmallRng) {
 
 fn machine_of(segment_bytes: u64) -> (Machine, SmallRng) {
     let mut rng = SmallRng::seed_from_u64(1);
-    let mut machine = Machine::new(&mut rng, honest);
+    let mut machine = Machine::new(&mut rng, without_bug);
     machine.options = Options { segment_bytes, ring_bytes: 0, frame_bytes: 4096, ..Options::default() };
     machine.open().expect("an empty disk opens");
     (machine, rng)
 }
 
 fn append(machine: &mut Machine, term: u64, count: u64, len: usize) {
-    let next = machine.oracle.asked.next();
+    let next = machine.oracle.requested.next();
     let entry = |position| LogEntry::new(LogId::new(term, position), Kind::Entry, body(len, term << 32 | position));
-    machine.ask(Act::Append((next..next + count).map(entry).collect()));
+    machine.submit(Request::Append((next..next + count).map(entry).collect()));
 }
 
 fn version(term: u64, position: u64) -> Version {
@@ -42,9 +42,9 @@ fn version(term: u64, position: u64) -> Version {
 }
 
 /// Opens and checks the log twice, with the loss of everything unsynced in between.
-fn must_hold(machine: &mut Machine, rng: &mut SmallRng) {
+fn must_recover(machine: &mut Machine, rng: &mut SmallRng) {
     for _ in 0..2 {
-        machine.open().unwrap_or_else(|why| panic!("{why:?}\n{}", machine.oracle.story()));
+        machine.open().unwrap_or_else(|why| panic!("{why:?}\n{}", machine.oracle.history()));
         machine.disk.crash_with(Loss::ALL, rng);
     }
 }
@@ -56,7 +56,7 @@ pub fn segments(machine: &Machine) -> Vec<(PathBuf, Vec<u8>)> {
 
 /// Offset of the frame that holds the entry at `position`.
 fn frame_of(machine: &Machine, bytes: &[u8], position: u64) -> u64 {
-    let entry = machine.oracle.asked.entry_at(position).expect("the entry was appended");
+    let entry = machine.oracle.requested.entry_at(position).expect("the entry was appended");
     let body = bytes.windows(entry.body.len()).position(|some| some == entry.body).expect("the body is on disk");
     (0..body).rev().find(|at| bytes[*at..].starts_with(b"JfRm")).expect("every entry is in a frame") as u64
 }
@@ -69,10 +69,10 @@ fn a_lost_batch_that_began_several_segments_is_not_damage() {
     for stop in 0.. {
         let (mut machine, mut rng) = machine();
         append(&mut machine, 1, 1, 100);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
         append(&mut machine, 1, 9, 6000);
         machine.disk.stop_after(stop);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
         if !machine.disk.is_stopped() {
             break;
         }
@@ -85,7 +85,7 @@ fn a_lost_batch_that_began_several_segments_is_not_damage() {
             }
             let unbegun = segments(&machine).iter().filter(|(_, bytes)| bytes.iter().all(|byte| *byte == 0)).count();
             several_unbegun += u64::from(unbegun > 1);
-            must_hold(&mut machine, &mut rng);
+            must_recover(&mut machine, &mut rng);
         }
     }
     assert!(several_unbegun > 3, "the scenario occurred only {several_unbegun} times");
@@ -100,20 +100,20 @@ fn a_torn_first_state_frame_loses_no_state() {
         let (mut machine, _) = machine();
         let mut rng = SmallRng::seed_from_u64(seed);
         append(&mut machine, 1, 4, 500);
-        machine.ask(Act::SaveVersion(version(1, 1)));
-        machine.ask(Act::Purge(LogId::new(1, 2)));
-        machine.settle().unwrap();
+        machine.submit(Request::SaveVersion(version(1, 1)));
+        machine.submit(Request::Purge(LogId::new(1, 2)));
+        machine.write_queued().unwrap();
         let before = segments(&machine).len();
         append(&mut machine, 1, 2, 6000);
         machine.disk.stop_after(seed % 12);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
         machine = machine.fork();
         machine.disk.crash(&mut rng);
         let after = segments(&machine);
         let (_, last) = after.last().expect("there are segments");
         let state = last.get(FIRST_FRAME..FIRST_FRAME + 4).is_some_and(|magic| magic == b"JfRm");
         torn_off += u64::from(after.len() > before && last.starts_with(b"JRNLSEG\n") && !state);
-        must_hold(&mut machine, &mut rng);
+        must_recover(&mut machine, &mut rng);
     }
     assert!(torn_off > 3, "the scenario occurred only {torn_off} times");
 }
@@ -124,13 +124,13 @@ fn a_torn_first_state_frame_loses_no_state() {
 fn a_replaced_entry_reads_as_its_replacement() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 6, 50);
-    machine.ask(Act::Truncate(Some(LogId::new(1, 2))));
+    machine.submit(Request::Truncate(Some(LogId::new(1, 2))));
     append(&mut machine, 2, 3, 50);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entry_at(3).expect("the entry exists").id, LogId::new(2, 3));
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entry_at(3).expect("the entry exists").id, LogId::new(2, 3));
 }
 
 /// The keeper may only delete segments that the *durable* log does not need, because a crash undoes a truncation that
@@ -139,15 +139,15 @@ fn a_replaced_entry_reads_as_its_replacement() {
 fn an_unwritten_truncation_deletes_no_segment() {
     let (mut machine, mut rng) = machine();
     append(&mut machine, 1, 3, 50);
-    machine.ask(Act::Purge(LogId::new(1, 0)));
-    machine.settle().unwrap();
+    machine.submit(Request::Purge(LogId::new(1, 0)));
+    machine.write_queued().unwrap();
     assert!(segments(&machine).len() > 1, "the entries are in a segment of their own");
-    machine.ask(Act::Truncate(Some(LogId::new(1, 0))));
-    machine.keep();
+    machine.submit(Request::Truncate(Some(LogId::new(1, 0))));
+    machine.step_keeper();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entries.len(), 2);
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entries.len(), 2);
 }
 
 /// One good copy of a doubled frame is enough, also for readers that skip it.
@@ -155,19 +155,19 @@ fn an_unwritten_truncation_deletes_no_segment() {
 fn readers_skip_a_doubled_frame_without_its_first_copy() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 2, 50);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     let (path, before) = segments(&machine).swap_remove(0);
-    machine.ask(Act::SaveVersion(version(1, 1)));
+    machine.submit(Request::SaveVersion(version(1, 1)));
     append(&mut machine, 1, 2, 50);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     let (_, after) = segments(&machine).swap_remove(0);
     let at = before.len();
     assert!(after.len() > at, "the segment grew");
     machine = machine.fork();
     machine.disk.flip(&path, at as u64, 1);
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entries.len(), 4);
-    assert_eq!(machine.oracle.asked.versions.len(), 1);
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entries.len(), 4);
+    assert_eq!(machine.oracle.requested.versions.len(), 1);
 }
 
 /// An idle mark carries no data, so a damaged idle mark must block neither startup nor a reader.
@@ -175,15 +175,15 @@ fn readers_skip_a_doubled_frame_without_its_first_copy() {
 fn a_damaged_idle_mark_is_skipped() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 2, 50);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     let (path, before) = segments(&machine).swap_remove(0);
     machine.mark().unwrap();
     append(&mut machine, 1, 2, 50);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     machine = machine.fork();
     machine.disk.flip(&path, before.len() as u64 + 20, 1);
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entries.len(), 4);
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entries.len(), 4);
 }
 
 /// Truncations and purges in the oldest segment may refer to positions in deleted segments. Recovery must accept that.
@@ -191,20 +191,20 @@ fn a_damaged_idle_mark_is_skipped() {
 fn the_oldest_segment_may_refer_to_deleted_segments() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 20, 3000);
-    machine.ask(Act::Truncate(Some(LogId::new(1, 10))));
-    machine.ask(Act::Purge(LogId::new(1, 5)));
-    machine.ask(Act::Truncate(Some(LogId::new(1, 8))));
+    machine.submit(Request::Truncate(Some(LogId::new(1, 10))));
+    machine.submit(Request::Purge(LogId::new(1, 5)));
+    machine.submit(Request::Truncate(Some(LogId::new(1, 8))));
     append(&mut machine, 3, 4, 300);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     assert_eq!(segments(&machine).len(), 2);
-    machine.ask(Act::Purge(LogId::new(3, 10)));
-    machine.settle().unwrap();
-    machine.keep();
+    machine.submit(Request::Purge(LogId::new(3, 10)));
+    machine.write_queued().unwrap();
+    machine.step_keeper();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
     assert!(segments(&machine)[0].0.ends_with("0000000000000002.seg"), "the first segment was removed");
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entries.len(), 2);
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entries.len(), 2);
 }
 
 /// A full disk may even refuse to delete a file. Segments must be deleted in order, because otherwise the log has a
@@ -215,23 +215,23 @@ fn a_segment_that_cannot_be_removed_keeps_later_ones() {
         let (mut machine, mut rng) = machine();
         for _ in 0..4 {
             append(&mut machine, 1, 2, 6000);
-            let last = machine.oracle.asked.last().expect("entries were just appended");
-            machine.ask(Act::Purge(last));
-            machine.settle().unwrap();
+            let last = machine.oracle.requested.last().expect("entries were just appended");
+            machine.submit(Request::Purge(last));
+            machine.write_queued().unwrap();
         }
         let before = segments(&machine).len();
         machine.disk.fail(Fault { op: Op::Unlink, skip: 0, times: failures, errno: libc::ENOSPC });
         for _ in 0..=failures {
             let mut cut_off = machine.fork();
             cut_off.disk.crash_with(Loss::NONE, &mut rng);
-            must_hold(&mut cut_off, &mut rng);
-            machine.keep();
+            must_recover(&mut cut_off, &mut rng);
+            machine.step_keeper();
         }
         assert!(!machine.is_failed(), "a failed deletion must not be fatal");
         assert!(segments(&machine).len() < before, "nothing was removed in the end");
         machine = machine.fork();
         machine.disk.crash_with(Loss::ALL, &mut rng);
-        must_hold(&mut machine, &mut rng);
+        must_recover(&mut machine, &mut rng);
     }
 }
 
@@ -241,20 +241,20 @@ fn a_partly_purged_hole_needs_only_the_unpurged_entries() {
     let (mut machine, _) = machine_of(64 << 10);
     for count in [6, 1] {
         append(&mut machine, 1, count, 300);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
     }
     let (path, bytes) = segments(&machine).swap_remove(0);
     for position in [2, 4] {
-        let entry = machine.oracle.asked.entry_at(position).expect("the entry was appended");
+        let entry = machine.oracle.requested.entry_at(position).expect("the entry was appended");
         let at = bytes.windows(300).position(|some| some == entry.body).expect("the body is on disk");
         assert!(machine.disk.flip(&path, at as u64, 1));
     }
     let log = machine.running().log.clone();
     assert!(log.read_blocking(2, 3, 1 << 20).is_err());
-    machine.ask(Act::Purge(LogId::new(1, 3)));
-    machine.settle().unwrap();
+    machine.submit(Request::Purge(LogId::new(1, 3)));
+    machine.write_queued().unwrap();
     log.recheck_blocking().unwrap();
-    log.patch_blocking(&machine.oracle.asked.entries).unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
 }
@@ -266,7 +266,7 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     for count in [2, 6, 1] {
         append(&mut machine, 1, count, 300);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
     }
     let log = machine.running().log.clone();
     let (last, cut) = (log.last().unwrap().position, LogId::new(1, 4));
@@ -277,17 +277,17 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     assert!(log.chain_at_blocking(cut.position).is_err(), "the chain must be unknown");
     log.note_chain(cut, chain);
 
-    machine.ask(Act::Purge(cut));
-    machine.settle().unwrap();
+    machine.submit(Request::Purge(cut));
+    machine.write_queued().unwrap();
     log.recheck_blocking().unwrap();
-    let above = machine.oracle.asked.entries.clone();
+    let above = machine.oracle.requested.entries.clone();
     assert_eq!((above[0].id.position, above.last().unwrap().id.position), (5, last));
     log.patch_blocking(&above).unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    must_hold(&mut machine, &mut rng);
+    must_recover(&mut machine, &mut rng);
 }
 
 /// After the purge, the index must still direct readers to the rest of the second frame.
@@ -299,7 +299,7 @@ fn a_purge_into_two_lost_frames_stays_repairable() {
     machine.open().unwrap();
     for count in [2, 3, 6, 1] {
         append(&mut machine, 1, count, 300);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
     }
     let log = machine.running().log.clone();
     let cut = LogId::new(1, 7);
@@ -312,15 +312,15 @@ fn a_purge_into_two_lost_frames_stays_repairable() {
     }
     assert!(log.read_blocking(3, 4, 1 << 20).is_err());
     log.note_chain(cut, chain);
-    machine.ask(Act::Purge(cut));
-    machine.settle().unwrap();
+    machine.submit(Request::Purge(cut));
+    machine.write_queued().unwrap();
     log.recheck_blocking().unwrap();
-    log.patch_blocking(&machine.oracle.asked.entries).unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    must_hold(&mut machine, &mut rng);
+    must_recover(&mut machine, &mut rng);
 }
 
 /// Every later frame repeats the vote, even a frame that was never synced.
@@ -328,14 +328,14 @@ fn a_purge_into_two_lost_frames_stays_repairable() {
 fn a_lost_vote_is_recovered_from_the_next_frame() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 2, 300);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     let (_, before) = segments(&machine).swap_remove(0);
     let vote = Vote { term: 7, node: 3, committed: false };
-    machine.ask(Act::Vote(vote));
-    machine.settle().unwrap();
+    machine.submit(Request::Vote(vote));
+    machine.write_queued().unwrap();
     let (_, voted) = segments(&machine).swap_remove(0);
     append(&mut machine, 7, 1, 300);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     machine = machine.fork();
     let (path, bytes) = segments(&machine).swap_remove(0);
     // Damage both copies of the vote, and the entry that proves that they were synced.
@@ -378,14 +378,14 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
 fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     let (mut machine, mut rng) = machine();
     append(&mut machine, 1, 1, 300);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     let (path, before) = segments(&machine).swap_remove(0);
     machine.mark().unwrap();
     append(&mut machine, 1, 1, 300);
     append(&mut machine, 1, 1, 6000);
     // The next segment's file exists, and the frames and the trailer are written, but their sync never completes.
     machine.disk.stop_after(4);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     machine = machine.fork();
     machine.disk.crash_with(Loss::NONE, &mut rng);
     let files = segments(&machine);
@@ -396,8 +396,8 @@ fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     for at in [before.len() as u64 + 50, torn + 300] {
         assert!(machine.disk.flip(&path, at, 1));
     }
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entries.len(), 1);
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entries.len(), 1);
 }
 
 /// Raft applies entries that are not durable yet. If their hint were written before them, a crash would lose the
@@ -409,7 +409,7 @@ fn a_crash_loses_only_the_hints_of_lost_entries() {
     machine = machine.fork();
     machine.open().unwrap();
     let hint = |machine: &mut Machine| {
-        let last = machine.oracle.asked.last().expect("there are entries");
+        let last = machine.oracle.requested.last().expect("there are entries");
         machine.oracle.hint_commit(last);
         machine.oracle.hint_applied(last);
         let log = &machine.running().log;
@@ -419,7 +419,7 @@ fn a_crash_loses_only_the_hints_of_lost_entries() {
     };
     append(&mut machine, 1, 4, 50);
     let first = hint(&mut machine);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     append(&mut machine, 1, 4, 50);
     append(&mut machine, 1, 4, 50);
     hint(&mut machine);
@@ -439,13 +439,13 @@ fn a_vote_is_written_on_a_nearly_full_disk() {
     for tries in 0..12 {
         let (mut machine, _) = machine_of(64 << 10);
         append(&mut machine, 1, 1, 100);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
         machine.disk.set_capacity(machine.disk.used_bytes() + (40 << 10));
         for _ in 0..tries {
-            machine.keep();
+            machine.step_keeper();
         }
-        machine.ask(Act::Vote(Vote { term: 2, node: 1, committed: false }));
-        machine.settle().unwrap();
+        machine.submit(Request::Vote(Vote { term: 2, node: 1, committed: false }));
+        machine.write_queued().unwrap();
         assert!(!machine.is_failed(), "no disk space for a vote after {tries} tries");
     }
 }
@@ -457,17 +457,17 @@ fn a_repair_leaves_the_last_free_space_to_votes() {
     let (mut machine, _) = machine_of(64 << 10);
     for count in [2, 2, 1] {
         append(&mut machine, 1, count, 300);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
     }
     let (path, bytes) = segments(&machine).swap_remove(0);
     assert!(machine.disk.flip(&path, frame_of(&machine, &bytes, 2) + 50, 1));
     let log = machine.running().log.clone();
     assert!(log.read_blocking(2, 3, 1 << 20).is_err());
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
 
     machine.disk.set_capacity(machine.disk.used_bytes() + 4096);
     let writes = machine.disk.count(Op::Write);
-    let error = log.patch_blocking(&machine.oracle.asked.entries).unwrap_err();
+    let error = log.patch_blocking(&machine.oracle.requested.entries).unwrap_err();
     assert_eq!(io::Error::from(error).kind(), io::ErrorKind::StorageFull);
     assert_eq!(machine.disk.count(Op::Write), writes, "the repair has written to a full disk");
     machine.disk.set_capacity(u64::MAX);
@@ -485,11 +485,11 @@ fn an_unfinished_spare_is_reused() {
         for op in [Op::Write, Op::Unlink] {
             machine.disk.fail(Fault { op, skip: 0, times: 1, errno: libc::ENOSPC });
         }
-        machine.keep();
+        machine.step_keeper();
         assert!(!machine.is_failed());
     }
     machine.disk.heal();
-    (0..4).for_each(|_| machine.keep());
+    (0..4).for_each(|_| machine.step_keeper());
     assert!(segments(&machine).iter().any(|(path, _)| path.ends_with("0000000000000002.seg")));
 }
 
@@ -498,10 +498,10 @@ fn an_unfinished_spare_is_reused() {
 fn a_failed_directory_sync_in_the_keeper_is_fatal() {
     let (mut machine, _) = machine();
     append(&mut machine, 1, 4, 6000);
-    machine.ask(Act::Purge(LogId::new(1, 3)));
-    machine.settle().unwrap();
+    machine.submit(Request::Purge(LogId::new(1, 3)));
+    machine.write_queued().unwrap();
     machine.disk.fail(Fault::eio(Op::SyncDir, 0));
-    machine.keep();
+    machine.step_keeper();
     assert!(machine.is_failed());
 }
 
@@ -511,13 +511,13 @@ fn a_failed_directory_sync_in_the_keeper_is_fatal() {
 fn the_keeper_retries_after_running_out_of_descriptors() {
     let (mut machine, _) = machine();
     append(&mut machine, 1, 4, 6000);
-    machine.ask(Act::Purge(LogId::new(1, 3)));
-    machine.settle().unwrap();
+    machine.submit(Request::Purge(LogId::new(1, 3)));
+    machine.write_queued().unwrap();
     let before = segments(&machine).len();
     machine.disk.fail(Fault { op: Op::SyncDir, skip: 0, times: 1, errno: libc::EMFILE });
-    machine.keep();
+    machine.step_keeper();
     assert!(!machine.is_failed(), "running out of descriptors must not be fatal");
-    machine.keep();
+    machine.step_keeper();
     assert!(segments(&machine).len() < before - 1, "the keeper removed at most one segment");
 }
 
@@ -528,15 +528,15 @@ fn a_spare_with_an_unsynced_name_is_used() {
     let spare = Path::new(DIR).join("0000000000000002.seg");
     machine.disk.fail(Fault { op: Op::SyncDir, skip: 0, times: 1, errno: libc::EMFILE });
     while !machine.disk.files(Path::new(DIR)).contains(&spare) {
-        machine.keep();
+        machine.step_keeper();
     }
     append(&mut machine, 1, 4, 6000);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     assert!(!machine.is_failed(), "the writer must reuse the existing file");
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entries.len(), 4);
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entries.len(), 4);
 }
 
 /// If the layout of a write batch fails, the layout stops, and all requests of the batch are answered with the error.
@@ -544,23 +544,23 @@ fn a_spare_with_an_unsynced_name_is_used() {
 fn a_batch_without_space_for_a_segment_fails_whole() {
     let (mut machine, mut rng) = machine();
     append(&mut machine, 1, 1, 50);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     machine.disk.fail(Fault { op: Op::Create, skip: 0, times: 1, errno: libc::ENOSPC });
     append(&mut machine, 1, 6, 6000);
-    machine.ask(Act::Install(version(1, 5), 0));
+    machine.submit(Request::Install(version(1, 5), 0));
     append(&mut machine, 1, 2, 50);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     assert!(machine.is_failed());
     machine = machine.fork();
     machine.disk.kill();
-    must_hold(&mut machine, &mut rng);
+    must_recover(&mut machine, &mut rng);
 }
 
 /// openraft treats the callback of an append as covering all earlier appends, so more callbacks would only cost time.
 #[test]
 fn one_sync_answers_its_newest_append() {
     let mut rng = SmallRng::seed_from_u64(1);
-    let machine = Machine::new(&mut rng, honest);
+    let machine = Machine::new(&mut rng, without_bug);
     let opened = journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, Options::default()).unwrap();
     let Opened::Ready { log, mut writer, .. } = opened else { panic!("an empty disk is not damaged") };
     let answered = Arc::new(Mutex::new(Vec::new()));
@@ -588,10 +588,10 @@ fn a_frame_ends_at_the_limit_of_distinct_writers() {
         let stamp = Stamp::new(at, format!("client-{}", at % 600).into());
         LogEntry::new(LogId::new(1, at), Kind::Entry, body(8, at)).stamped(stamp)
     };
-    machine.ask(Act::Append((0..900).map(entry).collect()));
-    machine.settle().unwrap();
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entries[899].stamp.writer().as_ref(), "client-299");
+    machine.submit(Request::Append((0..900).map(entry).collect()));
+    machine.write_queued().unwrap();
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entries[899].stamp.writer().as_ref(), "client-299");
 }
 
 /// Every frame repeats the names of the clients that wrote its entries. If the repaired entries took more frames than
@@ -603,16 +603,16 @@ fn long_frames_are_repaired_within_their_space() {
     machine = machine.fork();
     machine.open().unwrap();
     append(&mut machine, 1, 2, 300);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     for writer in ["a", "b"] {
-        let next = machine.oracle.asked.next();
+        let next = machine.oracle.requested.next();
         let stamp = Stamp::new(next, writer.repeat(Stamp::WRITER_BYTES_MAX).into());
         let entry = |at| LogEntry::new(LogId::new(1, at), Kind::Entry, body(60 << 10, at)).stamped(stamp.clone());
-        machine.ask(Act::Append((next..next + 10).map(entry).collect()));
-        machine.settle().unwrap();
+        machine.submit(Request::Append((next..next + 10).map(entry).collect()));
+        machine.write_queued().unwrap();
     }
     append(&mut machine, 1, 2, 300);
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
 
     let (path, bytes) = segments(&machine).swap_remove(0);
     for position in [2, 12] {
@@ -620,13 +620,13 @@ fn long_frames_are_repaired_within_their_space() {
     }
     let log = machine.running().log.clone();
     assert!(log.read_blocking(2, 3, 1 << 20).is_err());
-    machine.settle().unwrap();
-    log.patch_blocking(&machine.oracle.asked.entries).unwrap();
+    machine.write_queued().unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    must_hold(&mut machine, &mut rng);
+    must_recover(&mut machine, &mut rng);
 }
 
 /// A lost block may hold the last entries and the idle mark that proves their sync. Only the running log still knows
@@ -636,7 +636,7 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     for count in [2, 1] {
         append(&mut machine, 1, count, 300);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
     }
     machine.mark().unwrap();
     let (path, bytes) = segments(&machine).swap_remove(0);
@@ -648,16 +648,16 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     let log = machine.running().log.clone();
     assert!(log.read_blocking(2, 3, 1 << 20).is_err());
     // A reader retries, and meanwhile the writer moves on to a new segment.
-    machine.settle().unwrap();
+    machine.write_queued().unwrap();
     let read = log.read_blocking(2, 3, 1 << 20);
     assert!(matches!(read, Err(Error::Damaged { .. })), "{read:?}");
-    log.patch_blocking(&machine.oracle.asked.entries).unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    must_hold(&mut machine, &mut rng);
-    assert_eq!(machine.oracle.asked.entries.len(), 3);
+    must_recover(&mut machine, &mut rng);
+    assert_eq!(machine.oracle.requested.entries.len(), 3);
 }
 
 /// The rest of the file is readable, so this is damage that peers can repair, and not a temporarily unavailable device.
@@ -667,7 +667,7 @@ fn an_unreadable_range_larger_than_a_read_is_a_hole() {
     let (mut machine, mut rng) = machine_of(4 << 20);
     for (count, len) in [(2, 300), (20, 60 << 10), (2, 300)] {
         append(&mut machine, 1, count, len);
-        machine.settle().unwrap();
+        machine.write_queued().unwrap();
     }
     let (path, bytes) = segments(&machine).swap_remove(0);
     let lost = frame_of(&machine, &bytes, 2);
@@ -675,11 +675,11 @@ fn an_unreadable_range_larger_than_a_read_is_a_hole() {
     let log = machine.running().log.clone();
     let read = log.read_blocking(8, 9, 1 << 20);
     assert!(matches!(read, Err(Error::Damaged { .. })), "{read:?}");
-    machine.settle().unwrap();
-    log.patch_blocking(&machine.oracle.asked.entries).unwrap();
+    machine.write_queued().unwrap();
+    log.patch_blocking(&machine.oracle.requested.entries).unwrap();
     assert!(log.holes().is_empty());
     machine.read_all().unwrap();
     machine = machine.fork();
     machine.disk.crash_with(Loss::ALL, &mut rng);
-    must_hold(&mut machine, &mut rng);
+    must_recover(&mut machine, &mut rng);
 }

@@ -38,9 +38,9 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use super::honest;
 use super::machine::{DIR, IDS, Machine};
-use super::model::{Act, body};
+use super::model::{Request, body};
+use super::without_bug;
 
 const BLOCK: u64 = 4096;
 
@@ -52,23 +52,23 @@ struct Case {
 /// A log with segments of the given size.
 fn case(segment_bytes: u64) -> Case {
     let mut rng = SmallRng::seed_from_u64(3);
-    let mut machine = Machine::new(&mut rng, honest);
+    let mut machine = Machine::new(&mut rng, without_bug);
     machine.options = Options { segment_bytes, ring_bytes: 0, frame_bytes: 600, ..Options::default() };
     machine.open().expect("an empty disk opens");
     Case { machine, rng }
 }
 
-fn one() -> Case {
+fn default_case() -> Case {
     case(64 << 10)
 }
 
 impl Case {
     /// Queues `count` entries without running the writer, so that they end up in one write batch.
-    fn ask(&mut self, count: u64) {
-        let next = self.machine.oracle.asked.next();
+    fn submit(&mut self, count: u64) {
+        let next = self.machine.oracle.requested.next();
         for position in next..next + count {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, body(500, position));
-            self.machine.ask(Act::Append(vec![entry]));
+            self.machine.submit(Request::Append(vec![entry]));
         }
     }
 
@@ -77,8 +77,8 @@ impl Case {
         let mut place = self.end();
         for _ in 0..count {
             place = self.end();
-            self.ask(1);
-            self.machine.settle().unwrap();
+            self.submit(1);
+            self.machine.write_queued().unwrap();
         }
         place
     }
@@ -138,17 +138,17 @@ impl Case {
         let mut damaged = self.damaged();
         let holes: Vec<(u64, u64)> = damaged.holes().iter().map(|hole| (hole.first, hole.last)).collect();
         assert_eq!(holes, [(first, last)]);
-        assert_eq!(damaged.last(), self.machine.oracle.asked.last(), "the end of the log is known");
+        assert_eq!(damaged.last(), self.machine.oracle.requested.last(), "the end of the log is known");
         assert!(self.bytes() == before, "the files changed before the repair");
-        assert!(damaged.fill(&self.machine.oracle.asked.entries).unwrap());
+        assert!(damaged.fill(&self.machine.oracle.requested.entries).unwrap());
         must_count(&recorder, "journal_segment_frames_repaired_total");
         let Ok(Opened::Ready { log, .. }) = damaged.reopen() else { panic!("the repaired log is not ready") };
         let read = log.read_blocking(0, u64::MAX, 1 << 20).unwrap();
-        assert!(read == self.machine.oracle.asked.entries, "the repaired entries differ from the originals");
+        assert!(read == self.machine.oracle.requested.entries, "the repaired entries differ from the originals");
     }
 
     /// Opens the log, and writes until two more segments are full.
-    fn must_go_on(&mut self) {
+    fn must_stay_writable(&mut self) {
         self.machine.open().unwrap_or_else(|why| panic!("{why:?}"));
         let (path, _) = self.end();
         while self.machine.disk.files(Path::new(DIR)).into_iter().filter(|later| *later > path).count() < 2 {
@@ -185,8 +185,8 @@ fn a_bad_frame_in_a_segment_that_another_follows_is_a_hole() {
     // continued in the next one.
     let mut case = case(16 << 10);
     let place = case.end();
-    case.ask(40);
-    case.machine.settle().unwrap();
+    case.submit(40);
+    case.machine.write_queued().unwrap();
     assert!(case.machine.disk.files(Path::new(DIR)).len() > 2);
     case.power_cut();
     // Damage the trailer, because with a footer the frames would not be read.
@@ -199,7 +199,7 @@ fn a_bad_frame_in_a_segment_that_another_follows_is_a_hole() {
 
 #[test]
 fn a_bad_frame_that_a_later_one_proves_is_a_hole() {
-    let mut case = one();
+    let mut case = default_case();
     let place = case.append(3);
     case.append(2);
     case.power_cut();
@@ -212,27 +212,27 @@ fn a_bad_frame_that_a_later_one_proves_is_a_hole() {
 /// cuts the log there.
 #[test]
 fn entries_from_peers_are_readable_before_the_rewrite() {
-    let mut case = one();
+    let mut case = default_case();
     let places = [case.append(2), case.append(2)];
     case.append(1);
     case.power_cut();
     places.iter().for_each(|place| case.flip(place));
-    let (mut damaged, whole) = (case.damaged(), &case.machine.oracle.asked.entries);
+    let (mut damaged, original) = (case.damaged(), &case.machine.oracle.requested.entries);
     assert_eq!(damaged.read(0, 5, 1 << 20).1, [1, 3]);
-    assert!(!damaged.fill(&whole[1..2]).unwrap(), "a hole is left");
+    assert!(!damaged.fill(&original[1..2]).unwrap(), "a hole is left");
     let (entries, unreadable) = damaged.read(0, 5, 1 << 20);
     assert_eq!(unreadable, [3]);
-    assert!(entries.iter().eq(whole.iter().filter(|entry| entry.id.position != 3)), "{entries:?}");
+    assert!(entries.iter().eq(original.iter().filter(|entry| entry.id.position != 3)), "{entries:?}");
 }
 
 /// The frame that proves the damage belongs to a write batch that is torn itself, and would otherwise be cut.
 #[test]
 fn damage_proven_by_a_torn_batch_stays_damage() {
-    let mut case = one();
+    let mut case = default_case();
     let (path, damaged) = case.append(3);
     let torn = case.end();
-    case.ask(2);
-    case.machine.settle().unwrap();
+    case.submit(2);
+    case.machine.write_queued().unwrap();
     case.power_cut();
     // Damage only the body, so that the header still shows where the frame ends.
     assert!(case.machine.disk.flip(&path, damaged + 300, 1));
@@ -242,18 +242,18 @@ fn damage_proven_by_a_torn_batch_stays_damage() {
         assert_eq!(holes, [(2, 2)]);
     }
     let mut filling = case.damaged();
-    assert!(filling.fill(&case.machine.oracle.asked.entries).unwrap());
+    assert!(filling.fill(&case.machine.oracle.requested.entries).unwrap());
     let Ok(Opened::Ready { log, .. }) = filling.reopen() else { panic!("the repaired log is not ready") };
     assert_eq!(log.last().map(|id| id.position), Some(2), "the repair must not restore the torn batch");
 }
 
 #[test]
 fn a_bad_frame_inside_an_unsynced_batch_is_torn() {
-    let mut case = one();
+    let mut case = default_case();
     case.append(2);
     let place = case.end();
-    case.ask(4);
-    case.machine.settle().unwrap();
+    case.submit(4);
+    case.machine.write_queued().unwrap();
     case.power_cut();
     assert!(case.end().1 > place.1 + 4 * 500, "each of the four entries must have its own frame");
     case.flip(&place);
@@ -262,12 +262,12 @@ fn a_bad_frame_inside_an_unsynced_batch_is_torn() {
 
 #[test]
 fn unsynced_frames_are_synced_before_they_are_read() {
-    let mut case = one();
+    let mut case = default_case();
     case.append(2);
-    case.ask(1);
+    case.submit(1);
     // The process dies in the sync, after its write.
     case.machine.disk.stop_after(1);
-    case.machine.settle().unwrap();
+    case.machine.write_queued().unwrap();
     assert!(case.machine.disk.is_stopped());
     case.machine = case.machine.fork();
     case.machine.disk.kill();
@@ -282,7 +282,7 @@ fn unsynced_frames_are_synced_before_they_are_read() {
 
 #[test]
 fn an_unproven_bad_last_frame_is_cut() {
-    let mut case = one();
+    let mut case = default_case();
     let place = case.append(3);
     case.power_cut();
     case.flip(&place);
@@ -291,7 +291,7 @@ fn an_unproven_bad_last_frame_is_cut() {
 
 #[test]
 fn a_bad_last_frame_before_an_idle_mark_is_a_hole() {
-    let mut case = one();
+    let mut case = default_case();
     let place = case.append(3);
     case.machine.mark().unwrap();
     case.power_cut();
@@ -301,7 +301,7 @@ fn a_bad_last_frame_before_an_idle_mark_is_a_hole() {
 
 #[test]
 fn a_bad_last_frame_before_a_clean_stop_is_a_hole() {
-    let mut case = one();
+    let mut case = default_case();
     let place = case.append(3);
     case.machine.close().unwrap();
     case.power_cut();
@@ -313,7 +313,7 @@ fn a_bad_last_frame_before_a_clean_stop_is_a_hole() {
 #[test]
 fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
     for end in [Machine::mark_twice, Machine::close] {
-        let mut case = one();
+        let mut case = default_case();
         let (path, offset) = case.append(3);
         end(&mut case.machine).unwrap();
         case.power_cut();
@@ -337,7 +337,7 @@ fn a_hole_that_a_later_segment_truncates_is_repaired() {
     };
     let lost = [case.append(3), case.append(1)];
     fill_segment(&mut case);
-    case.machine.ask(Act::Truncate(Some(LogId::new(1, 2))));
+    case.machine.submit(Request::Truncate(Some(LogId::new(1, 2))));
     fill_segment(&mut case);
     case.power_cut();
     lost.iter().for_each(|frame| case.flip(frame));
@@ -352,16 +352,16 @@ fn a_hole_that_a_later_segment_truncates_is_repaired() {
 fn a_bad_frame_before_an_executed_purge_is_damaged() {
     let mut case = case(32 << 10);
     // Append until a segment other than the first has just begun.
-    while case.machine.oracle.asked.next() < 30 || case.end().1 > 14_000 {
+    while case.machine.oracle.requested.next() < 30 || case.end().1 > 14_000 {
         case.append(1);
     }
     let place = case.end();
-    case.ask(2);
-    let mark = case.machine.oracle.asked.last().unwrap();
-    case.machine.ask(Act::Purge(mark));
-    case.ask(1);
-    case.machine.settle().unwrap();
-    case.machine.keep();
+    case.submit(2);
+    let mark = case.machine.oracle.requested.last().unwrap();
+    case.machine.submit(Request::Purge(mark));
+    case.submit(1);
+    case.machine.write_queued().unwrap();
+    case.machine.step_keeper();
     case.power_cut();
     let files = case.machine.disk.files(Path::new(DIR));
     assert!(!files[0].ends_with("0000000000000001.seg") && files.contains(&place.0), "{files:?}");
@@ -374,15 +374,15 @@ fn a_bad_frame_before_an_executed_purge_is_damaged() {
 
 #[test]
 fn a_hint_above_the_recovered_log_is_dropped() {
-    let mut case = one();
+    let mut case = default_case();
     case.append(2);
     let place = case.end();
-    case.ask(1);
+    case.submit(1);
     let lost = LogId::new(1, 2);
     case.machine.oracle.hint_commit(lost);
     case.machine.running().log.commit_hint(lost);
     case.machine.running().log.applied_hint(lost);
-    case.machine.settle().unwrap();
+    case.machine.write_queued().unwrap();
     case.power_cut();
     // The frame of the entry is torn, but its header, which carries the hints, is readable.
     assert!(case.machine.disk.flip(&place.0, place.1 + 192 + 40, 1));
@@ -394,13 +394,13 @@ fn a_hint_above_the_recovered_log_is_dropped() {
 #[test]
 fn one_copy_of_a_doubled_frame_is_enough_whichever_it_is() {
     for second in [false, true] {
-        let mut case = one();
+        let mut case = default_case();
         case.append(2);
         let place = case.end();
         let vote = Vote { term: 4, node: 2, committed: true };
-        case.machine.ask(Act::Vote(vote));
-        case.machine.ask(Act::SaveVersion(Version { at: LogId::new(1, 1), bytes: body(100, 1) }));
-        case.machine.settle().unwrap();
+        case.machine.submit(Request::Vote(vote));
+        case.machine.submit(Request::SaveVersion(Version { at: LogId::new(1, 1), bytes: body(100, 1) }));
+        case.machine.write_queued().unwrap();
         case.power_cut();
         let copy = (place.1 + 192).next_multiple_of(BLOCK);
         let at = if second { copy } else { place.1 };
@@ -413,11 +413,11 @@ fn one_copy_of_a_doubled_frame_is_enough_whichever_it_is() {
 
 #[test]
 fn a_vote_with_two_bad_copies_is_recovered_from_later_frames() {
-    let mut case = one();
+    let mut case = default_case();
     let place = case.end();
     let vote = Vote { term: 4, node: 2, committed: true };
-    case.machine.ask(Act::Vote(vote));
-    case.machine.settle().unwrap();
+    case.machine.submit(Request::Vote(vote));
+    case.machine.write_queued().unwrap();
     case.append(2);
     case.power_cut();
     case.flip(&place);
@@ -429,12 +429,12 @@ fn a_vote_with_two_bad_copies_is_recovered_from_later_frames() {
 
 #[test]
 fn an_unproven_vote_with_two_bad_copies_is_dropped() {
-    let mut case = one();
+    let mut case = default_case();
     case.append(1);
     case.machine.mark().unwrap();
     let place = case.end();
-    case.machine.ask(Act::Vote(Vote { term: 4, node: 2, committed: true }));
-    case.machine.settle().unwrap();
+    case.machine.submit(Request::Vote(Vote { term: 4, node: 2, committed: true }));
+    case.machine.write_queued().unwrap();
     case.power_cut();
     case.flip(&place);
     case.flip(&(place.0.clone(), (place.1 + 192).next_multiple_of(BLOCK)));
@@ -445,7 +445,7 @@ fn an_unproven_vote_with_two_bad_copies_is_dropped() {
 
 #[test]
 fn a_segment_without_header_is_refused_if_it_held_data() {
-    let mut case = one();
+    let mut case = default_case();
     case.append(3);
     case.power_cut();
     let (path, _) = case.end();
@@ -460,11 +460,11 @@ fn a_segment_without_header_is_refused_if_it_held_data() {
 
 #[test]
 fn cut_frames_never_reappear() {
-    let mut case = one();
+    let mut case = default_case();
     case.append(1);
     let place = case.end();
-    case.ask(6);
-    case.machine.settle().unwrap();
+    case.submit(6);
+    case.machine.write_queued().unwrap();
     case.power_cut();
     case.flip(&place);
     case.must_be_cut_to(Some(0));
@@ -485,7 +485,7 @@ fn an_unreadable_unused_block_is_harmless() {
         let mut case = case(SEGMENT);
         let spare = Path::new(DIR).join("0000000000000002.seg");
         while !case.machine.disk.files(Path::new(DIR)).contains(&spare) {
-            case.machine.keep();
+            case.machine.step_keeper();
         }
         while begun && case.end().0 != spare {
             case.append(1);
@@ -493,7 +493,7 @@ fn an_unreadable_unused_block_is_harmless() {
         case.power_cut();
         assert_eq!(case.machine.disk.durable_bytes(&spare).unwrap().len() as u64, SEGMENT);
         case.machine.disk.make_unreadable(&spare, SEGMENT - 1..SEGMENT);
-        case.must_go_on();
+        case.must_stay_writable();
     }
 }
 
@@ -521,7 +521,7 @@ fn a_log_without_its_newest_segment_does_not_open() {
 
 #[test]
 fn a_known_log_without_a_begun_segment_does_not_open() {
-    let machine = Machine::new(&mut SmallRng::seed_from_u64(3), honest);
+    let machine = Machine::new(&mut SmallRng::seed_from_u64(3), without_bug);
     let (fs, dir) = (machine.disk.mount(), Path::new(DIR));
     fs.create_dir(&dir.join("lost+found")).unwrap();
     let options = Options { create: false, ..Options::default() };
@@ -544,11 +544,11 @@ fn an_unreadable_spare_is_replaced_without_losing_its_name() {
     let cut_after = |steps| {
         let mut case = case(SEGMENT);
         while !case.machine.disk.files(Path::new(DIR)).contains(&spare) {
-            case.machine.keep();
+            case.machine.step_keeper();
         }
-        case.ask(20);
+        case.submit(20);
         case.machine.disk.stop_after(steps);
-        case.machine.settle().unwrap();
+        case.machine.write_queued().unwrap();
         case.power_cut();
         case
     };

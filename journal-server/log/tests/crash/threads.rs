@@ -16,7 +16,7 @@ use rand::{Rng, RngCore, SeedableRng};
 
 use super::machine::{DIR, Machine, entry};
 use super::model::check;
-use super::{honest, number, tell};
+use super::{number, print_result, without_bug};
 
 const READERS: usize = 3;
 /// Number of lives of one log. A life lasts from an opening to a power cut.
@@ -32,8 +32,8 @@ fn threads_on_one_log_read_what_was_written_and_lose_nothing() {
     let (mut seed, counts) = (number("THREADS_SEED").unwrap_or(0), Arc::<Counts>::default());
     while Instant::now() < until {
         let (done, outcome) = mpsc::channel();
-        let of_all = counts.clone();
-        thread::spawn(move || done.send(run(seed, &of_all)));
+        let total_counts = counts.clone();
+        thread::spawn(move || done.send(run(seed, &total_counts)));
         match outcome.recv_timeout(STUCK_AFTER) {
             Ok(Ok(())) => {}
             Ok(Err(why)) => panic!("{why}\nreplay: THREADS_SEED={seed} cargo test -p journal-log --test crash threads"),
@@ -42,7 +42,7 @@ fn threads_on_one_log_read_what_was_written_and_lose_nothing() {
         }
         seed += 1;
     }
-    tell(&format!("threads on one log: {counts:?}"));
+    print_result(&format!("threads on one log: {counts:?}"));
     assert!(counts.read.load(Ordering::Relaxed) > 0 && counts.repaired.load(Ordering::Relaxed) > 0, "{counts:?}");
 }
 
@@ -82,7 +82,7 @@ impl SyncWatch for SlowSyncs {
 
 fn run(seed: u64, counts: &Counts) -> Result<(), String> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let mut machine = Machine::new(&mut rng, honest);
+    let mut machine = Machine::new(&mut rng, without_bug);
     machine.options.sync_watch = Some(Arc::new(SlowSyncs(Mutex::new(SmallRng::seed_from_u64(seed)))));
     let ring_bytes = machine.options.ring_bytes;
     for _ in 0..LIVES {
@@ -110,10 +110,10 @@ fn live(machine: &mut Machine, rots: bool, rng: &mut SmallRng, counts: &Counts) 
         committed: AtomicU64::new(0),
         rots: Mutex::new(rots),
         ended: AtomicBool::new(false),
-        wrong: Mutex::default(),
+        first_error: Mutex::default(),
         counts,
     };
-    let asked = thread::scope(|scope| {
+    let requested = thread::scope(|scope| {
         let life = &life;
         let _end = End(&life.ended);
         for seed in [(); READERS].map(|()| rng.next_u64()) {
@@ -123,12 +123,12 @@ fn live(machine: &mut Machine, rots: bool, rng: &mut SmallRng, counts: &Counts) 
         scope.spawn(move || life.repeat(repairs, |rng| life.rot_and_repair(rng)));
         // Ignore scrubber errors, because a node only logs them and continues.
         scope.spawn(move || life.repeat(scrubs, |_| scrubber.step_blocking().map(drop).or(Ok(()))));
-        life.ask(machine, rng, rots)
+        life.submit(machine, rng, rots)
     });
-    if let Some(why) = life.wrong.into_inner() {
+    if let Some(why) = life.first_error.into_inner() {
         return Err(why);
     }
-    asked?;
+    requested?;
     life.log.close();
     for thread in engine {
         thread.join().map_err(|_| "the writer or the keeper panicked")?;
@@ -140,7 +140,7 @@ fn live(machine: &mut Machine, rots: bool, rng: &mut SmallRng, counts: &Counts) 
         return machine.check_all_answered();
     }
     check(life.log.failed().is_none(), || format!("the log failed: {:?}", life.log.failed()))?;
-    let all = machine.oracle.asked_count();
+    let all = machine.oracle.request_count();
     machine.oracle.answer(all);
     Ok(())
 }
@@ -165,31 +165,31 @@ struct Life<'a> {
     rots: Mutex<bool>,
     ended: AtomicBool,
     /// The first error that a thread found.
-    wrong: Mutex<Option<String>>,
+    first_error: Mutex<Option<String>>,
     counts: &'a Counts,
 }
 
 impl Life<'_> {
     /// Makes requests for a while. Then, if `rots` is true, waits until all damage is repaired. Otherwise stops the
     /// disk, and continues until the log fails.
-    fn ask(&self, machine: &mut Machine, rng: &mut SmallRng, rots: bool) -> Result<(), String> {
+    fn submit(&self, machine: &mut Machine, rng: &mut SmallRng, rots: bool) -> Result<(), String> {
         let until = Instant::now() + Duration::from_millis(rng.random_range(20..200));
         while Instant::now() < until {
-            self.ask_once(machine, rng);
+            self.submit_one(machine, rng);
         }
         if rots {
             *self.rots.lock() = false;
-            return self.in_time(|| machine.read_all());
+            return self.retry_until_timeout(|| machine.read_all());
         }
         self.disk.stop_after(rng.random_range(0..30));
         while self.log.failed().is_none() {
-            self.ask_once(machine, rng);
+            self.submit_one(machine, rng);
         }
         Ok(())
     }
 
-    fn ask_once(&self, machine: &mut Machine, rng: &mut SmallRng) {
-        machine.act(rng);
+    fn submit_one(&self, machine: &mut Machine, rng: &mut SmallRng) {
+        machine.random_request(rng);
         let committed = machine.running().committed.map_or(0, |id| id.position + 1);
         self.committed.store(committed, Ordering::Release);
         self.counts.requests.fetch_add(1, Ordering::Relaxed);
@@ -201,7 +201,7 @@ impl Life<'_> {
         let mut rng = SmallRng::seed_from_u64(seed);
         while !self.ended.load(Ordering::Acquire) {
             if let Err(why) = step(&mut rng) {
-                self.wrong.lock().get_or_insert(why);
+                self.first_error.lock().get_or_insert(why);
                 return;
             }
             pause(&mut rng);
@@ -210,7 +210,7 @@ impl Life<'_> {
 
     /// Retries `attempt` until it succeeds or `TIMEOUT` passes. Errors are transient, as on a node: damage gets
     /// repaired, and a truncation or a repair may have changed the entries during the read.
-    fn in_time(&self, mut attempt: impl FnMut() -> Result<(), String>) -> Result<(), String> {
+    fn retry_until_timeout(&self, mut attempt: impl FnMut() -> Result<(), String>) -> Result<(), String> {
         let until = Instant::now() + TIMEOUT;
         loop {
             match attempt() {
@@ -233,7 +233,7 @@ impl Life<'_> {
         let from = rng.random_range(first..=last.max(first));
         let (to, max_bytes) = (from + rng.random_range(1..60), rng.random_range(0..20_000));
         let mut entries: Vec<LogEntry> = Vec::new();
-        self.in_time(|| match self.log.read_blocking(from, to, max_bytes) {
+        self.retry_until_timeout(|| match self.log.read_blocking(from, to, max_bytes) {
             _ if self.is_over() => Ok(()),
             Ok(read) if read.is_empty() && from < committed && from >= self.log.first_position() => {
                 Err(format!("nothing is read at {from}, which is committed"))

@@ -8,13 +8,13 @@ use journal_log::{self, Damaged, Error, Kind, Log, LogEntry, LogId, Opened, Writ
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::flips::{in_last_batch, some_byte, some_life};
-use super::honest;
+use super::flips::{in_last_batch, random_log, some_byte};
 use super::machine::{DIR, IDS, Machine, options, patch};
-use super::model::{Act, Picture, body, check, read_picture};
+use super::model::{LogState, Request, body, check, read_state};
+use super::without_bug;
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Outcomes {
     as_before: u64,
     /// The flip hit frames without a proof that they were synced.
     torn: u64,
@@ -27,7 +27,7 @@ struct Seen {
 /// One of the three nodes, with the log that it held before the flip.
 struct Replica {
     machine: Machine,
-    whole: Picture,
+    original: LogState,
     proven: usize,
     before_last: Option<journal_log::disk::fault::FaultDisk>,
 }
@@ -39,57 +39,57 @@ enum Node {
 
 #[test]
 fn flips_on_three_nodes_are_repaired_or_refused() {
-    let mut seen = Seen::default();
+    let mut outcomes = Outcomes::default();
     for seed in 0..super::number("THREE_CASES").unwrap_or(150) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let replicas = replicas(&mut rng).unwrap_or_else(|why| panic!("{why}\ncase {seed}"));
         for round in 0..10 {
-            flip_each(&replicas, &mut rng, &mut seen).unwrap_or_else(|why| {
-                let stories: Vec<String> = replicas.iter().map(|it| it.machine.oracle.story()).collect();
+            flip_each(&replicas, &mut rng, &mut outcomes).unwrap_or_else(|why| {
+                let stories: Vec<String> = replicas.iter().map(|it| it.machine.oracle.history()).collect();
                 panic!("{why}\n{}\ncase {seed}, round {round}", stories.join("\n---\n"))
             });
         }
     }
-    super::tell(&format!("flips on three nodes: {seen:?}"));
+    super::print_result(&format!("flips on three nodes: {outcomes:?}"));
     for (what, count) in [
-        ("as before", seen.as_before),
-        ("torn", seen.torn),
-        ("repaired at the start", seen.repaired_at_start),
-        ("repaired later", seen.repaired_later),
-        ("left waiting", seen.waits),
+        ("as before", outcomes.as_before),
+        ("torn", outcomes.torn),
+        ("repaired at the start", outcomes.repaired_at_start),
+        ("repaired later", outcomes.repaired_later),
+        ("left waiting", outcomes.waits),
     ] {
         assert!(count > 3, "only {count} were {what}");
     }
 }
 
 fn replicas(rng: &mut SmallRng) -> Result<Vec<Replica>, String> {
-    let first = some_life(rng)?;
-    let acts = first.oracle.acts().to_vec();
-    let shorter_by = rng.random_range(0..4).min(acts.len());
-    let shorter = follower(rng, &acts[..acts.len() - shorter_by], 0)?;
+    let first = random_log(rng)?;
+    let requests = first.oracle.requests().to_vec();
+    let shorter_by = rng.random_range(0..4).min(requests.len());
+    let shorter = follower(rng, &requests[..requests.len() - shorter_by], 0)?;
     let longer_by = rng.random_range(0..4);
-    let longer = follower(rng, &acts, longer_by)?;
+    let longer = follower(rng, &requests, longer_by)?;
     Ok([first, shorter, longer].into_iter().map(Replica::of).collect())
 }
 
 /// A node with the same requests, laid out differently on disk, and with `own` entries that no other node has.
-fn follower(rng: &mut SmallRng, acts: &[Act], own: u64) -> Result<Machine, String> {
-    let mut machine = Machine::new(rng, honest);
+fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machine, String> {
+    let mut machine = Machine::new(rng, without_bug);
     machine.options = options(rng);
     machine.keep_before = true;
     machine.open().map_err(|why| format!("{why:?}"))?;
-    for act in acts {
-        machine.ask(act.clone());
+    for request in requests {
+        machine.submit(request.clone());
         if rng.random_bool(0.4) {
-            machine.settle()?;
+            machine.write_queued()?;
         }
     }
-    machine.settle()?;
-    let term = machine.oracle.asked.last().map_or(1, |id| id.term) + 1;
+    machine.write_queued()?;
+    let term = machine.oracle.requested.last().map_or(1, |id| id.term) + 1;
     for _ in 0..own {
-        let id = LogId::new(term, machine.oracle.asked.next());
-        machine.ask(Act::Append(vec![LogEntry::new(id, Kind::Entry, body(200, id.position))]));
-        machine.settle()?;
+        let id = LogId::new(term, machine.oracle.requested.next());
+        machine.submit(Request::Append(vec![LogEntry::new(id, Kind::Entry, body(200, id.position))]));
+        machine.write_queued()?;
     }
     if rng.random_bool(0.5) {
         machine.mark()?;
@@ -101,11 +101,11 @@ fn follower(rng: &mut SmallRng, acts: &[Act], own: u64) -> Result<Machine, Strin
 impl Replica {
     fn of(mut machine: Machine) -> Replica {
         let (proven, before_last) = (machine.proven, machine.before_last.take());
-        Replica { whole: machine.oracle.asked.clone(), machine, proven, before_last }
+        Replica { original: machine.oracle.requested.clone(), machine, proven, before_last }
     }
 }
 
-fn flip_each(replicas: &[Replica], rng: &mut SmallRng, seen: &mut Seen) -> Result<(), String> {
+fn flip_each(replicas: &[Replica], rng: &mut SmallRng, outcomes: &mut Outcomes) -> Result<(), String> {
     let mut nodes = Vec::new();
     let mut unproven = Vec::new();
     for replica in replicas {
@@ -124,14 +124,14 @@ fn flip_each(replicas: &[Replica], rng: &mut SmallRng, seen: &mut Seen) -> Resul
     let mut repaired = [false; 3];
     for _ in 0..3 {
         for (number, repaired) in repaired.iter_mut().enumerate() {
-            *repaired |= help(&mut nodes, number)?;
+            *repaired |= offer_repair(&mut nodes, number)?;
         }
     }
-    let all = |node: &Node| readable(node, 0..replicas.iter().map(|it| it.whole.next()).max().unwrap_or(0));
+    let all = |node: &Node| readable(node, 0..replicas.iter().map(|it| it.original.next()).max().unwrap_or(0));
     let can_read: Vec<Vec<LogEntry>> = nodes.iter().map(all).collect();
     for (number, node) in nodes.into_iter().enumerate() {
         let others = [&can_read[(number + 1) % 3][..], &can_read[(number + 2) % 3][..]];
-        classify(node, &replicas[number], &others, unproven[number], repaired[number], seen)
+        check_outcome(node, &replicas[number], &others, unproven[number], repaired[number], outcomes)
             .map_err(|why| format!("node {number}: {why}"))?;
     }
     Ok(())
@@ -147,12 +147,12 @@ fn node(opened: Opened) -> Node {
 }
 
 /// Offers one node the entries that the others can read. Returns true if this repaired a log that could not run before.
-fn help(nodes: &mut [Node], number: usize) -> Result<bool, String> {
+fn offer_repair(nodes: &mut [Node], number: usize) -> Result<bool, String> {
     let holes = match &nodes[number] {
         Node::Waits(damaged) => damaged.holes().to_vec(),
         Node::Runs { log, .. } => {
             // Read the whole log, so that all damage is found.
-            let _ = read_picture(log);
+            let _ = read_state(log);
             log.holes()
         }
     };
@@ -171,7 +171,8 @@ fn help(nodes: &mut [Node], number: usize) -> Result<bool, String> {
                     let Node::Waits(damaged) = std::mem::replace(&mut nodes[number], empty()) else {
                         unreachable!("the match above found this variant")
                     };
-                    nodes[number] = node(damaged.reopen().map_err(|error| format!("the repaired log does not open: {error}"))?);
+                    nodes[number] =
+                        node(damaged.reopen().map_err(|error| format!("the repaired log does not open: {error}"))?);
                     return Ok(true);
                 }
             },
@@ -194,33 +195,33 @@ fn readable(node: &Node, positions: impl Iterator<Item = u64>) -> Vec<LogEntry> 
     positions.flat_map(read).collect()
 }
 
-fn classify(
+fn check_outcome(
     node: Node,
     replica: &Replica,
     others: &[&[LogEntry]],
     unproven: bool,
     repaired: bool,
-    seen: &mut Seen,
+    outcomes: &mut Outcomes,
 ) -> Result<(), String> {
-    let whole = &replica.whole;
+    let original = &replica.original;
     let missing = match &node {
         Node::Waits(damaged) if damaged.is_state_lost() => return Err("one flipped bit destroyed the state".into()),
         Node::Waits(damaged) => damaged.holes().to_vec(),
-        Node::Runs { log, torn, .. } => match read_picture(log) {
+        Node::Runs { log, torn, .. } => match read_state(log) {
             Ok(found) => {
-                let expected = Picture { versions: found.versions.clone(), ..whole.clone() };
-                let versions = whole.versions.get(..found.versions.len());
+                let expected = LogState { versions: found.versions.clone(), ..original.clone() };
+                let versions = original.versions.get(..found.versions.len());
                 if found == expected && versions == Some(found.versions.as_slice()) {
                     match (repaired, log.repaired() > 0) {
-                        (true, _) => seen.repaired_at_start += 1,
-                        (false, true) => seen.repaired_later += 1,
-                        (false, false) => seen.as_before += 1,
+                        (true, _) => outcomes.repaired_at_start += 1,
+                        (false, true) => outcomes.repaired_later += 1,
+                        (false, false) => outcomes.as_before += 1,
                     }
                     return Ok(());
                 }
                 check(*torn, || format!("{found:?} is left, and no cut was reported"))?;
-                replica.machine.oracle.explain(&found, replica.proven)?;
-                seen.torn += 1;
+                replica.machine.oracle.matching_prefix(&found, replica.proven)?;
+                outcomes.torn += 1;
                 return Ok(());
             }
             Err(_) => log.holes(),
@@ -229,10 +230,11 @@ fn classify(
     check(!unproven, || format!("a torn write was classified as damage: {missing:?}"))?;
     check(!missing.is_empty(), || "a read failed, but the log reports no hole".into())?;
     for hole in &missing {
-        let offered = |at: u64| others.iter().any(|other| other.iter().any(|entry| whole.entry_at(at) == Some(entry)));
+        let offered =
+            |at: u64| others.iter().any(|other| other.iter().any(|entry| original.entry_at(at) == Some(entry)));
         let all = (hole.first..=hole.last).all(offered);
         check(!all, || format!("{hole} is not repaired, although the other nodes can read it"))?;
     }
-    seen.waits += 1;
+    outcomes.waits += 1;
     Ok(())
 }

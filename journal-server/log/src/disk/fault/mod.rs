@@ -28,7 +28,7 @@ use rand::{Rng, RngCore, SeedableRng};
 
 use self::names::{FileNumber, Names};
 use self::pages::Pages;
-use super::real::opened;
+use super::real::map_descriptor_limit;
 use super::{File, Fs, Space};
 
 /// A disk. Clones are cheap and share the same disk; [`FaultDisk::fork`] makes another one.
@@ -129,7 +129,7 @@ struct State {
     files: BTreeMap<FileNumber, Inode>,
     next_file: FileNumber,
     /// Number of the process that may use the disk. Earlier processes have ended.
-    life: u64,
+    process: u64,
     stopped: bool,
     stop_at: Option<u64>,
     steps: u64,
@@ -156,19 +156,19 @@ struct Inode {
 
 /// The outcome of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     Done,
     /// The machine stops during the call.
     Stopped,
     Failed(i32),
 }
 
-impl Fate {
-    fn outcome(self) -> io::Result<()> {
+impl Outcome {
+    fn into_result(self) -> io::Result<()> {
         match self {
-            Fate::Done => Ok(()),
-            Fate::Stopped => Err(dead()),
-            Fate::Failed(errno) => opened(Err(io::Error::from_raw_os_error(errno))),
+            Outcome::Done => Ok(()),
+            Outcome::Stopped => Err(stopped_error()),
+            Outcome::Failed(errno) => map_descriptor_limit(Err(io::Error::from_raw_os_error(errno))),
         }
     }
 }
@@ -182,7 +182,7 @@ impl FaultDisk {
             dirs: BTreeMap::from([(PathBuf::from("/"), Dir::default())]),
             files: BTreeMap::new(),
             next_file: 1,
-            life: 0,
+            process: 0,
             stopped: false,
             stop_at: None,
             steps: 0,
@@ -196,15 +196,15 @@ impl FaultDisk {
 
     /// The file system as the current process sees it. Paths are absolute.
     pub fn mount(&self) -> Arc<dyn Fs> {
-        let life = self.state.lock().life;
-        Arc::new(Mount { state: self.state.clone(), life })
+        let process = self.state.lock().process;
+        Arc::new(Mount { state: self.state.clone(), process })
     }
 
     /// Kills the process, but not the machine: all written data is still in the page cache.
     pub fn kill(&self) {
         let mut state = self.state.lock();
         state.dirs.values_mut().for_each(|dir| dir.names.kill());
-        state.end_life();
+        state.end_process();
     }
 
     /// Cuts the power, with a random loss. Disarms all faults.
@@ -233,7 +233,7 @@ impl FaultDisk {
         for path in removed {
             state.dirs.remove(&path);
         }
-        state.end_life();
+        state.end_process();
     }
 
     /// Replaces the disk by an empty one.
@@ -241,7 +241,7 @@ impl FaultDisk {
         let mut state = self.state.lock();
         state.dirs = BTreeMap::from([(PathBuf::from("/"), Dir::default())]);
         state.files.clear();
-        state.end_life();
+        state.end_process();
     }
 
     /// Lets `steps` more steps complete, and stops the machine during the next one. That step happens in part or not at
@@ -315,7 +315,7 @@ impl FaultDisk {
             dirs: state.dirs.clone(),
             files: state.files.clone(),
             next_file: state.next_file,
-            life: state.life,
+            process: state.process,
             stopped: false,
             stop_at: None,
             steps: state.steps,
@@ -324,7 +324,7 @@ impl FaultDisk {
             capacity_bytes: state.capacity_bytes,
             rng: state.rng.clone(),
         };
-        copy.end_life();
+        copy.end_process();
         FaultDisk { state: Arc::new(Mutex::new(copy)) }
     }
 
@@ -350,7 +350,7 @@ impl fmt::Debug for FaultDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state.lock();
         f.debug_struct("FaultDisk")
-            .field("life", &state.life)
+            .field("process", &state.process)
             .field("steps", &state.steps)
             .field("files", &state.files.len())
             .field("stopped", &state.stopped)
@@ -361,58 +361,58 @@ impl fmt::Debug for FaultDisk {
 /// A disk as seen by one process.
 struct Mount {
     state: Arc<Mutex<State>>,
-    life: u64,
+    process: u64,
 }
 
 impl fmt::Debug for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Mount({})", self.life)
+        write!(f, "Mount({})", self.process)
     }
 }
 
 impl Mount {
     fn handle(&self, state: &mut State, file: FileNumber, path: &Path) -> Arc<dyn File> {
         state.files.get_mut(&file).expect("every name refers to an existing file").handles += 1;
-        Arc::new(Handle { state: self.state.clone(), life: self.life, file, path: path.into() })
+        Arc::new(Handle { state: self.state.clone(), process: self.process, file, path: path.into() })
     }
 }
 
 impl Fs for Mount {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let fate = state.begin(self.life, Op::CreateDir)?;
-        if fate == Fate::Done || state.rng.random_bool(0.5) {
+        let outcome = state.begin(self.process, Op::CreateDir)?;
+        if outcome == Outcome::Done || state.rng.random_bool(0.5) {
             for part in dir.ancestors() {
                 if state.dirs.get(part).is_none_or(|old| old.removed) {
                     state.dirs.insert(part.into(), Dir::default());
                 }
             }
         }
-        fate.outcome()
+        outcome.into_result()
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let mut state = self.state.lock();
-        state.begin(self.life, Op::Open)?.outcome()?;
+        state.begin(self.process, Op::Open)?.into_result()?;
         let file = state.number(path).ok_or(ErrorKind::NotFound)?;
         Ok(self.handle(&mut state, file, path))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let mut state = self.state.lock();
-        let fate = state.begin(self.life, Op::Create)?;
+        let outcome = state.begin(self.process, Op::Create)?;
         let file = state.next_file;
         let (names, name) = state.place(path)?;
         if names.get(&name).is_some() {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        if fate != Fate::Done && state.rng.random_bool(0.5) {
-            fate.outcome()?;
+        if outcome != Outcome::Done && state.rng.random_bool(0.5) {
+            outcome.into_result()?;
         }
         state.place(path)?.0.link(name, file);
         state.next_file += 1;
         state.files.insert(file, Inode::default());
-        fate.outcome()?;
+        outcome.into_result()?;
         Ok(self.handle(&mut state, file, path))
     }
 
@@ -421,69 +421,69 @@ impl Fs for Mount {
             return Err(ErrorKind::CrossesDevices.into());
         }
         let mut state = self.state.lock();
-        let fate = state.begin(self.life, Op::Rename)?;
+        let outcome = state.begin(self.process, Op::Rename)?;
         let (_, to) = state.place(to)?;
         let (names, from_name) = state.place(from)?;
         if names.get(&from_name).is_none() {
             return Err(ErrorKind::NotFound.into());
         }
-        if fate == Fate::Done || state.rng.random_bool(0.5) {
+        if outcome == Outcome::Done || state.rng.random_bool(0.5) {
             state.place(from)?.0.rename(from_name, to);
         }
-        fate.outcome()
+        outcome.into_result()
     }
 
     fn unlink(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let fate = state.begin(self.life, Op::Unlink)?;
+        let outcome = state.begin(self.process, Op::Unlink)?;
         let (names, name) = state.place(path)?;
         if names.get(&name).is_none() {
             return Err(ErrorKind::NotFound.into());
         }
-        if fate == Fate::Done || state.rng.random_bool(0.5) {
+        if outcome == Outcome::Done || state.rng.random_bool(0.5) {
             state.place(path)?.0.unlink(name);
         }
-        fate.outcome()
+        outcome.into_result()
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let fate = state.begin(self.life, Op::RemoveDir)?;
+        let outcome = state.begin(self.process, Op::RemoveDir)?;
         if !state.list(dir)?.is_empty() {
             return Err(ErrorKind::DirectoryNotEmpty.into());
         }
-        if fate == Fate::Done || state.rng.random_bool(0.5) {
+        if outcome == Outcome::Done || state.rng.random_bool(0.5) {
             state.dir_mut(dir)?.removed = true;
         }
-        fate.outcome()
+        outcome.into_result()
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let fate = state.begin(self.life, Op::SyncDir)?;
+        let outcome = state.begin(self.process, Op::SyncDir)?;
         let names = &mut state.dir_mut(dir)?.names;
-        match fate {
-            Fate::Done => {
+        match outcome {
+            Outcome::Done => {
                 names.sync();
                 state.dirs.retain(|path, it| !it.removed || path.parent() != Some(dir));
                 state.forget_files();
             }
             // If the directory could not even be opened, its state is unchanged.
-            Fate::Stopped | Fate::Failed(libc::EMFILE) => {}
-            Fate::Failed(_) => names.fail_sync(),
+            Outcome::Stopped | Outcome::Failed(libc::EMFILE) => {}
+            Outcome::Failed(_) => names.fail_sync(),
         }
-        fate.outcome()
+        outcome.into_result()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let mut state = self.state.lock();
-        state.begin(self.life, Op::List)?.outcome()?;
+        state.begin(self.process, Op::List)?.into_result()?;
         state.list(dir)
     }
 
     fn space(&self, _dir: &Path) -> io::Result<Space> {
         let mut state = self.state.lock();
-        state.begin(self.life, Op::Space)?.outcome()?;
+        state.begin(self.process, Op::Space)?.into_result()?;
         let total_bytes = state.capacity_bytes;
         Ok(Space { total_bytes, free_bytes: total_bytes.saturating_sub(state.used_bytes()) })
     }
@@ -492,7 +492,7 @@ impl Fs for Mount {
 /// An open file of one process.
 struct Handle {
     state: Arc<Mutex<State>>,
-    life: u64,
+    process: u64,
     file: FileNumber,
     path: PathBuf,
 }
@@ -506,33 +506,33 @@ impl fmt::Debug for Handle {
 impl File for Handle {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin(self.life, Op::Read)?.outcome()?;
+        state.begin(self.process, Op::Read)?.into_result()?;
         state.open_file(self.file).pages.read(buffer, offset)
     }
 
     fn write_all_at(&self, buffers: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        let mut fate = state.begin(self.life, Op::Write)?;
+        let mut outcome = state.begin(self.process, Op::Write)?;
         let len: u64 = buffers.iter().map(|it| it.len() as u64).sum();
-        let mut allowed = match fate {
-            Fate::Done => len,
-            Fate::Stopped | Fate::Failed(_) => state.rng.random_range(0..=len),
+        let mut allowed = match outcome {
+            Outcome::Done => len,
+            Outcome::Stopped | Outcome::Failed(_) => state.rng.random_range(0..=len),
         };
         // On a full disk, a write succeeds as far as there is space.
         let had = Pages::allocated(state.open_file(self.file).pages.len());
-        let room = had + state.capacity_bytes.saturating_sub(state.used_bytes());
-        if Pages::allocated(offset + allowed) > room {
-            allowed = room.saturating_sub(offset).min(allowed);
-            if fate == Fate::Done {
-                fate = Fate::Failed(libc::ENOSPC);
+        let max_len = had + state.capacity_bytes.saturating_sub(state.used_bytes());
+        if Pages::allocated(offset + allowed) > max_len {
+            allowed = max_len.saturating_sub(offset).min(allowed);
+            if outcome == Outcome::Done {
+                outcome = Outcome::Failed(libc::ENOSPC);
             }
         }
         let pages = &mut state.open_file(self.file).pages;
         let accepted = pages.accept(offset, allowed);
         if accepted < allowed {
             allowed = accepted;
-            if fate == Fate::Done {
-                fate = Fate::Failed(libc::EIO);
+            if outcome == Outcome::Done {
+                outcome = Outcome::Failed(libc::EIO);
             }
         }
         let mut at = offset;
@@ -544,32 +544,32 @@ impl File for Handle {
                 at += part.len() as u64;
             }
         }
-        fate.outcome()
+        outcome.into_result()
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let fate = state.begin(self.life, Op::Sync)?;
+        let outcome = state.begin(self.process, Op::Sync)?;
         let State { files, rng, .. } = state;
         let pages = &mut files.get_mut(&self.file).expect("an open file is never freed").pages;
-        match fate {
-            Fate::Done => pages.sync(),
-            Fate::Stopped => {}
-            Fate::Failed(_) => pages.fail_sync(rng),
+        match outcome {
+            Outcome::Done => pages.sync(),
+            Outcome::Stopped => {}
+            Outcome::Failed(_) => pages.fail_sync(rng),
         }
-        fate.outcome()
+        outcome.into_result()
     }
 
     fn len(&self) -> io::Result<u64> {
         let mut state = self.state.lock();
-        state.alive(self.life)?;
+        state.alive(self.process)?;
         Ok(state.open_file(self.file).pages.len())
     }
 
     fn drop_cache(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin(self.life, Op::DropCache)?.outcome()?;
+        state.begin(self.process, Op::DropCache)?.into_result()?;
         state.open_file(self.file).pages.drop_cache();
         Ok(())
     }
@@ -578,7 +578,7 @@ impl File for Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        if state.life == self.life {
+        if state.process == self.process {
             let inode = state.open_file(self.file);
             inode.handles -= 1;
             if inode.handles == 0 {
@@ -589,35 +589,35 @@ impl Drop for Handle {
 }
 
 impl State {
-    fn alive(&self, life: u64) -> io::Result<()> {
-        if self.stopped || self.life != life { Err(dead()) } else { Ok(()) }
+    fn alive(&self, process: u64) -> io::Result<()> {
+        if self.stopped || self.process != process { Err(stopped_error()) } else { Ok(()) }
     }
 
-    fn begin(&mut self, life: u64, op: Op) -> io::Result<Fate> {
-        self.alive(life)?;
+    fn begin(&mut self, process: u64, op: Op) -> io::Result<Outcome> {
+        self.alive(process)?;
         *self.counts.entry(op).or_default() += 1;
         if op.is_step() {
             self.steps += 1;
             if self.stop_at == Some(self.steps) {
                 self.stopped = true;
-                return Ok(Fate::Stopped);
+                return Ok(Outcome::Stopped);
             }
         }
-        let mut fate = Fate::Done;
+        let mut outcome = Outcome::Done;
         for fault in self.faults.iter_mut().filter(|fault| fault.op == op) {
             if fault.skip > 0 {
                 fault.skip -= 1;
-            } else if fate == Fate::Done {
-                fate = Fate::Failed(fault.errno);
+            } else if outcome == Outcome::Done {
+                outcome = Outcome::Failed(fault.errno);
                 fault.times = fault.times.saturating_sub(1);
             }
         }
         self.faults.retain(|fault| fault.times > 0);
-        Ok(fate)
+        Ok(outcome)
     }
 
-    fn end_life(&mut self) {
-        self.life += 1;
+    fn end_process(&mut self) {
+        self.process += 1;
         self.stopped = false;
         self.stop_at = None;
         self.faults.clear();
@@ -672,7 +672,7 @@ impl State {
     }
 }
 
-fn dead() -> io::Error {
+fn stopped_error() -> io::Error {
     io::Error::other("the machine has stopped")
 }
 

@@ -1,6 +1,6 @@
 //! Applies readable frames to the replayed state of the log (`Registers`), the index and the holes.
 
-use super::{Replay, Tail, Whole};
+use super::{GoodFrame, Replay, Tail};
 use crate::format::outline::{Outline, Versions};
 use crate::format::scan::EntriesFrame;
 use crate::format::{FrameHeader, FrameKind, Place, SUB_DROPPED, SUB_STOP, chain_after, decode_versions};
@@ -9,7 +9,7 @@ use crate::types::{LogId, Version, next_position};
 impl Replay {
     pub(super) fn state(&mut self, header: &FrameHeader, versions: Vec<Version>) {
         self.registers.versions = Versions::new(versions);
-        self.sound_versions = None;
+        self.intact_versions = None;
         self.base_known = true;
         self.state_lost = false;
         self.take_registers(header);
@@ -25,12 +25,12 @@ impl Replay {
         self.registers.applied = header.applied;
     }
 
-    pub(super) fn apply(&mut self, tail: &mut Tail, frame: Whole) {
+    pub(super) fn apply(&mut self, tail: &mut Tail, frame: GoodFrame) {
         self.take_registers(frame.header());
         self.report.clean = false;
         let (header, payload) = match frame {
-            Whole::Entries(entries) => return self.apply_entries(tail, &entries),
-            Whole::Other(header, payload) => (header, payload),
+            GoodFrame::Entries(entries) => return self.apply_entries(tail, &entries),
+            GoodFrame::Other(header, payload) => (header, payload),
         };
         match header.kind {
             FrameKind::State => {
@@ -64,7 +64,7 @@ impl Replay {
                 if let Some(at) = header.at {
                     self.registers.versions.save(Version { at, bytes: payload });
                     let len = self.registers.versions.as_slice().len();
-                    self.sound_versions = self.sound_versions.map(|sound| sound.min(len - 1));
+                    self.intact_versions = self.intact_versions.map(|intact| intact.min(len - 1));
                 }
                 tail.versions += 1;
             }
@@ -74,11 +74,11 @@ impl Replay {
                     if header.sub == SUB_DROPPED {
                         self.drop_log(tail, at, header.aux);
                         self.registers.versions = Versions::new(vec![version]);
-                        self.sound_versions = None;
+                        self.intact_versions = None;
                     } else {
                         self.registers.outline.mark_purged(at);
                         let removed = self.registers.versions.install(version);
-                        self.sound_versions = self.sound_versions.map(|sound| sound.saturating_sub(removed) + 1);
+                        self.intact_versions = self.intact_versions.map(|intact| intact.saturating_sub(removed) + 1);
                         self.registers.chain_at_purge = header.aux;
                     }
                     self.base_known = true;
@@ -120,7 +120,7 @@ impl Replay {
         let before = self.registers.versions.as_slice().len();
         self.registers.versions.purge(mark);
         let removed = before - self.registers.versions.as_slice().len();
-        self.sound_versions = self.sound_versions.and_then(|sound| match sound.checked_sub(removed) {
+        self.intact_versions = self.intact_versions.and_then(|intact| match intact.checked_sub(removed) {
             Some(0) if removed > 0 => None,
             rest => rest,
         });
@@ -157,7 +157,7 @@ impl Replay {
         self.registers.outline.cut_after(first_removed, before);
         self.registers.versions.cut(first_removed);
         let len = self.registers.versions.as_slice().len();
-        self.sound_versions = self.sound_versions.map(|sound| sound.min(len));
+        self.intact_versions = self.intact_versions.map(|intact| intact.min(len));
         self.cut_index(tail, first_removed);
     }
 

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::{BegunSegment, Finding, Replay, Tail, Whole};
+use super::{BegunSegment, Finding, GoodFrame, Replay, Tail};
 use crate::format::outline::Versions;
-use crate::format::scan::{Look, Window, look};
+use crate::format::scan::{FrameRead, Window, read_frame};
 use crate::format::{DATA_START, FrameHeader, FrameKind, HeaderState, Hints, chain_after, file_name};
 use crate::shared::index::Stretch;
 use crate::shared::open_hole::{OpenHole, Start};
@@ -25,12 +25,18 @@ pub(super) struct Gap {
 pub(super) struct After {
     pub last: Option<LogId>,
     pub chain: u64,
-    pub stamp: HeaderState,
+    pub header_state: HeaderState,
 }
 
 impl Replay {
     /// Notes that the synced frame at `at` cannot be read. The scan continues at `tail.offset`.
-    pub(super) fn lose(&mut self, tail: &mut Tail, begun: &BegunSegment, at: u64, header: Option<FrameHeader>) {
+    pub(super) fn note_lost_frame(
+        &mut self,
+        tail: &mut Tail,
+        begun: &BegunSegment,
+        at: u64,
+        header: Option<FrameHeader>,
+    ) {
         self.report.damaged_frames += 1;
         if let Some(header) = &header {
             self.take_registers(header);
@@ -50,14 +56,14 @@ impl Replay {
             }
             Some(FrameKind::Snapshot) => {
                 let header = header.expect("this arm matches only if there is a header");
-                self.apply(tail, Whole::Other(header, Bytes::new()));
+                self.apply(tail, GoodFrame::Other(header, Bytes::new()));
                 self.registers.versions = Versions::default();
                 self.state_lost = true;
                 self.note_unreadable_range(begun.number, at, tail.offset);
                 return;
             }
             Some(FrameKind::State) => {
-                self.forget_opening(opens);
+                self.lose_first_state(opens);
                 tail.opened_upto = tail.opened_upto.max(tail.offset);
                 self.note_unreadable_range(begun.number, at, tail.offset);
                 return;
@@ -69,7 +75,7 @@ impl Replay {
             _ => {}
         }
         if header.is_none() {
-            self.forget_opening(opens);
+            self.lose_first_state(opens);
         }
         match &mut self.gap {
             Some(gap) => gap.header = None,
@@ -87,9 +93,9 @@ impl Replay {
 
     /// Records that the first State frame of the oldest segment is lost, together with the versions in it. Does nothing
     /// unless `opens` is true, which means that the scan is at the start of the oldest segment.
-    pub(super) fn forget_opening(&mut self, opens: bool) {
+    pub(super) fn lose_first_state(&mut self, opens: bool) {
         if opens {
-            self.sound_versions = Some(0);
+            self.intact_versions = Some(0);
             self.base_known = false;
         }
     }
@@ -100,12 +106,12 @@ impl Replay {
 
     pub(super) fn lose_versions(&mut self, segment: u64, offset: u64) {
         let count = self.registers.versions.as_slice().len();
-        self.sound_versions = Some(self.sound_versions.map_or(count, |sound| sound.min(count)));
+        self.intact_versions = Some(self.intact_versions.map_or(count, |intact| intact.min(count)));
         self.findings.push(Finding::Versions { segment, offset });
     }
 
     /// Compares the state in a readable header with the state replayed from the earlier frames.
-    pub(super) fn meet(&mut self, tail: &mut Tail, header: &FrameHeader) -> Result<(), Error> {
+    pub(super) fn compare_with_header(&mut self, tail: &mut Tail, header: &FrameHeader) -> Result<(), Error> {
         if header.versions != tail.versions {
             self.lose_versions(tail.number, header.offset);
             tail.versions = header.versions;
@@ -119,8 +125,8 @@ impl Replay {
         }
         // Leave out the hints, because they may refer to entries after the gap.
         let hints = Hints::default();
-        let stamp = HeaderState { purged: self.registers.outline.purged(), hints, ..HeaderState::of(header) };
-        self.pass(tail, After { last: header.last, chain: header.chain, stamp })
+        let header_state = HeaderState { purged: self.registers.outline.purged(), hints, ..HeaderState::of(header) };
+        self.account_for_gap(tail, After { last: header.last, chain: header.chain, header_state })
     }
 
     /// Applies a purge mark that no earlier frame records. Either the purge happened before the oldest segment was
@@ -140,14 +146,14 @@ impl Replay {
     }
 
     /// Accounts for everything that was lost since the last readable frame.
-    pub(super) fn pass(&mut self, tail: &mut Tail, after: After) -> Result<(), Error> {
+    pub(super) fn account_for_gap(&mut self, tail: &mut Tail, after: After) -> Result<(), Error> {
         let outline = &self.registers.outline;
         let same = after.last == outline.last() && after.chain == self.registers.chain;
         if self.gap.is_some() || !same {
             self.close_gap(tail, &after)?;
         }
-        tail.truncations = after.stamp.truncations;
-        tail.truncated_low = tail.truncated_low.min(after.stamp.truncated_low);
+        tail.truncations = after.header_state.truncations;
+        tail.truncated_low = tail.truncated_low.min(after.header_state.truncated_low);
         Ok(())
     }
 
@@ -170,7 +176,7 @@ impl Replay {
             self.note_unreadable_range(gap.segment, gap.offset, tail.offset);
             return Ok(());
         }
-        let cut_unseen = after.stamp.truncations != gap.start.truncations;
+        let cut_unseen = after.header_state.truncations != gap.start.truncations;
         let contradicts = !cut_unseen && after.last.map(|id| id.position) == last.map(|id| id.position);
         if contradicts || (!cut_unseen && next_position(after.last) < next_position(last)) {
             return Err(Error::Invalid {
@@ -183,7 +189,7 @@ impl Replay {
         }
         let mut first = next_position(last);
         if cut_unseen {
-            first = first.min(after.stamp.truncated_low);
+            first = first.min(after.header_state.truncated_low);
             self.cut_holes(first, None, None);
         }
         let floor = next_position(self.registers.outline.purged());
@@ -214,7 +220,7 @@ impl Replay {
                 // The terms of these positions are a guess. That is safe, because the log does not run until the hole
                 // is repaired.
                 self.registers.outline.push(LogId::new(upto.term, first), upto.position - first + 1);
-                self.open_holes.push(OpenHole::frames(hole, gap.start, after.stamp));
+                self.open_holes.push(OpenHole::frames(hole, gap.start, after.header_state));
             }
             _ => {
                 self.cut(tail, next_position(after.last), after.last);
@@ -227,7 +233,7 @@ impl Replay {
 
     /// Closes a gap at the very end of the synced frames. No header follows it, so only the damaged frame's own header
     /// shows what the gap held.
-    pub(super) fn close_unended(&mut self, tail: &mut Tail, gap: Gap) {
+    pub(super) fn close_final_gap(&mut self, tail: &mut Tail, gap: Gap) {
         let Some(header) = gap.header else {
             self.ends_unread = true;
             return;
@@ -247,14 +253,14 @@ impl Replay {
         };
         self.registers.outline.push(first, u64::from(header.count));
         self.chain_lost = true;
-        let stamp = HeaderState {
+        let header_state = HeaderState {
             truncations: gap.start.truncations,
             truncated_low: gap.start.truncated_low,
             versions: tail.versions,
             purged: self.registers.outline.purged(),
             ..HeaderState::of(&header)
         };
-        self.open_holes.push(OpenHole::frames(hole, gap.start, stamp));
+        self.open_holes.push(OpenHole::frames(hole, gap.start, header_state));
     }
 
     fn chain_below(&self, first: u64, start: &Start) -> Option<u64> {
@@ -269,14 +275,14 @@ impl Replay {
         let Stretch { segment, mut offset, .. } = self.index.find(below)?;
         let mut window = Window::new(segment.file.clone(), segment.file_bytes, 64 << 10);
         loop {
-            match look(&mut window, &self.ids, segment.number, offset, 0).ok()? {
-                Look::Entries(frame) if frame.header.last_position() >= below => {
+            match read_frame(&mut window, &self.ids, segment.number, offset, 0).ok()? {
+                FrameRead::Entries(frame) if frame.header.last_position() >= below => {
                     let count = (below.checked_sub(frame.header.first().position)? + 1) as usize;
                     return Some(chain_after(&frame.header, &frame.records[..count]));
                 }
-                Look::Entries(frame) => offset = frame.header.end(),
-                Look::Other(header, _) => offset = header.end(),
-                Look::Headed(_) | Look::Nothing => return None,
+                FrameRead::Entries(frame) => offset = frame.header.end(),
+                FrameRead::Other(header, _) => offset = header.end(),
+                FrameRead::BadPayload(_) | FrameRead::NoFrame => return None,
             }
         }
     }

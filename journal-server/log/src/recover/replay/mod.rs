@@ -23,7 +23,9 @@ use super::classify::{BadFrame, classify};
 use super::report::Report;
 use crate::disk::File;
 use crate::format::outline::Outline;
-use crate::format::scan::{EntriesFrame, Look, Window, dirty_end, header_at, is_zero, look, next_header, second_copy};
+use crate::format::scan::{
+    EntriesFrame, FrameRead, Window, dirty_end, header_at, is_zero, next_header, read_frame, second_copy,
+};
 use crate::format::{
     BLOCK, DATA_START, FRAME_HEADER_BYTES, FrameHeader, FrameKind, HeaderState, Hints, NOT_TRUNCATED, SealIndex,
     SegmentHeader, TRAILER_BYTES, decode_trailer, decode_versions,
@@ -83,7 +85,7 @@ pub(crate) struct Replay {
     ids: Ids,
     index_step_bytes: u64,
     /// If true, replay zeroes torn bytes on disk. If false, it changes nothing.
-    mends: bool,
+    clears_torn_bytes: bool,
     /// Read every frame, even where a segment's footer (its Seal frame and trailer) is enough.
     pub reads_all: bool,
     pub registers: Registers,
@@ -97,7 +99,7 @@ pub(crate) struct Replay {
     pub findings: Vec<Finding>,
     gap: Option<Gap>,
     /// Number of versions before the first lost one.
-    sound_versions: Option<usize>,
+    intact_versions: Option<usize>,
     /// True if a readable frame records which version is in force at the purge mark.
     base_known: bool,
     /// The version at the purge mark is lost: applying entries cannot compute it again.
@@ -113,7 +115,7 @@ impl Replay {
         Replay {
             ids,
             index_step_bytes,
-            mends: true,
+            clears_torn_bytes: true,
             reads_all: false,
             registers: Registers { chain_at_purge: Some(0), ..Registers::default() },
             index: Index::default(),
@@ -123,7 +125,7 @@ impl Replay {
             open_holes: Vec::new(),
             findings: Vec::new(),
             gap: None,
-            sound_versions: None,
+            intact_versions: None,
             base_known: true,
             state_lost: false,
             chain_lost: false,
@@ -133,12 +135,12 @@ impl Replay {
 
     /// Reads every frame and changes nothing on disk.
     pub(crate) fn for_verification(ids: Ids) -> Self {
-        Replay { mends: false, reads_all: true, ..Replay::new(ids, 64 << 10) }
+        Replay { clears_torn_bytes: false, reads_all: true, ..Replay::new(ids, 64 << 10) }
     }
 
     /// Reads single segments while the log is in use.
     pub(crate) fn for_inspection(ids: Ids, index_step_bytes: u64) -> Self {
-        Replay { mends: false, ..Replay::new(ids, index_step_bytes) }
+        Replay { clears_torn_bytes: false, ..Replay::new(ids, index_step_bytes) }
     }
 
     /// Reads one segment while the log is in use. All bytes up to `begun.file_bytes` are synced.
@@ -223,20 +225,20 @@ impl Replay {
     }
 
     fn settle_versions(&mut self) {
-        let Some(sound) = self.sound_versions else { return };
+        let Some(intact) = self.intact_versions else { return };
         let base = match self.registers.outline.purged() {
             Some(mark) => self.registers.versions.base(mark),
             None => None,
         };
-        if base.is_some_and(|base| sound <= base) {
+        if base.is_some_and(|base| intact <= base) {
             // The lost versions lie below the purge mark, where no reader can ask for them.
             return;
         }
         let first_after_base = base.map_or(0, |base| base + 1);
-        if sound == first_after_base && self.registers.outline.purged().is_some() && !self.base_known {
+        if intact == first_after_base && self.registers.outline.purged().is_some() && !self.base_known {
             self.state_lost = true;
         }
-        self.registers.versions.keep_first(sound);
+        self.registers.versions.keep_first(intact);
         self.registers.applied = None;
     }
 
@@ -293,10 +295,10 @@ impl Replay {
     /// The State frame that opens a segment and the versions in it, if its first copy is whole.
     fn first_state(&self, begun: &BegunSegment) -> Result<Option<(FrameHeader, Vec<Version>)>, Error> {
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 64 << 10);
-        let at_start = look(&mut window, &self.ids, begun.number, DATA_START, 0)
+        let at_start = read_frame(&mut window, &self.ids, begun.number, DATA_START, 0)
             .map_err(Error::io(format!("reading {}", begun.path.display())))?;
         Ok(match at_start {
-            Look::Other(header, payload) if header.kind == FrameKind::State => {
+            FrameRead::Other(header, payload) if header.kind == FrameKind::State => {
                 decode_versions(&payload).map(|versions| (header, versions))
             }
             _ => None,
@@ -331,22 +333,22 @@ impl Replay {
         let mut incarnation = 0;
         while tail.offset < known_end.unwrap_or(begun.file_bytes) && !tail.sealed {
             let at = tail.offset;
-            let found = look(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?;
+            let found = read_frame(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?;
             let (found, bad_bodies) = match found {
-                Look::Entries(frame) => {
+                FrameRead::Entries(frame) => {
                     let bad = frame.bad_bodies();
-                    (Look::Entries(frame), bad)
+                    (FrameRead::Entries(frame), bad)
                 }
                 found => (found, Vec::new()),
             };
             let unread = match found {
-                Look::Entries(frame) if bad_bodies.is_empty() => {
-                    incarnation = self.take(&mut tail, frame.header.end(), Whole::Entries(frame))?;
+                FrameRead::Entries(frame) if bad_bodies.is_empty() => {
+                    incarnation = self.take(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
                     continue;
                 }
-                Look::Other(header, payload) => {
+                FrameRead::Other(header, payload) => {
                     self.check_copy(&mut window, &header).map_err(reading)?;
-                    incarnation = self.take(&mut tail, header.end(), Whole::Other(header, payload))?;
+                    incarnation = self.take(&mut tail, header.end(), GoodFrame::Other(header, payload))?;
                     continue;
                 }
                 unread => unread,
@@ -356,7 +358,7 @@ impl Replay {
                 second_copy(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
             {
                 self.findings.push(Finding::Copy { segment: begun.number, offset: at });
-                incarnation = self.take(&mut tail, copy.end(), Whole::Other(copy, payload))?;
+                incarnation = self.take(&mut tail, copy.end(), GoodFrame::Other(copy, payload))?;
                 continue;
             }
             let (mut verdict, next) =
@@ -375,7 +377,7 @@ impl Replay {
                     && let Some(header) =
                         header_at(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
                 {
-                    self.meet(&mut tail, &header)?;
+                    self.compare_with_header(&mut tail, &header)?;
                     self.registers.vote = header.vote;
                     tail.sealed = true;
                 }
@@ -383,23 +385,23 @@ impl Replay {
                 break;
             }
             match unread {
-                Look::Entries(frame) => {
+                FrameRead::Entries(frame) => {
                     // The header is good and only some bodies are damaged, so replay continues after the frame.
-                    self.meet(&mut tail, &frame.header)?;
+                    self.compare_with_header(&mut tail, &frame.header)?;
                     self.report.damaged_frames += 1;
                     self.open_holes.push(OpenHole::bodies(&frame, &bad_bodies));
-                    incarnation = self.take(&mut tail, frame.header.end(), Whole::Entries(frame))?;
+                    incarnation = self.take(&mut tail, frame.header.end(), GoodFrame::Entries(frame))?;
                 }
-                Look::Headed(header) => {
-                    self.meet(&mut tail, &header)?;
+                FrameRead::BadPayload(header) => {
+                    self.compare_with_header(&mut tail, &header)?;
                     incarnation = header.incarnation;
                     self.incarnation = self.incarnation.max(incarnation);
                     tail.offset = header.end();
-                    self.lose(&mut tail, begun, at, Some(header));
+                    self.note_lost_frame(&mut tail, begun, at, Some(header));
                 }
-                Look::Nothing | Look::Other(..) => {
+                FrameRead::NoFrame | FrameRead::Other(..) => {
                     tail.offset = next.or(known_end).unwrap_or(begun.file_bytes);
-                    self.lose(&mut tail, begun, at, None);
+                    self.note_lost_frame(&mut tail, begun, at, None);
                 }
             }
         }
@@ -416,14 +418,14 @@ impl Replay {
     }
 
     /// Applies a good frame and returns its incarnation.
-    fn take(&mut self, tail: &mut Tail, end: u64, frame: Whole) -> Result<u32, Error> {
-        self.meet(tail, frame.header())?;
-        if let Whole::Entries(entries) = &frame {
-            self.go_on_with(tail, entries.header.first())?;
+    fn take(&mut self, tail: &mut Tail, end: u64, frame: GoodFrame) -> Result<u32, Error> {
+        self.compare_with_header(tail, frame.header())?;
+        if let GoodFrame::Entries(entries) = &frame {
+            self.check_continues(tail, entries.header.first())?;
         }
         if frame.header().kind != FrameKind::State {
             // A repaired segment may begin without a State frame, because repair does not restore a lost one.
-            self.forget_opening(self.report.segments == 1 && tail.offset == DATA_START);
+            self.lose_first_state(self.report.segments == 1 && tail.offset == DATA_START);
         }
         let incarnation = frame.header().incarnation;
         self.incarnation = self.incarnation.max(incarnation);
@@ -443,7 +445,7 @@ impl Replay {
                 let after = After {
                     last: header.previous_last,
                     chain: header.previous_chain,
-                    stamp: HeaderState {
+                    header_state: HeaderState {
                         incarnation: self.incarnation,
                         truncations: header.previous_truncations,
                         truncated_low: header.previous_truncated_low,
@@ -453,13 +455,13 @@ impl Replay {
                         hints: Hints::default(),
                     },
                 };
-                self.pass(&mut tail, after)?;
+                self.account_for_gap(&mut tail, after)?;
                 // Never append to this segment, even if it has no Seal, because another segment follows.
                 tail.sealed = true;
             }
             FramesEnd::Synced(_) | FramesEnd::Open => {
                 if let Some(gap) = self.gap.take() {
-                    self.close_unended(&mut tail, gap);
+                    self.close_final_gap(&mut tail, gap);
                 }
             }
         }
@@ -471,7 +473,7 @@ impl Replay {
     /// Refuses entries that begin at or below the last position, because only a Truncate frame may remove entries. Such
     /// a frame has valid checksums, so it is not damaged: the program that wrote it had a bug, and the log cannot be
     /// trusted.
-    fn go_on_with(&self, tail: &Tail, first: LogId) -> Result<(), Error> {
+    fn check_continues(&self, tail: &Tail, first: LogId) -> Result<(), Error> {
         let last = self.registers.outline.last();
         if first.position >= next_position(last) {
             return Ok(());
@@ -498,7 +500,7 @@ impl Replay {
         incarnation: u32,
         known_end: Option<u64>,
     ) -> std::io::Result<(BadFrame, Option<u64>)> {
-        let mut promises = Vec::new();
+        let mut synced_offsets = Vec::new();
         let mut next = None;
         let mut from = at + 8;
         while let Some(header) = next_header(window, &self.ids, begun.number, from, incarnation)? {
@@ -506,19 +508,25 @@ impl Replay {
                 break;
             }
             next.get_or_insert(header.offset);
-            promises.push(header.synced_upto);
+            synced_offsets.push(header.synced_upto);
             from = header.offset + 8;
             // Stop at the first proof that the frame was synced. A known end of the frames is such a proof.
             if header.synced_upto > at || known_end.is_some() {
                 break;
             }
         }
-        Ok((classify(at, promises, known_end.is_some()), next))
+        Ok((classify(at, synced_offsets, known_end.is_some()), next))
     }
 
     /// Cuts a torn end, which was never acknowledged. Zeroes it on disk if the writer continues in this segment
-    /// (`is_room`), because only zeros may follow the writer's new frames.
-    fn cut_torn(&mut self, window: &mut Window, begun: &BegunSegment, at: u64, is_room: bool) -> Result<(), Error> {
+    /// (`writer_continues`), because only zeros may follow the writer's new frames.
+    fn cut_torn(
+        &mut self,
+        window: &mut Window,
+        begun: &BegunSegment,
+        at: u64,
+        writer_continues: bool,
+    ) -> Result<(), Error> {
         let reading = |error| Error::Io { what: format!("reading {}", begun.path.display()), source: error };
         let upto = dirty_end(window, at).map_err(reading)?;
         let unreadable = unreadable_after(window, at).map_err(reading)?;
@@ -532,7 +540,7 @@ impl Replay {
         }
         // While there is a hole, keep the torn bytes: they may hold the only proof that the damaged frame before them
         // was synced. They are cleared when the log is opened after the repair.
-        if self.mends && is_room && self.gap.is_none() && self.open_holes.is_empty() {
+        if self.clears_torn_bytes && writer_continues && self.gap.is_none() && self.open_holes.is_empty() {
             tracing::info!(
                 journal = self.ids.group,
                 segment = begun.number,
@@ -578,16 +586,16 @@ fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> 
     }
 }
 
-enum Whole {
+enum GoodFrame {
     Entries(EntriesFrame),
     Other(FrameHeader, Bytes),
 }
 
-impl Whole {
+impl GoodFrame {
     fn header(&self) -> &FrameHeader {
         match self {
-            Whole::Entries(entries) => &entries.header,
-            Whole::Other(header, _) => header,
+            GoodFrame::Entries(entries) => &entries.header,
+            GoodFrame::Other(header, _) => header,
         }
     }
 }
@@ -611,8 +619,8 @@ pub(crate) fn read_footer(
     let Some(trailer_at) = window.end().checked_sub(TRAILER_BYTES) else { return Ok(None) };
     let trailer = window.get(trailer_at, TRAILER_BYTES)?;
     let Some(seal_at) = decode_trailer(&trailer, ids, segment) else { return Ok(None) };
-    Ok(match look(window, ids, segment, seal_at, 0)? {
-        Look::Other(header, payload) if header.kind == FrameKind::Seal => {
+    Ok(match read_frame(window, ids, segment, seal_at, 0)? {
+        FrameRead::Other(header, payload) if header.kind == FrameKind::Seal => {
             SealIndex::decode(&payload).map(|index| (header, index))
         }
         _ => None,
