@@ -82,7 +82,7 @@ impl Session {
     /// The next reply, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Result<wire::AppendReply, Status>> {
         loop {
-            self.stream.go_on().await;
+            self.stream.feed_granted().await;
             if !self.stream.waits() {
                 self.charge = None;
             }

@@ -166,10 +166,10 @@ impl ClusterService {
 
     /// Refuses to remove a replacement node while the old node that it replaces could stay. The removal would remove
     /// both nodes, but an operator who cancels a replacement means to remove only the new one.
-    fn removes_no_other_node(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
+    fn check_removes_no_other_node(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let old = context
             .groups
-            .with_catalogue(|catalogue| leaving_without_need(catalogue, node, |it| self.answers(context, it)));
+            .with_catalogue(|catalogue| healthy_replaced_node(catalogue, node, |it| self.answers(context, it)));
         // The old node is no longer in the catalogue, but still in its Raft group, which removes members last.
         let members = context.groups.system().status().nodes;
         let Some(Member { name, address }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
@@ -179,7 +179,7 @@ impl ClusterService {
     }
 
     /// Refuses a removal after which no majority of the voters would answer, because it could not finish.
-    fn can_go_on_without(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
+    fn check_quorum_without(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let catalogue = context.groups.with_catalogue(Catalogue::clone);
         if catalogue.members.get(&node).is_none_or(|record| !record.voter) {
             return Ok(());
@@ -224,8 +224,8 @@ impl ClusterService {
             }
             Change::Promote(node) => MemberChange::Promote { node },
             Change::Remove(node) => {
-                self.removes_no_other_node(context, node)?;
-                self.can_go_on_without(context, node)?;
+                self.check_removes_no_other_node(context, node)?;
+                self.check_quorum_without(context, node)?;
                 MemberChange::Remove { node }
             }
             Change::Replace(replace) => {
@@ -242,7 +242,7 @@ impl ClusterService {
 }
 
 /// The node that is leaving because `node` replaces it, if the leaving node still answers and is not fenced.
-fn leaving_without_need(catalogue: &Catalogue, node: u64, answers: impl Fn(u64) -> bool) -> Option<u64> {
+fn healthy_replaced_node(catalogue: &Catalogue, node: u64, answers: impl Fn(u64) -> bool) -> Option<u64> {
     let change = catalogue.change.as_ref()?;
     match change.what {
         MemberChange::Replace { new, .. } if new == node => {
@@ -264,7 +264,7 @@ fn describe(change: &crate::state::PendingChange) -> String {
 }
 
 fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
-    let (mark, status) = (group.progress(), group.status());
+    let (progress, status) = (group.progress(), group.status());
     let log = group.replica().log();
     let voters: BTreeSet<u64> = status.configs.iter().flatten().copied().collect();
     let acknowledged = group.replica().acknowledged();
@@ -279,7 +279,7 @@ fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
                 wire::PeerProgress {
                     node_id: *node,
                     matched: matched.unwrap_or(0),
-                    lag: mark.tail.saturating_sub(matched.unwrap_or(0) + 1),
+                    lag: progress.tail.saturating_sub(matched.unwrap_or(0) + 1),
                     connected: matched.is_some(),
                     fenced: acknowledged.is_fenced(*node),
                 }
@@ -292,10 +292,10 @@ fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
         role: status.role.as_str().to_owned(),
         term: status.term,
         leader: status.leader.as_ref().map_or(0, |(node, _)| *node),
-        start: mark.start,
-        tail: mark.tail,
+        start: progress.start,
+        tail: progress.tail,
         durable: log.durable().map_or(0, |id| id.position + 1),
-        applied: mark.applied,
+        applied: progress.applied,
         disk_bytes: log.disk_bytes(),
         peers,
         learners: status.nodes.keys().filter(|node| !voters.contains(node)).copied().collect(),
@@ -319,10 +319,10 @@ mod tests {
             state.apply(at, &Command::ChangeMembers(MemberChange::Replace { old, new, member: member("new") }));
         }
         let GroupState::Catalogue(mut catalogue) = state else { unreachable!("made as a catalogue") };
-        assert_eq!(leaving_without_need(&catalogue, 10, |node| node <= 3), Some(2));
-        assert_eq!(leaving_without_need(&catalogue, 3, |node| node <= 3), None, "that is another matter");
-        assert_eq!(leaving_without_need(&catalogue, 10, |_| false), None, "it is lost");
+        assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), Some(2));
+        assert_eq!(healthy_replaced_node(&catalogue, 3, |node| node <= 3), None, "that is another matter");
+        assert_eq!(healthy_replaced_node(&catalogue, 10, |_| false), None, "it is lost");
         catalogue.fenced.insert(2);
-        assert_eq!(leaving_without_need(&catalogue, 10, |node| node <= 3), None, "it cannot be kept");
+        assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), None, "it cannot be kept");
     }
 }

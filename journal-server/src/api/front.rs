@@ -37,11 +37,11 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A connection that sends nothing for this long after it was opened is closed, because segments need its file
 /// descriptor.
-const FIRST_BYTES: Duration = Duration::from_secs(10);
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size in bytes of the buffer that receives the first bytes of a connection. Larger reads bypass it.
 const FIRST_BYTES_BUFFER: usize = 24;
 /// Longest time for the TLS handshake of a connection.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most calls (HTTP/2 streams) that may be under way on one connection. Other nodes may have more, because they have a
 /// stream for each journal.
 const CLIENT_STREAMS: u32 = 256;
@@ -74,7 +74,7 @@ impl Front {
         tasks: TaskTracker,
     ) {
         let graceful = GracefulShutdown::new();
-        let cut = fatal_error.token().child_token();
+        let close_connections = fatal_error.token().child_token();
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -86,9 +86,9 @@ impl Front {
                 Ok((io, address)) => {
                     metrics::counter!("journal_connections_total").increment(1);
                     let (front, watcher) = (self.clone(), graceful.watcher());
-                    let cut = cut.clone();
+                    let close_connections = close_connections.clone();
                     let served = fatal::contained(async move { front.serve(io, address.ip(), watcher).await });
-                    tasks.spawn(async move { cut.run_until_cancelled(served).await });
+                    tasks.spawn(async move { close_connections.run_until_cancelled(served).await });
                 }
                 Err(error) => {
                     tracing::warn!("cannot accept connections: {error}");
@@ -98,7 +98,7 @@ impl Front {
         }
         // Send GOAWAY on every connection, and close long-lived streams after a second.
         let _ = tokio::time::timeout(Duration::from_secs(1), graceful.shutdown()).await;
-        cut.cancel();
+        close_connections.cancel();
     }
 
     async fn serve(self, io: BoxedIo, address: IpAddr, watcher: Watcher) {
@@ -127,16 +127,16 @@ impl Front {
             Err(why) => return refuse(&why),
         };
         let mut io = BufReader::with_capacity(FIRST_BYTES_BUFFER, io);
-        match tokio::time::timeout(FIRST_BYTES, io.fill_buf()).await {
+        match tokio::time::timeout(FIRST_BYTES_TIMEOUT, io.fill_buf()).await {
             Ok(Ok(bytes)) if !bytes.is_empty() => {}
             _ => return,
         }
         let (client, window_bytes) = (admitted.client.clone(), admitted.window_bytes);
-        let executor = Executor { client: client.clone(), is_of_node: Arc::default() };
-        let is_of_node = executor.is_of_node.clone();
+        let executor = Executor { client: client.clone(), is_peer_connection: Arc::default() };
+        let is_peer_connection = executor.is_peer_connection.clone();
         let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
             let is_peer_call = is_peer && request.uri().path().starts_with(PEER_PATH);
-            is_of_node.fetch_or(is_peer_call, Ordering::Relaxed);
+            is_peer_connection.fetch_or(is_peer_call, Ordering::Relaxed);
             let (front, caller, client) = (self.clone(), caller.clone(), client.clone());
             async move { Ok::<_, Infallible>(front.answer(request, caller, client, is_peer_call).await) }
         });
@@ -195,7 +195,7 @@ fn refuse(why: &str) {
 async fn handshake(tls: Arc<Reloading<rustls::ServerConfig>>, io: BoxedIo) -> Result<(BoxedIo, Caller), BoxError> {
     let config = tokio::task::spawn_blocking(move || tls.current()).await?;
     let accept = tokio_rustls::TlsAcceptor::from(config).accept(io);
-    let stream = tokio::time::timeout(HANDSHAKE, accept).await??;
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, accept).await??;
     let caller = {
         let (_, connection) = stream.get_ref();
         let certificate = connection.peer_certificates().and_then(|chain| chain.first());
@@ -210,12 +210,12 @@ struct Executor {
     client: Arc<Client>,
     /// Another node has called on this connection, so its tasks must not wait for clients. The caller's name is not
     /// enough to know that, because without TLS any caller may be a node.
-    is_of_node: Arc<AtomicBool>,
+    is_peer_connection: Arc<AtomicBool>,
 }
 
 impl Executor {
     fn run<F: Future>(self, task: F) -> impl Future<Output = F::Output> {
-        self.client.run(task, move || self.is_of_node.load(Ordering::Relaxed))
+        self.client.run(task, move || self.is_peer_connection.load(Ordering::Relaxed))
     }
 }
 

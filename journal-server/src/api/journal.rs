@@ -76,9 +76,9 @@ impl journal_server::Journal for JournalService {
         } else {
             self.0.open()?.group(&extensions, Action::Read, request.journal_id)?
         };
-        let (tail, mark) = group.check_tail().await?;
+        let (tail, progress) = group.check_tail().await?;
         let term = group.status().term;
-        Ok(Response::new(wire::CheckTailReply { tail, start: mark.start, term }))
+        Ok(Response::new(wire::CheckTailReply { tail, start: progress.start, term }))
     }
 
     async fn trim(&self, request: Request<wire::TrimRequest>) -> Result<Response<wire::TrimReply>, Status> {
@@ -86,7 +86,7 @@ impl journal_server::Journal for JournalService {
         let group = self.0.open()?.group(&extensions, Action::Trim, request.journal_id)?;
         let record = self.0.open()?.groups.with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
         // The catalogue's own group has no record, and trims itself.
-        if let Some(why) = record.and_then(|record| not_by_hand(&record)) {
+        if let Some(why) = record.and_then(|record| why_not_trimmable(&record)) {
             return Err(Refusal::new(Reason::Invalid, why).into());
         }
         let start = group.trim(request.before).await.map_err(status_of)?;
@@ -113,7 +113,7 @@ impl journal_server::Journal for JournalService {
 }
 
 /// Why clients cannot trim this journal. None if they can.
-fn not_by_hand(record: &JournalRecord) -> Option<&'static str> {
+fn why_not_trimmable(record: &JournalRecord) -> Option<&'static str> {
     match record.policy {
         TrimPolicy::Free => None,
         TrimPolicy::Checkpointed if record.checkpoint.is_some() => Some("a checkpoint is never trimmed, only replaced"),
@@ -125,14 +125,14 @@ fn not_by_hand(record: &JournalRecord) -> Option<&'static str> {
 }
 
 fn describe(context: &ServiceContext, group: &Arc<Group>) -> wire::DescribeReply {
-    let (mark, status) = (group.progress(), group.status());
+    let (progress, status) = (group.progress(), group.status());
     let record = context.groups.with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
     let address =
         |(node, member): (u64, crate::state::Member)| wire::NodeAddress { node_id: node, address: member.address };
     wire::DescribeReply {
         journal: Some(journal_info(group.id(), record.as_ref())),
-        start: mark.start,
-        tail: mark.tail,
+        start: progress.start,
+        tail: progress.tail,
         term: status.term,
         leader: status.leader.map(address),
         cluster_id: format!("{:032x}", context.groups.shared().cluster()),

@@ -16,7 +16,7 @@ pub const PAGE: &str = include_str!("live_view.html");
 
 /// How long the answers of the nodes are cached. Each refresh queries all nodes, so the refresh rate must not depend on
 /// how many pages are open.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The answers of the nodes, or why there are none.
 type Answer = Result<Answers, String>;
@@ -52,7 +52,7 @@ impl LiveView {
     async fn answers(&self) -> Answer {
         let mut last = self.last.lock().await;
         if let Some((at, answers)) = &*last
-            && at.elapsed() < FRESH
+            && at.elapsed() < CACHE_TTL
         {
             return answers.clone();
         }

@@ -72,9 +72,9 @@ impl Pages {
         }
     }
 
-    fn state<B>(&self, request: &Request<B>, what: &str, well: fn(&Line) -> bool) -> Response<Body> {
+    fn state<B>(&self, request: &Request<B>, what: &str, passes: fn(&Line) -> bool) -> Response<Body> {
         let checks = self.health.report();
-        let ok = checks.iter().all(well);
+        let ok = checks.iter().all(passes);
         let status = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
 
         let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
@@ -84,8 +84,8 @@ impl Pages {
         }
         let verbose = request.uri().query().is_some_and(|query| query.split('&').any(|key| key.starts_with("verbose")));
         let mut page = String::new();
-        for line in checks.iter().filter(|line| verbose || !well(line)) {
-            let mark = if well(line) { '+' } else { '-' };
+        for line in checks.iter().filter(|line| verbose || !passes(line)) {
+            let mark = if passes(line) { '+' } else { '-' };
             page.push_str(&if line.trouble.is_empty() {
                 format!("[{mark}] {}: ok\n", line.name)
             } else {

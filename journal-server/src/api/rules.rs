@@ -228,10 +228,10 @@ impl Table {
             Table::Rules(rules) => rules,
         };
         rules.iter().filter(|rule| rule.may.contains(&action)).any(|rule| {
-            let there = rule.journals.iter().any(|pattern| {
+            let covers_journal = rule.journals.iter().any(|pattern| {
                 if journal == JournalName::SYSTEM { pattern == journal } else { matches(pattern, journal) }
             });
-            there && caller.names().any(|name| rule.who.iter().any(|pattern| matches(pattern, name)))
+            covers_journal && caller.names().any(|name| rule.who.iter().any(|pattern| matches(pattern, name)))
         })
     }
 }

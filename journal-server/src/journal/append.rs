@@ -30,7 +30,7 @@ use journal_log::{Kind, Stamp};
 /// not count entries that are committed but not written here yet.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// Interval at which a stream that waits for the log checks whether it has caught up.
-const LOOK: Duration = Duration::from_millis(10);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An entry as the client sent it.
 #[derive(Debug, Clone)]
@@ -183,7 +183,7 @@ impl AppendStream {
     }
 
     /// Admits entries and gives them to Raft, in order; ends the stream at the first entry that is refused. If the
-    /// entries must wait, the stream is not open until [`AppendStream::go_on`] has given them to Raft.
+    /// entries must wait, the stream is not open until [`AppendStream::feed_granted`] has given them to Raft.
     pub async fn offer(&mut self, entries: Vec<OfferedEntry>) {
         if self.ended.is_some() {
             return;
@@ -201,7 +201,7 @@ impl AppendStream {
     }
 
     /// Gives Raft the entries that waited, if they have their budget now.
-    pub async fn go_on(&mut self) {
+    pub async fn feed_granted(&mut self) {
         if let Some(granted) = self.granted.take() {
             self.feed(granted).await;
         }
@@ -273,7 +273,7 @@ impl AppendStream {
         let budget = async {
             let Some(waiting) = &self.waiting else { return std::future::pending().await };
             while self.group.is_log_behind() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
             self.group.shared.inflight.clone().acquire_many_owned(waiting.permits).await
         };
@@ -282,7 +282,7 @@ impl AppendStream {
             () = self.outcomes.changed() => {}
             // Watch the leadership even after the stream has ended, because its entries are undecided until Raft
             // decides them or the leadership is lost.
-            changed = self.leadership.changed(), if !self.deposed => self.look_at_leadership(changed.is_ok()),
+            changed = self.leadership.changed(), if !self.deposed => self.on_leadership_change(changed.is_ok()),
             budget = budget => {
                 let Some(Waiting { entries, since, .. }) = self.waiting.take() else { return };
                 match budget {
@@ -293,7 +293,7 @@ impl AppendStream {
         }
     }
 
-    fn look_at_leadership(&mut self, runs: bool) {
+    fn on_leadership_change(&mut self, runs: bool) {
         let why = if runs { self.not_leading() } else { Some(refusal::shutting_down()) };
         let Some(why) = why else { return };
         self.end(why);

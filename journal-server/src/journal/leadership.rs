@@ -86,7 +86,7 @@ async fn follow(
 ) {
     let mut last_led = 0;
     let mut status_changes = replica.watch_status();
-    let mut mark = progress.watch();
+    let mut progress_changes = progress.watch();
     loop {
         let status = replica.status();
         let now = decide(&status, replica.frozen(), &progress, timing, transfer.borrow_and_update().clone());
@@ -95,7 +95,7 @@ async fn follow(
             last_led = status.term;
             changes.increment(1);
         }
-        let settled = matches!(now, Leadership::Leading { .. });
+        let is_serving = matches!(now, Leadership::Leading { .. });
         publish.send_if_modified(|leadership| {
             let changed = *leadership != now;
             *leadership = now;
@@ -110,8 +110,9 @@ async fn follow(
             }
         };
         // A new leader also waits until its first entry is committed.
-        let committed =
-            async { if leads && !settled { drop(mark.changed().await) } else { std::future::pending().await } };
+        let committed = async {
+            if leads && !is_serving { drop(progress_changes.changed().await) } else { std::future::pending().await }
+        };
         tokio::select! {
             biased;
             () = stop.cancelled() => break,

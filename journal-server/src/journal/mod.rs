@@ -134,9 +134,9 @@ impl Group {
     ) -> anyhow::Result<Running> {
         let log = engine.log.clone();
         let progress = Arc::new(ProgressTracker::new(genesis.start()));
-        let founds = log.last().is_none() && log.vote().is_none() && voters.contains_key(&shared.node());
+        let is_founder = log.last().is_none() && log.vote().is_none() && voters.contains_key(&shared.node());
         let begins_later = genesis.start() > 1;
-        if founds && begins_later {
+        if is_founder && begins_later {
             raft::begin_log(&log, &genesis, &voters).await?;
         }
         let parts = Parts {
@@ -154,8 +154,8 @@ impl Group {
         let hole_filler = HoleFiller::new(shared, id, log, progress.clone());
         shared.tasks.spawn(hole_filler.clone().run(stop));
         let replica = Arc::new(Replica::start(parts).await?);
-        hole_filler.guard(replica.clone());
-        if founds
+        hole_filler.set_replica(replica.clone());
+        if is_founder
             && !begins_later
             && let Err(error) = replica.initialize(voters).await
         {
@@ -329,7 +329,7 @@ impl Group {
     /// hold enough of the log. Stops proposing entries, waits until all proposed entries are committed, then asks the
     /// target to take over. Only entries that were never proposed are refused, with `Moved`. Returns the new leader,
     /// which may be another node if the target did not take over within a heartbeat interval.
-    pub async fn transfer(&self, to: Option<u64>, may: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
+    pub async fn transfer(&self, to: Option<u64>, may_lead: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let status = self.status();
         let Some(term) = self.transferable_term() else {
             return Err(refusal::not_leader(status.leader.map(|(_, member)| member.address)));
@@ -338,19 +338,19 @@ impl Group {
         voters.retain(|id| *id != self.shared.node() && !self.replica.acknowledged().is_fenced(*id));
         let last = self.replica.log().last().map_or(0, |last| last.position);
         let candidates = Candidates { voters, matched: status.matched.clone(), last };
-        let target = candidates.successor(to, &may)?;
+        let target = candidates.successor(to, &may_lead)?;
         let address = status.nodes.get(&target).map(|member| member.address.clone());
 
         let Some(_transfer) = self.leadership.begin_transfer(refusal::moved(address)) else {
             return Err(Refusal::new(Reason::NotReady, "another transfer of this leadership is under way"));
         };
         let drained = async {
-            let mut mark = self.progress.watch();
+            let mut progress_changes = self.progress.watch();
             while self.undecided.load(Ordering::Acquire) > 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             let last = self.replica.log().last().map_or(0, |last| last.position);
-            drop(mark.wait_for(|mark| mark.tail > last).await);
+            drop(progress_changes.wait_for(|progress| progress.tail > last).await);
         };
         if tokio::time::timeout(Duration::from_secs(2), drained).await.is_err() {
             return Err(refusal::no_quorum());
@@ -371,7 +371,7 @@ impl Group {
         // the target is down or refuses, ask the other voters, because one of them would win the election anyway, but
         // later.
         let ask_all = async {
-            for node in [target].into_iter().chain(candidates.substitutes(target, &may)) {
+            for node in [target].into_iter().chain(candidates.fallbacks(target, &may_lead)) {
                 let now = self.status();
                 if now.term > term || self.replica.transfer_to(node).await.is_err() {
                     break;
@@ -423,12 +423,12 @@ async fn open_log(
 
 /// Follows the replicated start of the journal: takes a snapshot at the trim point and purges the log below it.
 async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, stop: CancellationToken) {
-    let mut mark = progress.watch();
+    let mut progress_changes = progress.watch();
     let mut done = 0;
     // Log the same error only once, because damage at the trim point may stay until the next trim.
     let mut last_error = String::new();
     loop {
-        let start = mark.borrow_and_update().start;
+        let start = progress_changes.borrow_and_update().start;
         if start > done {
             match replica.purge_below(start).await {
                 Ok(()) => done = start,
@@ -446,7 +446,7 @@ async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, sto
             if start > done {
                 tokio::time::sleep(Duration::from_secs(1)).await
             } else {
-                drop(mark.wait_for(|mark| mark.start > done).await)
+                drop(progress_changes.wait_for(|progress| progress.start > done).await)
             }
         };
         tokio::select! {
@@ -466,14 +466,14 @@ async fn note_members(
     progress: Arc<ProgressTracker>,
     stop: CancellationToken,
 ) {
-    let (mut changes, mut mark) = (replica.watch_status(), progress.watch());
+    let (mut changes, mut progress_changes) = (replica.watch_status(), progress.watch());
     let mut pause = Duration::ZERO;
     loop {
         let status = replica.status();
         let committed = async {
             // Wait for the commit, because Raft uses a membership before it is committed.
             if let Some(at) = status.members_at {
-                drop(mark.wait_for(|mark| mark.tail > at).await);
+                drop(progress_changes.wait_for(|progress| progress.tail > at).await);
             }
             tokio::time::sleep(pause).await;
         };

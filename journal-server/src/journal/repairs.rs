@@ -32,14 +32,14 @@ impl LogUnderRepair {
         Arc::new(log)
     }
 
-    pub(super) fn with<T>(&self, treat: impl FnOnce(&mut Damaged) -> T) -> T {
-        self.try_with(treat).expect("taken only after the last round")
+    pub(super) fn with<T>(&self, access: impl FnOnce(&mut Damaged) -> T) -> T {
+        self.try_with(access).expect("taken only after the last round")
     }
 
-    fn try_with<T>(&self, treat: impl FnOnce(&mut Damaged) -> T) -> Option<T> {
+    fn try_with<T>(&self, access: impl FnOnce(&mut Damaged) -> T) -> Option<T> {
         let mut damaged = self.damaged.lock();
         let damaged = damaged.as_mut()?;
-        let value = treat(damaged);
+        let value = access(damaged);
         self.repaired.store(damaged.repaired(), Ordering::Relaxed);
         self.damaged_segments.store(damaged.damaged_segments(), Ordering::Relaxed);
         Some(value)
@@ -83,7 +83,7 @@ pub struct Answer {
 }
 
 impl Repairs {
-    pub(super) fn enter(self: &Arc<Self>, group: u64, holder: Holder) -> Registration {
+    pub(super) fn register(self: &Arc<Self>, group: u64, holder: Holder) -> Registration {
         let number = self.registered.fetch_add(1, Ordering::Relaxed);
         self.holders.lock().insert(group, (number, holder));
         Registration { repairs: self.clone(), group, number }
@@ -169,16 +169,16 @@ fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
     let (first, last) = (log.first_position(), log.last());
     let (mut at, end) = (from.max(first), to.min(last.map_or(0, |id| id.position + 1)));
     let mut answer = Answer { vote, last, first, cut: log.purge_mark(), ..Answer::default() };
-    let mut room = max_bytes;
-    while at < end && room > 0 && answer.damaged.len() < DAMAGED_MAX {
-        match log.read_blocking(at, end, room) {
+    let mut bytes_left = max_bytes;
+    while at < end && bytes_left > 0 && answer.damaged.len() < DAMAGED_MAX {
+        match log.read_blocking(at, end, bytes_left) {
             Ok(entries) if entries.is_empty() => break,
             // The log returns at least one entry, whatever its size. A large one is left for the next answer if there
             // are others before it, because together they might exceed what a message can hold.
-            Ok(entries) if entries[0].body.len() > room && !answer.entries.is_empty() => break,
+            Ok(entries) if entries[0].body.len() > bytes_left && !answer.entries.is_empty() => break,
             Ok(entries) => {
                 at += entries.len() as u64;
-                room = room.saturating_sub(entries.iter().map(LogEntry::weight).sum());
+                bytes_left = bytes_left.saturating_sub(entries.iter().map(LogEntry::weight).sum());
                 answer.entries.extend(entries);
             }
             Err(_) => {

@@ -26,28 +26,28 @@ pub struct Candidates {
 
 impl Candidates {
     /// Returns the requested node or, without a request, the node that holds most of the log among the voters that are
-    /// `well`.
-    pub fn successor(&self, requested: Option<u64>, well: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
+    /// `is_healthy`.
+    pub fn successor(&self, requested: Option<u64>, is_healthy: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let refuse = |why: String| Err(Refusal::new(Reason::Invalid, why));
         if let Some(node) = requested {
             return match () {
                 () if !self.voters.contains(&node) => refuse("no such voter to which it could move".into()),
-                () if !well(node) => refuse("the disk of that node is not well, or it is not reachable".into()),
+                () if !is_healthy(node) => refuse("the disk of that node is not well, or it is not reachable".into()),
                 () if !self.holds_enough(node) => refuse("that node is too far behind to lead".into()),
                 () => Ok(node),
             };
         }
-        let able = self.voters.iter().copied().filter(|node| well(*node) && self.holds_enough(*node));
+        let able = self.voters.iter().copied().filter(|node| is_healthy(*node) && self.holds_enough(*node));
         match able.max_by_key(|node| self.matched.get(node)) {
             Some(node) => Ok(node),
             None => refuse("no other voter is well and holds the log".into()),
         }
     }
 
-    /// The voters to ask, in this order, if `chosen` does not take over: first those that are `well`.
-    pub fn substitutes(&self, chosen: u64, well: impl Fn(u64) -> bool) -> Vec<u64> {
+    /// The voters to ask, in this order, if `chosen` does not take over: first those that are `is_healthy`.
+    pub fn fallbacks(&self, chosen: u64, is_healthy: impl Fn(u64) -> bool) -> Vec<u64> {
         let mut others: Vec<u64> = self.voters.iter().copied().filter(|node| *node != chosen).collect();
-        others.sort_by_key(|node| Reverse((well(*node), self.matched.get(node))));
+        others.sort_by_key(|node| Reverse((is_healthy(*node), self.matched.get(node))));
         others
     }
 

@@ -51,16 +51,16 @@ impl TailCursor {
     /// Returns the next run as soon as there is one.
     pub async fn next(&mut self) -> Result<Run, TailEnd> {
         loop {
-            let mark = *self.progress.borrow_and_update();
+            let progress = *self.progress.borrow_and_update();
             let holds_from = self.group.replica.log().purged().map_or(1, |purged| purged.position + 1);
-            if self.next < mark.start {
-                return Err(TailEnd::Gap { start: mark.start });
+            if self.next < progress.start {
+                return Err(TailEnd::Gap { start: progress.start });
             }
             if self.next < holds_from {
                 return Err(TailEnd::Behind { holds_from });
             }
-            if self.next < mark.tail {
-                match self.read(mark).await {
+            if self.next < progress.tail {
+                match self.read(progress).await {
                     Ok(run) => return Ok(run),
                     // The journal was trimmed between reading the progress and reading the log. Retry with the new
                     // progress.
@@ -88,11 +88,11 @@ impl TailCursor {
         self.next <= purged || self.next < self.progress.borrow().start
     }
 
-    async fn read(&mut self, mark: Progress) -> std::io::Result<Run> {
+    async fn read(&mut self, progress: Progress) -> std::io::Result<Run> {
         let (from, max_bytes) = (self.next, self.group.shared.limits.tail_run_bytes);
         let log = self.group.replica.log();
         let offload = self.group.shared.offload();
-        let read = crate::raft::reading::read(log, offload, from, mark.tail, max_bytes).await?;
+        let read = crate::raft::reading::read(log, offload, from, progress.tail, max_bytes).await?;
         let Some(last) = read.last() else {
             return Err(std::io::Error::other(format!("nothing can be read at {from}")));
         };
@@ -100,6 +100,6 @@ impl TailCursor {
         let is_entry = |entry: &LogEntry| matches!(entry.kind, Kind::Entry | Kind::Urgent);
         let entries = read.into_iter().filter(is_entry).collect();
         self.next = to;
-        Ok(Run { from, to, entries, watermark: mark.tail, term: mark.tail_term })
+        Ok(Run { from, to, entries, watermark: progress.tail, term: progress.tail_term })
     }
 }

@@ -23,9 +23,9 @@ use crate::refusal::Refusal;
 use crate::state::{GroupState, Journal, Member};
 
 /// A disk that has room for everything.
-struct Roomy;
+struct AdmitAll;
 
-impl Admission for Roomy {
+impl Admission for AdmitAll {
     fn may_lead(&self, _: u64) -> bool {
         true
     }
@@ -56,7 +56,7 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
         options: Options { preallocate: false, ..Options::default() },
         timing: Timing { heartbeat_ms: 200, election_ms_min: 500, election_ms_max: 1000 },
         peers: Arc::new(fake_peer::peers()),
-        admission: Arc::new(Roomy),
+        admission: Arc::new(AdmitAll),
         limits: Limits::default(),
         inflight: Arc::new(Semaphore::new(NODE_INFLIGHT_BYTES)),
         append_latencies: Default::default(),

@@ -32,7 +32,7 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 /// again after a pause, which doubles with each stop; after this time the next pause is the shortest again.
 const STABLE: Duration = Duration::from_secs(60);
 /// Number of stops in a row at which `/livez` fails, because a restart may help.
-const STOPS_LIVE: u32 = 5;
+const STOPS_UNTIL_NOT_LIVE: u32 = 5;
 
 /// Longest time that the start of the node waits for its journals to open. Slower ones continue to open in the
 /// background.
@@ -60,7 +60,7 @@ pub struct Groups {
     openings: Mutex<BTreeMap<u64, Attempt>>,
     /// Journals that have, or may have, files on this disk. The files are removed once the catalogue no longer lists
     /// the journal.
-    remains: Mutex<BTreeSet<u64>>,
+    with_files: Mutex<BTreeSet<u64>>,
     /// Restart backoff of the replicas that stopped by themselves.
     stops: Mutex<BTreeMap<u64, Stops>>,
     /// Set once the node stops: its groups are being closed, or are closed.
@@ -100,7 +100,7 @@ impl Stops {
             let (why, trouble, stops) = (why(), Trouble::JOURNAL_CLOSED, self.count);
             tracing::warn!(%trouble, journal, stops, ?pause, "replica stopped, opening it again: {why}");
             let report = format!("{journal}: stopped {stops} times in a row: {why}");
-            if stops < STOPS_LIVE {
+            if stops < STOPS_UNTIL_NOT_LIVE {
                 self.check.degraded(trouble, report)
             } else {
                 self.check.not_live(trouble, report)
@@ -135,15 +135,15 @@ impl Groups {
             journals: RwLock::default(),
             closed: Arc::default(),
             openings: Mutex::default(),
-            remains: Mutex::default(),
+            with_files: Mutex::default(),
             stops: Mutex::default(),
             closing: AtomicBool::new(false),
             lost,
         });
-        *groups.remains.lock() = groups.on_disk().await?;
+        *groups.with_files.lock() = groups.on_disk().await?;
         groups.follow_once().await;
         let first = groups.openings.lock().values().map(|attempt| attempt.reported.clone()).collect();
-        wait_for_most(first).await;
+        wait_for_openings(first).await;
         shared.tasks.spawn(follow(groups.clone()));
         shared.tasks.spawn(transfer_frozen(groups.clone()));
         shared.tasks.spawn(crate::node::membership::reconcile(groups.clone(), lost_nodes));
@@ -331,20 +331,20 @@ impl Groups {
         for id in closed {
             let Some(group) = self.journals.write().remove(&id) else { continue };
             group.close().await;
-            self.remains.lock().insert(id);
+            self.with_files.lock().insert(id);
         }
         // A journal's id is the position of its creation. If that position is not applied here yet, the catalogue may
         // merely not contain the journal yet, so its files must stay.
         let unwanted = |id: &&u64| !records.contains_key(id) && !self.openings.lock().contains_key(id);
-        let remains: Vec<u64> = self.remains.lock().iter().filter(unwanted).copied().collect();
-        for id in remains {
+        let with_files: Vec<u64> = self.with_files.lock().iter().filter(unwanted).copied().collect();
+        for id in with_files {
             if id >= applied {
                 all_done = false;
                 continue;
             }
             match self.remove(id).await {
                 Ok(()) => {
-                    self.remains.lock().remove(&id);
+                    self.with_files.lock().remove(&id);
                     tracing::info!(journal = id, "a deleted journal's files are removed");
                 }
                 Err(error) => {
@@ -382,7 +382,7 @@ impl Groups {
                 }
             }
             groups.closed.write().remove(&id);
-            groups.remains.lock().insert(id);
+            groups.with_files.lock().insert(id);
             groups.openings.lock().remove(&id);
             groups.shared.look.notify_one();
         });
@@ -474,11 +474,11 @@ impl Groups {
 
     /// Transfers all leaderships of this node to nodes that `may` lead, several at a time. Clients then need not wait
     /// for an election timeout when this node stops or its disk is slow. Returns whether no transfer failed.
-    pub async fn hand_over(&self, may: impl Fn(u64) -> bool + Sync) -> bool {
-        let (may, failed) = (&may, &AtomicBool::new(false));
+    pub async fn hand_over(&self, may_lead: impl Fn(u64) -> bool + Sync) -> bool {
+        let (may_lead, failed) = (&may_lead, &AtomicBool::new(false));
         let hand_over = async |group: Arc<Group>| {
             if group.transferable_term().is_some()
-                && let Err(refusal) = group.transfer(None, may).await
+                && let Err(refusal) = group.transfer(None, may_lead).await
             {
                 failed.store(true, Ordering::Relaxed);
                 tracing::warn!(journal = group.name(), "the leadership could not be handed over: {refusal}");
@@ -507,9 +507,9 @@ impl Groups {
                 }
             }
         };
-        let stands_still =
+        let leads_frozen =
             |group: &Arc<Group>| group.replica().frozen().is_some() && group.transferable_term().is_some();
-        let groups = self.all().into_iter().filter(stands_still);
+        let groups = self.all().into_iter().filter(leads_frozen);
         stream::iter(groups).for_each_concurrent(TRANSFERS_MAX, transfer).await;
     }
 
@@ -545,7 +545,7 @@ fn log_options(options: &Options, record: &JournalRecord) -> Options {
 /// Waits until every journal is open or has reported what it waits for, but at most [`OPENING_MAX`]. Clients that
 /// connect after the start then find the healthy journals open, and a journal that opens slowly does not keep `system`
 /// and the other journals unavailable.
-async fn wait_for_most(attempts: Vec<watch::Receiver<bool>>) {
+async fn wait_for_openings(attempts: Vec<watch::Receiver<bool>>) {
     let all = async {
         for mut reported in attempts {
             // An error means that the attempt is over: there is nothing to wait for.
@@ -625,7 +625,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_journal_delays_others_only_briefly() {
         let (_still_opening, slow) = watch::channel(false);
-        let started = tokio::time::timeout(2 * OPENING_MAX, wait_for_most(vec![slow])).await;
+        let started = tokio::time::timeout(2 * OPENING_MAX, wait_for_openings(vec![slow])).await;
         started.expect("the node waits for its slowest journal");
     }
 }

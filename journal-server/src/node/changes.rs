@@ -62,7 +62,7 @@ struct Contact {
 impl Changes {
     /// Compares the cluster with its state at the last call, and logs the differences. `system` is the catalogue's
     /// status.
-    pub fn look(&mut self, system: &ReplicaStatus, groups: &Groups, answers: impl Fn(u64) -> bool) {
+    pub fn log_changes(&mut self, system: &ReplicaStatus, groups: &Groups, answers: impl Fn(u64) -> bool) {
         let mut changes = self.of_members(groups.shared().node(), system, &answers, Instant::now());
         let is_journal = |id: &u64| {
             groups
@@ -153,28 +153,29 @@ mod tests {
     #[test]
     fn a_lost_node_is_logged_once_and_once_when_it_returns() {
         let (mut changes, start) = (Changes::default(), Instant::now());
-        let mut look = |after: Duration, answering: &[u64]| {
+        let mut observe = |after: Duration, answering: &[u64]| {
             changes.of_members(1, &status(1, None), |id| answering.contains(&id), start + after)
         };
-        assert_eq!(look(Duration::ZERO, &[]), [], "the others have had no time to answer");
-        assert_eq!(look(MOMENT, &[2, 3]), []);
+        assert_eq!(observe(Duration::ZERO, &[]), [], "the others have had no time to answer");
+        assert_eq!(observe(MOMENT, &[2, 3]), []);
         let node = || "n3".to_owned();
-        assert_eq!(look(SILENCE, &[2]), [Change::Lost { node: node() }]);
-        assert_eq!(look(SILENCE + MOMENT, &[2]), []);
+        assert_eq!(observe(SILENCE, &[2]), [Change::Lost { node: node() }]);
+        assert_eq!(observe(SILENCE + MOMENT, &[2]), []);
         let missing = "n2, n3".to_owned();
-        assert_eq!(look(2 * SILENCE, &[]), [Change::Lost { node: "n2".into() }, Change::MajorityLost { missing }]);
-        assert_eq!(look(3 * SILENCE, &[3]), [Change::Back { node: node() }, Change::MajorityBack]);
+        assert_eq!(observe(2 * SILENCE, &[]), [Change::Lost { node: "n2".into() }, Change::MajorityLost { missing }]);
+        assert_eq!(observe(3 * SILENCE, &[3]), [Change::Back { node: node() }, Change::MajorityBack]);
     }
 
     #[test]
     fn each_new_leader_of_a_journal_is_reported_once() {
         let mut changes = Changes::default();
-        let mut look = |term, leader| changes.of_leaders([(7, "audit".to_owned(), status(term, leader))].into_iter());
+        let mut observe =
+            |term, leader| changes.of_leaders([(7, "audit".to_owned(), status(term, leader))].into_iter());
         let leads = |leader: &str, term| [Change::Leads { journal: "audit".into(), leader: leader.into(), term }];
-        assert_eq!(look(1, None), []);
-        assert_eq!(look(1, Some(2)), leads("n2", 1));
-        assert_eq!(look(1, Some(2)), []);
-        assert_eq!(look(2, None), [], "an election is under way");
-        assert_eq!(look(3, Some(1)), leads("n1", 3));
+        assert_eq!(observe(1, None), []);
+        assert_eq!(observe(1, Some(2)), leads("n2", 1));
+        assert_eq!(observe(1, Some(2)), []);
+        assert_eq!(observe(2, None), [], "an election is under way");
+        assert_eq!(observe(3, Some(1)), leads("n1", 3));
     }
 }

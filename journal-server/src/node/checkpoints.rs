@@ -107,7 +107,7 @@ impl Groups {
             registered.map(|(id, registered)| (id, registered.end)).collect()
         });
         ends.into_iter()
-            .filter(|(id, end)| self.get(*id).is_ok_and(|it| is_whole(&it, *end)))
+            .filter(|(id, end)| self.get(*id).is_ok_and(|it| is_complete(&it, *end)))
             .map(|(id, _)| id)
             .collect()
     }
@@ -131,7 +131,7 @@ impl Groups {
 }
 
 /// Whether all entries below `end` are committed, synced on this node, and not known to be damaged.
-fn is_whole(checkpoint: &Group, end: u64) -> bool {
+fn is_complete(checkpoint: &Group, end: u64) -> bool {
     let log = checkpoint.replica().log();
     let durable = log.durable().map_or(0, |last| last.position + 1);
     checkpoint.progress().tail.min(durable) >= end && log.purged().is_none() && log.holes().is_empty()

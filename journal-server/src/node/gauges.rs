@@ -39,18 +39,18 @@ struct OfCheckpoints {
 }
 
 impl Gauges {
-    pub fn show(&mut self, node: &Node, groups: &Groups) {
+    pub fn update(&mut self, node: &Node, groups: &Groups) {
         let running = groups.all();
         for group in running.iter().filter(|group| matches!(group.intake(), Intake::Entries { .. })) {
             let of_group = self.groups.entry(group.id()).or_insert_with(|| {
                 let name = groups.name_of(group.id()).unwrap_or_default();
                 OfGroup::new(&group.id().to_string(), name)
             });
-            of_group.show(group);
-            of_group.show_checkpoints(node, groups, group);
+            of_group.update(group);
+            of_group.update_checkpoints(node, groups, group);
         }
         for (_, closed) in self.groups.iter().filter(|(id, _)| !running.iter().any(|group| group.id() == **id)) {
-            closed.show_nothing();
+            closed.reset();
         }
     }
 }
@@ -70,13 +70,13 @@ impl OfGroup {
         }
     }
 
-    fn show(&mut self, group: &Group) {
-        let (mark, status) = (group.progress(), group.status());
+    fn update(&mut self, group: &Group) {
+        let (progress, status) = (group.progress(), group.status());
         let leads = matches!(group.leadership(), Leadership::Leading { .. } | Leadership::Transferring(_));
         self.leads.set(f64::from(u8::from(leads)));
-        self.start.set(mark.start as f64);
-        self.committed.set(mark.tail as f64);
-        self.applied.set(mark.applied as f64);
+        self.start.set(progress.start as f64);
+        self.committed.set(progress.tail as f64);
+        self.applied.set(progress.applied as f64);
         if let Intake::Entries { quota_bytes } = group.intake() {
             self.quota.set(quota_bytes as f64);
         }
@@ -88,11 +88,11 @@ impl OfGroup {
                 metrics::gauge!("journal_peer_lag_positions", "journal" => journal, "peer" => peer)
             });
             let next = status.matched.get(node).map_or(0, |matched| matched + 1);
-            lag.set(mark.tail.saturating_sub(next) as f64);
+            lag.set(progress.tail.saturating_sub(next) as f64);
         }
     }
 
-    fn show_checkpoints(&mut self, node: &Node, groups: &Groups, group: &Group) {
+    fn update_checkpoints(&mut self, node: &Node, groups: &Groups, group: &Group) {
         let id = group.id();
         let (is_checkpointed, newest) = groups.with_catalogue(|catalogue| {
             let policy = catalogue.journals.get(&id).map(|record| record.policy);
@@ -111,7 +111,7 @@ impl OfGroup {
         gauges.trim_waits.set(f64::from(u8::from(waits)));
     }
 
-    fn show_nothing(&self) {
+    fn reset(&self) {
         let gauges = [&self.leads, &self.start, &self.committed, &self.applied, &self.quota];
         let of_checkpoints = self.checkpoints.iter().flat_map(OfCheckpoints::all);
         gauges.into_iter().chain(self.lags.values()).chain(of_checkpoints).for_each(|gauge| gauge.set(0.0));

@@ -36,7 +36,7 @@ pub struct History(VecDeque<(Instant, Sample)>);
 
 impl History {
     /// Takes a sample if one is due.
-    pub(super) fn look(&mut self, now: Instant, take: impl FnOnce() -> Sample) {
+    pub(super) fn sample_if_due(&mut self, now: Instant, take: impl FnOnce() -> Sample) {
         if self.0.back().is_some_and(|(last, _)| now.duration_since(*last) < INTERVAL) {
             return;
         }
@@ -69,7 +69,7 @@ mod tests {
     fn a_quarter_of_an_hour_is_kept_and_yields_the_growth_of_journals() {
         let (mut history, start) = (History::default(), Instant::now());
         for second in 0..3600 {
-            history.look(start + Duration::from_secs(second), || Sample {
+            history.sample_if_due(start + Duration::from_secs(second), || Sample {
                 sync_p99_us: second,
                 append_p99_us: 2 * second,
                 written_bytes: [(1, 1000 * second), (2, 7_000_000 - second)].into(),

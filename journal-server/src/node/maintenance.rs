@@ -19,9 +19,9 @@ use crate::process::disk::{Disk, DiskHealth};
 use crate::process::health::Check;
 
 /// Interval at which nodes exchange health reports.
-const EXCHANGE: Duration = Duration::from_millis(500);
+const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while this node is starting, so that it notices soon when it is ready.
-const COMING_UP: Duration = Duration::from_millis(20);
+const EXCHANGE_INTERVAL_STARTING: Duration = Duration::from_millis(20);
 
 /// Exchanges health reports with the peers, adds up the disk space of the journals, decides readiness, and transfers
 /// leaderships away when the disk is slow or short of space. Runs until the node stops.
@@ -30,18 +30,18 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
     let mut changes = Changes::default();
     let mut gauges = Gauges::default();
     let mut readiness = Readiness::new(starting);
-    let mut gives_away = false;
+    let mut transfer_requested = false;
     let mut raising: Option<JoinHandle<()>> = None;
     loop {
         let (own, mut status) = (groups.shared().node(), groups.system().status());
-        changes.look(&status, &groups, |id| node.reachable(NodeId(id)));
+        changes.log_changes(&status, &groups, |id| node.reachable(NodeId(id)));
         status.nodes.remove(&own);
         for (id, member) in &status.nodes {
             let peer = groups.shared().peers.get(*id, &member.address);
             let (node, own_groups, id) = (node.clone(), groups.clone(), *id);
             groups.shared().tasks.spawn(async move {
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
-                if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE * 2).await {
+                if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE_INTERVAL * 2).await {
                     node.removal.on_report(&health);
                     // Perhaps only one node knows that this node lost acknowledged entries. So a peer's answer counts
                     // if the peer has applied as much of the catalogue as this node, even if other nodes have applied
@@ -62,19 +62,19 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         // Remember the disk monitor's request to transfer leaderships, because it is repeated only rarely, and at that
         // moment no other node may be fit to lead.
         let health = disk.health();
-        gives_away &= health >= DiskHealth::Slow;
-        if gives_away && node.peer_disks.lock().should_transfer(health) {
+        transfer_requested &= health >= DiskHealth::Slow;
+        if transfer_requested && node.peer_disks.lock().should_transfer(health) {
             tracing::warn!(trouble = %Trouble::DISK_SLOW, "the disk is slow: giving leadership away");
             groups.hand_over(|id| node.peer_disks.lock().is_better(id, health)).await;
-            gives_away = false;
+            transfer_requested = false;
         }
-        disk.set_peers_well(node.peer_disks.lock().can_spare_us());
+        disk.set_peers_well(node.peer_disks.lock().may_exit());
         disk.set_journal_bytes(groups.all().iter().map(|group| group.replica().log().disk_bytes()).sum());
         disk.keep_free_for(groups.checkpoint_sizes().into_values());
         node.removal.on_report(&node.answer(NodeId(groups.shared().node()), &groups));
-        gauges.show(&node, &groups);
+        gauges.update(&node, &groups);
         let now = Instant::now();
-        node.history.lock().look(now, || Sample::take(&node, &groups, now));
+        node.history.lock().sample_if_due(now, || Sample::take(&node, &groups, now));
         if raising.as_ref().is_none_or(JoinHandle::is_finished)
             && let Some(raise) = node.level_raise(&groups)
         {
@@ -87,11 +87,11 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
             }));
         }
         readiness.update(&node.health, readiness::troubles(node.is_removed(), &groups));
-        let pause = if readiness.is_coming_up() { COMING_UP } else { EXCHANGE };
+        let pause = if readiness.is_starting() { EXCHANGE_INTERVAL_STARTING } else { EXCHANGE_INTERVAL };
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            request = transfers.changed() => gives_away |= request.is_ok(),
+            request = transfers.changed() => transfer_requested |= request.is_ok(),
             // React at once, because clients are kept waiting until another node leads.
             _ = space_levels.changed() => {}
             () = node.handover.wanted.notified() => {}

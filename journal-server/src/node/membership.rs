@@ -21,9 +21,9 @@ use crate::raft::{CommandError, Replica, Role};
 use crate::state::{self, Catalogue, Command, GroupView, MemberStep, Outcome};
 
 /// Longest time between two runs of the reconciler while no change of members is under way.
-const LOOK: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while a change is under way, or after a run that failed.
-const LOOK_BUSY: Duration = Duration::from_millis(200);
+const INTERVAL_BUSY: Duration = Duration::from_millis(200);
 /// `system` is trimmed once it holds more than this number of catalogue versions. With more than `VERSIONS_MIN`
 /// versions, it is also trimmed once they use more than `VERSIONS_BYTES_MAX` of memory.
 const VERSIONS_MAX: usize = 256;
@@ -31,14 +31,14 @@ const VERSIONS_MIN: usize = 16;
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
 /// Longest time to wait for the catalogue's leader, or for one membership step; the next run tries again. It is bounded
 /// because the changes of all groups wait meanwhile.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
     let stop = groups.shared().stop.clone();
     let mut catalogue = groups.system().replica().watch_state();
     let mut system_leadership = groups.system().watch_leadership();
     loop {
-        let busy = match once(&groups).await {
+        let busy = match reconcile_once(&groups).await {
             Ok(busy) => busy,
             Err(error) => {
                 tracing::debug!("the members could not be looked after: {error:#}");
@@ -53,13 +53,13 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
             },
             () = next_change(&mut catalogue) => {}
             () = next_change(&mut system_leadership) => {}
-            () = tokio::time::sleep(if busy { LOOK_BUSY } else { LOOK }) => {}
+            () = tokio::time::sleep(if busy { INTERVAL_BUSY } else { INTERVAL }) => {}
         }
     }
 }
 
 /// Runs the reconciler once, over every group that this node leads. Returns true if there is more to do soon.
-async fn once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
+async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     // The groups are being closed, because the node stops.
     let Ok(system) = groups.get(JournalId::SYSTEM.0) else { return Ok(false) };
     report_lost_entries(groups).await;
@@ -71,17 +71,17 @@ async fn once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     };
     if system.status().role == Role::Stopped {
         // The replica of `system` has stopped, so this node no longer learns of membership changes.
-        give_away(groups, one).await;
+        transfer_leaderships(groups, one).await;
         return Ok(false);
     }
     if matches!(system.leadership(), Leadership::Leading { .. }) {
-        found(groups).await?;
-        forget(groups).await?;
+        record_initial_members(groups).await?;
+        trim_old_versions(groups).await?;
     }
-    let Some(tail) = tokio::time::timeout(ANSWER_MAX, catalogue_tail(groups)).await?? else { return Ok(true) };
-    let has_applied = tokio::time::timeout(ANSWER_MAX, groups.applied(tail)).await.is_ok();
+    let Some(tail) = tokio::time::timeout(ANSWER_TIMEOUT, catalogue_tail(groups)).await?? else { return Ok(true) };
+    let has_applied = tokio::time::timeout(ANSWER_TIMEOUT, groups.applied(tail)).await.is_ok();
     if !has_applied || groups.shared().peers.fenced().contains(groups.shared().node()) {
-        give_away(groups, one).await;
+        transfer_leaderships(groups, one).await;
         return Ok(false);
     }
     let catalogue = groups.with_catalogue(Catalogue::clone);
@@ -100,7 +100,7 @@ async fn once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
 }
 
 /// Records the members that the cluster was formed with. The first leader of `system` does this.
-async fn found(groups: &Groups) -> anyhow::Result<()> {
+async fn record_initial_members(groups: &Groups) -> anyhow::Result<()> {
     if groups.with_catalogue(|catalogue| catalogue.members.is_empty()) {
         let members = groups.system().status().nodes;
         groups.system().command(&Command::Found { members }).await?;
@@ -110,17 +110,22 @@ async fn found(groups: &Groups) -> anyhow::Result<()> {
 
 /// Trims `system` once it holds many versions of the catalogue. Every change writes the whole catalogue, so older
 /// versions are never read; but they stay in memory, and are written again with every segment.
-async fn forget(groups: &Groups) -> anyhow::Result<()> {
+async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
     let system = groups.system();
     let log = system.replica().log();
     let versions = log.versions();
     let bytes: usize = versions.iter().map(|version| version.bytes.len()).sum();
     let many = versions.len() > VERSIONS_MAX || (versions.len() > VERSIONS_MIN && bytes > VERSIONS_BYTES_MAX);
-    let mark = system.progress();
+    let progress = system.progress();
     // Trim only after the previous trim has taken effect, because its entries may not be purged yet.
-    if many && (mark.start <= 1 || log.first_position() >= mark.start) {
-        system.trim(mark.applied).await?;
-        tracing::info!(versions = versions.len(), bytes, before = mark.applied, "the catalogue's past is forgotten");
+    if many && (progress.start <= 1 || log.first_position() >= progress.start) {
+        system.trim(progress.applied).await?;
+        tracing::info!(
+            versions = versions.len(),
+            bytes,
+            before = progress.applied,
+            "the catalogue's past is forgotten"
+        );
     }
     Ok(())
 }
@@ -129,9 +134,10 @@ async fn forget(groups: &Groups) -> anyhow::Result<()> {
 /// fenced. The report is repeated because the catalogue may have had no leader to record it.
 async fn report_lost_entries(groups: &Groups) {
     let found: BTreeSet<u64> =
-        groups.all().iter().flat_map(|group| group.replica().acknowledged().found_out()).collect();
-    let untold = |node: &u64| groups.with_catalogue(|it| it.members.contains_key(node) && !it.fenced.contains(node));
-    for node in found.into_iter().filter(untold) {
+        groups.all().iter().flat_map(|group| group.replica().acknowledged().detected_losses()).collect();
+    let is_unreported =
+        |node: &u64| groups.with_catalogue(|it| it.members.contains_key(node) && !it.fenced.contains(node));
+    for node in found.into_iter().filter(is_unreported) {
         report(groups, Command::Fence { node }).await;
     }
 }
@@ -154,7 +160,7 @@ async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
 /// does not learn of them, or it is fenced and must be replaced itself. Only a group's leader can change its members.
 /// The successor is chosen at random: otherwise two nodes that both learn of no change could pass the leaderships to
 /// each other for ever.
-async fn give_away(groups: &Groups, led: &Group) {
+async fn transfer_leaderships(groups: &Groups, led: &Group) {
     let view = led.replica().view();
     let mut others = view.answering.clone();
     others.remove(&groups.shared().node());
@@ -186,7 +192,8 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
         // group removes nodes last. But a joint configuration that this group has entered is always finished, whatever
         // was requested since, because the other groups had removed the leaving nodes before this group entered it.
         let begins = view.configs.len() < 2;
-        if group.id() == JournalId::SYSTEM.0 && begins && leaves_out(&step, &view) && others_to_go(catalogue) {
+        if group.id() == JournalId::SYSTEM.0 && begins && removes_node(&step, &view) && other_groups_pending(catalogue)
+        {
             return Ok(true);
         }
         match &step {
@@ -216,7 +223,7 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
                 }
                 return Ok(true);
             }
-            step => tokio::time::timeout(ANSWER_MAX, take(replica, step)).await??,
+            step => tokio::time::timeout(ANSWER_TIMEOUT, take(replica, step)).await??,
         }
         tracing::info!(journal = group.name(), ?step, "membership step taken");
     }
@@ -241,7 +248,7 @@ fn successors(view: &GroupView, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
     view.configs.last().map(|now| now & voters).unwrap_or_default()
 }
 
-fn leaves_out(step: &MemberStep, view: &GroupView) -> bool {
+fn removes_node(step: &MemberStep, view: &GroupView) -> bool {
     match step {
         MemberStep::SetVoters(voters) => !view.configs.iter().flatten().all(|node| voters.contains(node)),
         MemberStep::RemoveLearner { .. } => true,
@@ -249,7 +256,7 @@ fn leaves_out(step: &MemberStep, view: &GroupView) -> bool {
     }
 }
 
-fn others_to_go(catalogue: &Catalogue) -> bool {
+fn other_groups_pending(catalogue: &Catalogue) -> bool {
     let change = catalogue.change.as_ref();
     change.is_some_and(|change| change.groups.iter().any(|group| *group != JournalId::SYSTEM.0))
 }
@@ -271,7 +278,7 @@ async fn report(groups: &Groups, command: Command) {
         anyhow::ensure!(reply.accepted, "{}", reply.why);
         Ok(())
     };
-    let in_time = async { tokio::time::timeout(ANSWER_MAX, answer).await? };
+    let in_time = async { tokio::time::timeout(ANSWER_TIMEOUT, answer).await? };
     if let Err(error) = in_time.await {
         tracing::debug!(?command, "a command did not reach the catalogue: {error:#}");
     }

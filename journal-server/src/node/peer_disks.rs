@@ -48,18 +48,18 @@ impl PeerDisks {
         self.reports.insert(node, report);
     }
 
-    fn lately(&self, node: u64) -> Option<&DiskReport> {
+    fn recent_report(&self, node: u64) -> Option<&DiskReport> {
         self.reports.get(&node).filter(|report| report.at.elapsed() < SILENCE)
     }
 
     /// The last report of a member that is not fenced. A fenced member counts as silent, however healthy its disk is,
     /// because no entry can be committed with its help.
     fn counted(&self, node: u64) -> Option<&DiskReport> {
-        self.lately(node).filter(|_| !self.fenced.contains(&node))
+        self.recent_report(node).filter(|_| !self.fenced.contains(&node))
     }
 
     pub fn is_reachable(&self, node: u64) -> bool {
-        self.lately(node).is_some()
+        self.recent_report(node).is_some()
     }
 
     /// The space level of a member, if it has reported recently and is not fenced.
@@ -74,7 +74,7 @@ impl PeerDisks {
     /// The newest feature level that this node (`own`) and all these members support. `None` if a member has not
     /// reported recently, because it may run any release.
     pub fn common_level(&self, own: u32, mut members: impl Iterator<Item = u64>) -> Option<u32> {
-        members.try_fold(own, |common, node| Some(common.min(self.lately(node)?.level)))
+        members.try_fold(own, |common, node| Some(common.min(self.recent_report(node)?.level)))
     }
 
     /// The other voters that must receive this checkpoint before the entries that it covers are trimmed. These are the
@@ -138,21 +138,21 @@ impl PeerDisks {
     }
 
     /// Whether the other voters for which `are` is true form a majority without this node.
-    fn suffice_who(&self, are: impl Fn(u64) -> bool) -> bool {
-        self.voters.iter().filter(|node| are(**node)).count() * 2 > self.voters.len() + 1
+    fn others_form_majority(&self, counts: impl Fn(u64) -> bool) -> bool {
+        self.voters.iter().filter(|node| counts(**node)).count() * 2 > self.voters.len() + 1
     }
 
     /// Whether this node, whose disk hangs, may exit, because enough other voters have usable disks. If shared storage
     /// hangs for all nodes, no node may exit: the cluster is merely slow then.
-    pub fn can_spare_us(&self) -> bool {
-        self.suffice_who(|node| self.may_lead(node))
+    pub fn may_exit(&self) -> bool {
+        self.others_form_majority(|node| self.may_lead(node))
     }
 
     /// Whether this node, whose disk is slow or worse, should transfer its leaderships to a node with a better disk.
     /// False while the other voters are no majority without this node, because then every entry must be written to this
     /// disk whichever node leads, and so must the vote for the next leader.
     pub fn should_transfer(&self, own: DiskHealth) -> bool {
-        self.suffice_who(|node| self.counted(node).is_some())
+        self.others_form_majority(|node| self.counted(node).is_some())
             && self.voters.iter().any(|node| self.is_better(*node, own))
     }
 }
@@ -201,15 +201,15 @@ mod tests {
 
     #[test]
     fn leadership_moves_only_to_a_node_that_can_lead() {
-        let well = Some((SpaceLevel::Ok, DiskHealth::Ok));
+        let fit = Some((SpaceLevel::Ok, DiskHealth::Ok));
         let slow = Some((SpaceLevel::Ok, DiskHealth::Slow));
         let table = [
-            (SpaceLevel::Ok, [well, well], false),
-            (SpaceLevel::Low, [well, well], true),
-            (SpaceLevel::Floor, [well, well], true),
+            (SpaceLevel::Ok, [fit, fit], false),
+            (SpaceLevel::Low, [fit, fit], true),
+            (SpaceLevel::Floor, [fit, fit], true),
             (SpaceLevel::Low, [slow, slow], false),
-            (SpaceLevel::Low, [well, None], false),
-            (SpaceLevel::Low, [well, Some((SpaceLevel::Low, DiskHealth::Ok))], false),
+            (SpaceLevel::Low, [fit, None], false),
+            (SpaceLevel::Low, [fit, Some((SpaceLevel::Low, DiskHealth::Ok))], false),
         ];
         for (own, report, takes_over) in table {
             assert_eq!(others(report).can_take_over(own, false), takes_over, "{own}, {report:?}");
@@ -220,14 +220,14 @@ mod tests {
     #[test]
     fn a_fenced_node_counts_as_silent() {
         const CHECKPOINT: u64 = 7;
-        let (well, low) = (Some((SpaceLevel::Ok, DiskHealth::Ok)), Some((SpaceLevel::Low, DiskHealth::Ok)));
-        let mut healthy = others([well, well]);
+        let (fit, low) = (Some((SpaceLevel::Ok, DiskHealth::Ok)), Some((SpaceLevel::Low, DiskHealth::Ok)));
+        let mut healthy = others([fit, fit]);
         healthy.reports.get_mut(&2).unwrap().checkpoints_held.push(CHECKPOINT);
-        let mut one_low = others([low, well]);
+        let mut one_low = others([low, fit]);
         let decide = |healthy: &PeerDisks, one_low: &PeerDisks| {
             let trims = healthy.lack_checkpoint(CHECKPOINT, SpaceLevel::Ok).is_empty();
             (
-                healthy.can_spare_us(),
+                healthy.may_exit(),
                 healthy.should_transfer(DiskHealth::Failed),
                 trims,
                 one_low.admit(SpaceLevel::Ok, false),
@@ -242,11 +242,11 @@ mod tests {
 
     #[test]
     fn a_level_is_common_only_if_every_member_reports_it() {
-        let well = Some((SpaceLevel::Ok, DiskHealth::Ok));
-        assert_eq!(others([well, well]).common_level(4, [2, 3].into_iter()), Some(2));
-        assert_eq!(others([well, well]).common_level(1, [2, 3].into_iter()), Some(1));
-        assert_eq!(others([None, well]).common_level(4, [2, 3].into_iter()), None);
-        assert_eq!(others([well, well]).common_level(4, [2, 3, 4].into_iter()), None, "one was never heard");
+        let fit = Some((SpaceLevel::Ok, DiskHealth::Ok));
+        assert_eq!(others([fit, fit]).common_level(4, [2, 3].into_iter()), Some(2));
+        assert_eq!(others([fit, fit]).common_level(1, [2, 3].into_iter()), Some(1));
+        assert_eq!(others([None, fit]).common_level(4, [2, 3].into_iter()), None);
+        assert_eq!(others([fit, fit]).common_level(4, [2, 3, 4].into_iter()), None, "one was never heard");
     }
 
     #[test]
@@ -309,23 +309,23 @@ mod tests {
     fn a_node_steps_down_only_if_a_majority_remains() {
         use DiskHealth::{Degraded, Failed, Slow};
         let disk = |disk| Some((SpaceLevel::Ok, disk));
-        let well = disk(DiskHealth::Ok);
+        let fit = disk(DiskHealth::Ok);
         // The disks of the others; whether this node exits if its disk hangs; whether it transfers its leaderships away
         // if its disk hangs; and whether it does so if its disk is slow.
         let table = [
-            ([well, well], true, true, true),
+            ([fit, fit], true, true, true),
             // Degraded disks keep working, but a slow node does not prefer them to its own.
             ([disk(Degraded), disk(Degraded)], true, true, false),
-            ([well, disk(Slow)], false, true, true),
+            ([fit, disk(Slow)], false, true, true),
             // The disks of the others are slow, too.
             ([disk(Slow), disk(Slow)], false, false, false),
             ([disk(Failed), None], false, false, false),
             // Two nodes are left, and each entry needs both.
-            ([well, None], false, false, false),
+            ([fit, None], false, false, false),
         ];
         for (report, leaves, hangs, slow) in table {
             let others = others(report);
-            let does = (others.can_spare_us(), others.should_transfer(Failed), others.should_transfer(Slow));
+            let does = (others.may_exit(), others.should_transfer(Failed), others.should_transfer(Slow));
             assert_eq!(does, (leaves, hangs, slow), "{report:?}");
         }
     }

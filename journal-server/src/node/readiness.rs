@@ -13,7 +13,7 @@ use crate::raft::Role;
 use crate::refusal::{self, Reason};
 
 /// A node that has not been ready for this long no longer counts as starting.
-const COMING_UP_MAX: Duration = Duration::from_secs(10);
+const STARTING_MAX: Duration = Duration::from_secs(10);
 /// Number of journals that are named for each trouble. A few are enough, because a cause that affects hundreds of
 /// journals is rarely in the journals themselves.
 const REASONS_MAX: usize = 3;
@@ -40,8 +40,8 @@ impl Readiness {
         self.checks.retain(|trouble, _| troubles.contains_key(trouble));
     }
 
-    pub fn is_coming_up(&self) -> bool {
-        self.unready_since.is_some_and(|since| since.elapsed() < COMING_UP_MAX)
+    pub fn is_starting(&self) -> bool {
+        self.unready_since.is_some_and(|since| since.elapsed() < STARTING_MAX)
     }
 }
 
@@ -103,7 +103,7 @@ fn trouble_of(group: &Group) -> Option<(Trouble, String)> {
             Some((Trouble::NO_LEADER, "its new leader, this node, is not ready yet".to_owned()))
         }
         _ if leads => None,
-        _ => group.replica().out_of_touch(status.term),
+        _ => group.replica().follower_trouble(status.term),
     }
 }
 
@@ -122,8 +122,8 @@ mod tests {
             (health.ready(), health.troubles())
         };
         let both = [(leader, "a"), (upgrade, "b"), (leader, "c"), (leader, "d"), (leader, "e"), (leader, "f")];
-        let told = ["no-leader: a; c; d; and 2 more".to_owned(), "upgrade-needed: b".to_owned()];
-        assert_eq!(report(&both), (false, told.to_vec()));
+        let expected = ["no-leader: a; c; d; and 2 more".to_owned(), "upgrade-needed: b".to_owned()];
+        assert_eq!(report(&both), (false, expected.to_vec()));
         assert_eq!(report(&[(upgrade, "b")]), (false, vec!["upgrade-needed: b".to_owned()]));
         assert_eq!(report(&[]), (true, vec![]));
     }

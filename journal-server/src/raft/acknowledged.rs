@@ -57,7 +57,7 @@ impl Acknowledged {
 
     /// All followers whose loss of entries this node has detected. Forgets followers that have left the cluster,
     /// because they may be added again.
-    pub fn found_out(&self) -> Vec<u64> {
+    pub fn detected_losses(&self) -> Vec<u64> {
         let mut inner = self.inner.lock();
         inner.retain(|node, _| !self.everywhere.has_left(*node));
         inner.iter().filter(|(_, follower)| follower.fenced).map(|(node, _)| *node).collect()
@@ -112,11 +112,14 @@ mod tests {
         let acknowledged = Acknowledged::new(everywhere);
         acknowledged.matched(2, 4, LogId::new(4, 10));
         assert!(acknowledged.has_lost(2, 4, None));
-        assert_eq!(acknowledged.found_out(), [2]);
+        assert_eq!(acknowledged.detected_losses(), [2]);
         publish.send_replace(catalogue(&[2]));
-        assert!(acknowledged.found_out().is_empty());
+        assert!(acknowledged.detected_losses().is_empty());
         publish.send_replace(catalogue(&[]));
-        assert!(!acknowledged.is_fenced(2) && acknowledged.found_out().is_empty(), "it is reported as fenced again");
+        assert!(
+            !acknowledged.is_fenced(2) && acknowledged.detected_losses().is_empty(),
+            "it is reported as fenced again"
+        );
     }
 
     #[test]

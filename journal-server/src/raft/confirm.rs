@@ -47,8 +47,8 @@ impl LeaderClaim<'_> {
                 (id, acknowledged, self.ask(id, address).await)
             })
             .collect();
-        let mut with_us = BTreeSet::from([self.node]);
-        while !is_majority(&status.configs, &with_us) {
+        let mut confirmed_by = BTreeSet::from([self.node]);
+        while !is_majority(&status.configs, &confirmed_by) {
             let Some((id, acknowledged, answer)) = answers.next().await else { return Err(refusal::no_quorum()) };
             let Some(peer::ConfirmReply { term, last }) = answer else { continue };
             if term > status.term {
@@ -56,7 +56,7 @@ impl LeaderClaim<'_> {
             }
             let last = last.map(|id| journal_log::LogId { term: id.term, position: id.position });
             if acknowledged <= last {
-                with_us.insert(id);
+                confirmed_by.insert(id);
             }
         }
         if own_term() == status.term { Ok(()) } else { Err(refusal::not_leader(None)) }
@@ -72,9 +72,9 @@ impl LeaderClaim<'_> {
     }
 }
 
-/// Whether `with_us` is a majority of every configuration that is in force.
-fn is_majority(configs: &[BTreeSet<u64>], with_us: &BTreeSet<u64>) -> bool {
-    configs.iter().all(|voters| 2 * voters.intersection(with_us).count() > voters.len())
+/// Whether `confirmed_by` is a majority of every configuration that is in force.
+fn is_majority(configs: &[BTreeSet<u64>], confirmed_by: &BTreeSet<u64>) -> bool {
+    configs.iter().all(|voters| 2 * voters.intersection(confirmed_by).count() > voters.len())
 }
 
 impl super::Replica {

@@ -23,7 +23,7 @@ pub struct FakePeer {
     counts: Arc<Counts>,
     promised: Arc<Mutex<Option<peer::ConfirmReply>>>,
     /// Each replication stream takes one permit before it reports the end of the follower's log.
-    pub showings: Arc<Semaphore>,
+    pub opening_permits: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ struct Counts {
 
 impl Default for FakePeer {
     fn default() -> Self {
-        FakePeer { counts: Arc::default(), promised: Arc::default(), showings: Arc::new(Semaphore::new(0)) }
+        FakePeer { counts: Arc::default(), promised: Arc::default(), opening_permits: Arc::new(Semaphore::new(0)) }
     }
 }
 
@@ -90,7 +90,7 @@ impl Dial for Plain {
     }
 }
 
-fn no<T>() -> Result<Response<T>, Status> {
+fn unimplemented_call<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("not implemented by this test peer"))
 }
 
@@ -134,9 +134,9 @@ impl peer_server::Peer for FakePeer {
                 counts.append_requests.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let (showings, promised) = (self.showings.clone(), self.promised.clone());
+        let (opening_permits, promised) = (self.opening_permits.clone(), self.promised.clone());
         let first = stream::once(async move {
-            showings.acquire().await.expect("it is never closed").forget();
+            opening_permits.acquire().await.expect("it is never closed").forget();
             let peer::ConfirmReply { term, last } = promised.lock().unwrap_or_default();
             let opened = append_entries_reply::Outcome::Opened(peer::Opened { last });
             Ok(peer::AppendEntriesReply { term, outcome: Some(opened) })
@@ -145,18 +145,18 @@ impl peer_server::Peer for FakePeer {
     }
 
     async fn snapshot(&self, _: Request<peer::SnapshotRequest>) -> Result<Response<peer::SnapshotReply>, Status> {
-        no()
+        unimplemented_call()
     }
     async fn fetch(&self, _: Request<peer::FetchRequest>) -> Result<Response<peer::FetchReply>, Status> {
-        no()
+        unimplemented_call()
     }
     async fn propose(&self, _: Request<peer::ProposeRequest>) -> Result<Response<peer::ProposeReply>, Status> {
-        no()
+        unimplemented_call()
     }
     async fn probe(&self, _: Request<peer::ProbeRequest>) -> Result<Response<peer::ProbeReply>, Status> {
-        no()
+        unimplemented_call()
     }
     async fn offer(&self, _: Request<peer::OfferRequest>) -> Result<Response<peer::OfferReply>, Status> {
-        no()
+        unimplemented_call()
     }
 }

@@ -85,11 +85,11 @@ mod tests {
             let fenced = nodes.iter().copied().collect();
             Arc::new(GroupState::Catalogue(Catalogue { fenced, ..Catalogue::default() }))
         };
-        let (says, copy) = watch::channel(catalogue(&[2]));
+        let (publish, copy) = watch::channel(catalogue(&[2]));
         fenced.follow(copy);
         assert!(fenced.contains(2) && !fenced.contains(1));
         fenced.on_report();
-        says.send_replace(catalogue(&[]));
+        publish.send_replace(catalogue(&[]));
         assert!(fenced.contains(1) && !fenced.contains(2), "the one was let go, the other has lost something");
     }
 }

@@ -21,7 +21,7 @@ use crate::state;
 
 /// Limits the requests of one stream whose replies are pending. A correct peer has a few in flight. A peer that does
 /// not read its replies gets backpressure, because its requests are not read either.
-const UNDER_WAY_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Admission: decides whether a request with these entries may be accepted. The error says why not.
 pub trait ReplicationAdmission: Send + Sync + 'static {
@@ -49,7 +49,7 @@ impl Replica {
 
         // An error that ends the input early is sent as the last reply.
         let (early_end, ended) = tokio::sync::oneshot::channel();
-        let (terms, replied_terms) = tokio::sync::mpsc::channel(UNDER_WAY_MAX);
+        let (terms, replied_terms) = tokio::sync::mpsc::channel(IN_FLIGHT_MAX);
         let (group, contact) = (self.group, self.contact.clone());
         let input = stream::unfold((requests, Some(early_end)), move |(mut requests, mut early_end)| {
             let (admission, terms, contact) = (admission.clone(), terms.clone(), contact.clone());
@@ -155,8 +155,8 @@ impl Replica {
     /// Refuses a snapshot that no correct leader sends. openraft asserts that no such snapshot arrives. Also, the state
     /// machine makes an accepted snapshot durable, so a bad one would be loaded again at every start.
     fn check_snapshot(&self, vote: &types::Vote, at: journal_log::LogId, state: &[u8]) -> Result<(), Malformed> {
-        let mark = self.progress.get();
-        if at.term > types::segment_vote(vote).term || (at.term > mark.tail_term && at.position < mark.tail) {
+        let progress = self.progress.get();
+        if at.term > types::segment_vote(vote).term || (at.term > progress.tail_term && at.position < progress.tail) {
             return Err(malformed(format!("a snapshot at {at}, which its leader cannot have")));
         }
         let (state, membership_at, membership) =
@@ -343,7 +343,7 @@ mod tests {
         let disk = FaultDisk::new(7);
         let (replica, writer) = follower(&disk).await;
         let trim = entry(1, 4, Kind::Control, state::encode_command(&Command::Trim { before: 3 }));
-        let said = peer::AppendEntries {
+        let request = peer::AppendEntries {
             group_id: 1,
             vote: vote(1, 2),
             prev: None,
@@ -351,17 +351,17 @@ mod tests {
             entries: vec![founding(), blank(1, 1), blank(1, 2), blank(1, 3), trim],
             writers: Vec::new(),
         };
-        replica.heartbeat(said.clone()).await.unwrap();
-        replica.progress.watch().wait_for(|mark| mark.start == 3).await.unwrap();
+        replica.heartbeat(request.clone()).await.unwrap();
+        replica.progress.watch().wait_for(|progress| progress.start == 3).await.unwrap();
         replica.shutdown().await;
         replica.log().close();
         writer.join().unwrap();
 
         let (replica, _) = follower(&disk).await;
-        let again = peer::AppendEntries { prev: said.committed, entries: Vec::new(), ..said };
+        let again = peer::AppendEntries { prev: request.committed, entries: Vec::new(), ..request };
         replica.heartbeat(again).await.unwrap();
-        let mark = replica.progress.get();
-        assert_eq!((mark.start, mark.tail, mark.applied), (3, 5, 5));
+        let progress = replica.progress.get();
+        assert_eq!((progress.start, progress.tail, progress.applied), (3, 5, 5));
         replica.shutdown().await;
         replica.log().close();
     }
@@ -382,7 +382,7 @@ mod tests {
             writers: Vec::new(),
         };
         replica.heartbeat(request).await.unwrap();
-        replica.progress.watch().wait_for(|mark| mark.start == ENTRIES / 2).await.unwrap();
+        replica.progress.watch().wait_for(|progress| progress.start == ENTRIES / 2).await.unwrap();
         let versions = replica.log().versions().len();
         assert!(versions < 10, "every new segment begins with {versions} versions");
         replica.shutdown().await;
@@ -415,8 +415,8 @@ mod tests {
         };
         let reply = replica.heartbeat(first).await.unwrap();
         assert!(matches!(reply.outcome, Some(Outcome::Matched(_))), "{reply:?}");
-        let mark = replica.progress.get();
-        assert_eq!((mark.start, mark.tail), (5000, 5001));
+        let progress = replica.progress.get();
+        assert_eq!((progress.start, progress.tail), (5000, 5001));
         assert_eq!(replica.status().configs, [BTreeSet::from([1, 2, 3])]);
         replica.shutdown().await;
         replica.log().close();

@@ -356,7 +356,7 @@ mod tests {
         let mut store = LogStore::new(log, progress, Offload::Inline);
         store.save_committed(Some(types::log_id(SegmentId::new(3, 7)))).await.unwrap();
         assert!(reader.has_changed().unwrap());
-        let mark = *reader.borrow();
-        assert_eq!((mark.tail, mark.tail_term, mark.applied), (8, 3, 0));
+        let progress = *reader.borrow();
+        assert_eq!((progress.tail, progress.tail_term, progress.applied), (8, 3, 0));
     }
 }

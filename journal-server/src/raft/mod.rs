@@ -245,7 +245,7 @@ impl Replica {
         // Read the tail again, because a follower may have reported a higher one meanwhile, and tails must never go
         // back.
         match self.progress.get() {
-            mark if mark.tail_term == status.term => Ok(mark.tail),
+            progress if progress.tail_term == status.term => Ok(progress.tail),
             _ => Err(refusal::not_leader(None)),
         }
     }
@@ -276,7 +276,7 @@ impl Replica {
     }
 
     /// Why a follower in `term` is out of date, if it is: its leader is silent, or far ahead.
-    pub fn out_of_touch(&self, term: u64) -> Option<(Trouble, String)> {
+    pub fn follower_trouble(&self, term: u64) -> Option<(Trouble, String)> {
         self.contact.trouble(term, self.progress.get().tail, Instant::now())
     }
 
@@ -322,7 +322,7 @@ impl Replica {
     pub fn view(&self) -> GroupView {
         let status = self.status();
         let tail = self.progress.get().tail;
-        let caught_up = status.matched.iter().filter(|(_, matched)| lacks_little(&self.log, **matched + 1, tail));
+        let caught_up = status.matched.iter().filter(|(_, matched)| is_lag_small(&self.log, **matched + 1, tail));
         let caught_up = caught_up.map(|(id, _)| *id);
         // A node that held the whole log before it died may never vote again, so a node counts as caught up only if it
         // also answers.
@@ -335,8 +335,9 @@ impl Replica {
     fn answering(&self) -> BTreeSet<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let lately = metrics.heartbeat.iter().flatten().filter_map(|(node, at)| Some((*node, at.as_ref()?.elapsed())));
-        lately.filter(|(_, ago)| *ago < 2 * self.election_timeout).map(|(node, _)| node).collect()
+        let answer_ages =
+            metrics.heartbeat.iter().flatten().filter_map(|(node, at)| Some((*node, at.as_ref()?.elapsed())));
+        answer_ages.filter(|(_, ago)| *ago < 2 * self.election_timeout).map(|(node, _)| node).collect()
     }
 
     pub async fn add_learner(&self, node: u64, member: Member) -> Result<(), CommandError> {
@@ -398,7 +399,7 @@ const CAUGHT_UP_LAG: u64 = 4096;
 const CAUGHT_UP_BYTES: usize = 8 << 20;
 
 /// Whether `[from, tail)` is within these limits. False if some of the entries are no longer in the leader's memory.
-fn lacks_little(log: &Log, from: u64, tail: u64) -> bool {
+fn is_lag_small(log: &Log, from: u64, tail: u64) -> bool {
     let lag = tail.saturating_sub(from);
     let cached = || log.read_cached(from, tail, CAUGHT_UP_BYTES).map_or(0, |entries| entries.len() as u64);
     lag == 0 || (lag <= CAUGHT_UP_LAG && cached() == lag)
@@ -517,9 +518,9 @@ mod tests {
         let Ok(Opened::Ready { log, .. }) = opened else { panic!("an empty disk is not damaged") };
         let entry = |at| LogEntry::new(LogId::new(1, at), Kind::Entry, vec![7; CAUGHT_UP_BYTES / 9]);
         log.append((0..10).map(entry).collect(), Box::new(|_| ()));
-        let little = |from| lacks_little(&log, from, 10);
+        let little = |from| is_lag_small(&log, from, 10);
         assert_eq!([11, 10, 9, 2, 1].map(little), [true, true, true, true, false]);
-        assert!(!lacks_little(&log, 0, CAUGHT_UP_LAG + 1));
+        assert!(!is_lag_small(&log, 0, CAUGHT_UP_LAG + 1));
     }
 
     #[test]

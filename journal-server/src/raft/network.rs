@@ -70,7 +70,7 @@ pub struct Network {
     pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<Acknowledged>,
     /// Receives every follower that is found to have lost entries, to be recorded in the catalogue. The channel is
-    /// bounded and may drop reports, because the membership reconciler also reports [`Acknowledged::found_out`]
+    /// bounded and may drop reports, because the membership reconciler also reports [`Acknowledged::detected_losses`]
     /// repeatedly until the catalogue lists those nodes.
     pub lost: mpsc::Sender<u64>,
 }
@@ -279,7 +279,7 @@ impl Link {
         // without a pause.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         self.refuse_fenced()?;
-        let window = Arc::new(Window { free: Semaphore::new(0), under_way: AtomicUsize::new(0) });
+        let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
         let requests = {
             let feed = Feed { first: Some(first), input: input.fuse(), window: window.clone() };
             let group = self.group;
@@ -306,14 +306,14 @@ impl Link {
             Ok(opened) => opened.map_err(|status: tonic::Status| broken(&status))?,
             Err(_) => return Err(unreachable("the replication stream cannot be opened in time")),
         };
-        self.take_opening(first_reply)?;
+        self.check_opening(first_reply)?;
         window.free.add_permits(PIPELINE);
         let state = (self, replies, window, Some(given_up));
         let results = stream::unfold(state, |(link, mut replies, window, given_up)| async move {
             // `None` after a result that ended the stream.
             let given_up = given_up?;
             let result = loop {
-                let waits = window.under_way.load(Ordering::Relaxed) > 0;
+                let waits = window.in_flight.load(Ordering::Relaxed) > 0;
                 match tokio::time::timeout(IDLE_TIMEOUT, replies.message()).await {
                     Ok(Ok(Some(reply))) => break link.reply_in(reply),
                     Ok(Ok(None)) => return None,
@@ -322,7 +322,7 @@ impl Link {
                     Err(_) => break Err(unreachable("no reply to entries under way")),
                 }
             };
-            window.under_way.fetch_sub(1, Ordering::Relaxed);
+            window.in_flight.fetch_sub(1, Ordering::Relaxed);
             let given_up = if matches!(result, Ok(Ok(_))) {
                 window.free.add_permits(1);
                 Some(given_up)
@@ -338,7 +338,7 @@ impl Link {
     }
 
     /// Handles the first message of a stream, which reports the end of the follower's log.
-    fn take_opening(&self, reply: Option<peer::AppendEntriesReply>) -> Rpc<()> {
+    fn check_opening(&self, reply: Option<peer::AppendEntriesReply>) -> Rpc<()> {
         let its_term = reply.as_ref().map_or(0, |reply| reply.term);
         let Some(append_entries_reply::Outcome::Opened(opened)) = reply.and_then(|reply| reply.outcome) else {
             return Err(unreachable("the stream does not begin with what the follower holds"));
@@ -419,7 +419,7 @@ impl Link {
 /// Flow control of one stream: how many requests may still be sent, and how many wait for a reply.
 struct Window {
     free: Semaphore,
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
 }
 
 /// The requests of one stream, sent as its window allows.
@@ -439,7 +439,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
                 self.superseded(request).await
             }
         };
-        self.window.under_way.fetch_add(1, Ordering::Relaxed);
+        self.window.in_flight.fetch_add(1, Ordering::Relaxed);
         Some(request)
     }
 
@@ -498,7 +498,7 @@ mod tests {
     #[test]
     fn requests_in_flight_are_bounded() {
         use futures::FutureExt;
-        let window = Arc::new(Window { free: Semaphore::new(PIPELINE), under_way: AtomicUsize::new(0) });
+        let window = Arc::new(Window { free: Semaphore::new(PIPELINE), in_flight: AtomicUsize::new(0) });
         let input = stream::iter((2..).map(request));
         let mut feed = Feed { first: Some(request(1)), input: input.fuse(), window: window.clone() };
         let mut taken = || feed.next().now_or_never().flatten().map(|request| request.entries[0].log_id.index());
@@ -537,12 +537,12 @@ mod tests {
         let follower = FakePeer::default();
         let mut link = link_to(&follower, 1).await;
         let becomes = async |count: fn(&FakePeer) -> usize, wanted| {
-            let so = async {
+            let condition = async {
                 while count(&follower) < wanted {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            tokio::time::timeout(Duration::from_secs(10), so).await.expect("it comes to this");
+            tokio::time::timeout(Duration::from_secs(10), condition).await.expect("it comes to this");
             tokio::time::sleep(Duration::from_millis(100)).await;
             assert_eq!(count(&follower), wanted, "more came");
         };
@@ -552,7 +552,7 @@ mod tests {
         });
         becomes(FakePeer::replication_streams, 1).await;
         assert_eq!(follower.append_requests(), 0, "requests of an isolated leader delay the election");
-        follower.showings.add_permits(1);
+        follower.opening_permits.add_permits(1);
         becomes(FakePeer::append_requests, PIPELINE).await;
     }
 
@@ -569,15 +569,15 @@ mod tests {
             })
         };
         let ends = async |what: &str| {
-            let so = async {
+            let condition = async {
                 while Arc::strong_count(&asked) > 1 {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            tokio::time::timeout(Duration::from_secs(5), so).await.expect(what);
+            tokio::time::timeout(Duration::from_secs(5), condition).await.expect(what);
         };
 
-        follower.showings.add_permits(2);
+        follower.opening_permits.add_permits(2);
         // The follower knows of a later term.
         follower.promise(peer::ConfirmReply { term: 2, last: None });
         assert!(link.replicate(requests()).await.is_err());
@@ -598,7 +598,7 @@ mod tests {
     async fn a_stream_that_fails_reads_no_more_entries() {
         let follower = FakePeer::default();
         let mut link = link_to(&follower, 1).await;
-        follower.showings.add_permits(1);
+        follower.opening_permits.add_permits(1);
         let read = Arc::new(AtomicUsize::new(0));
         let requests = {
             let read = read.clone();
@@ -623,7 +623,7 @@ mod tests {
     async fn a_stream_without_answers_is_closed() {
         let follower = FakePeer::default();
         let mut link = link_to(&follower, 1).await;
-        follower.showings.add_permits(1);
+        follower.opening_permits.add_permits(1);
         let mut results = link.replicate(stream::iter((1..).map(request))).await.unwrap();
         while follower.append_requests() == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -643,7 +643,7 @@ mod tests {
         let shown = peer::LogId { term: 4, position: 89 };
         for (term, lost) in [(6, false), (5, true)] {
             follower.promise(peer::ConfirmReply { term, last: Some(shown) });
-            follower.showings.add_permits(1);
+            follower.opening_permits.add_permits(1);
             let opened = link.replicate(stream::iter((1..).map(request))).await.map(drop);
             assert!(opened.is_err(), "in term {term}");
             assert_eq!(acknowledged.is_fenced(2), lost, "in term {term}");

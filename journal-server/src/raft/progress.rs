@@ -36,10 +36,10 @@ impl ProgressTracker {
     }
 
     pub fn committed(&self, last: LogId) {
-        self.0.send_if_modified(|mark| {
-            let moved = last.position >= mark.tail;
+        self.0.send_if_modified(|progress| {
+            let moved = last.position >= progress.tail;
             if moved {
-                (mark.tail, mark.tail_term) = (last.position + 1, last.term);
+                (progress.tail, progress.tail_term) = (last.position + 1, last.term);
             }
             moved
         });
@@ -47,10 +47,10 @@ impl ProgressTracker {
 
     /// Applied entries alone do not wake readers, because readers follow the commit.
     pub fn applied(&self, last: LogId, start: u64) {
-        self.0.send_if_modified(|mark| {
-            mark.applied = mark.applied.max(last.position + 1);
-            let trimmed = start > mark.start;
-            mark.start = mark.start.max(start);
+        self.0.send_if_modified(|progress| {
+            progress.applied = progress.applied.max(last.position + 1);
+            let trimmed = start > progress.start;
+            progress.start = progress.start.max(start);
             trimmed
         });
     }

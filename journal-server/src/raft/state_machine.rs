@@ -207,7 +207,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let mut current = self.current.lock();
         // A snapshot that a newer one has superseded is not sent to followers, because it may lack its chain.
         if let Some((newest, snapshot)) = current.clone().filter(|(newest, _)| *newest > at) {
-            return whole(newest, snapshot);
+            return with_meta(newest, snapshot);
         }
         if !self.is_overtaken() {
             *current = Some((at, snapshot.clone()));
@@ -216,7 +216,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-fn whole(at: journal_log::LogId, snapshot: SnapshotData) -> io::Result<OurSnapshot> {
+fn with_meta(at: journal_log::LogId, snapshot: SnapshotData) -> io::Result<OurSnapshot> {
     let (_, membership) = decode(&snapshot.version)?;
     let meta = SnapshotMeta { last_log_id: Some(types::log_id(at)), last_membership: membership };
     Ok(Snapshot { meta, snapshot })
@@ -327,7 +327,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(&mut self) -> io::Result<Option<OurSnapshot>> {
         let current = self.current.lock().clone();
         if let Some((at, snapshot)) = current {
-            return whole(at, snapshot).map(Some);
+            return with_meta(at, snapshot).map(Some);
         }
         let Some(cut) = self.log.purged() else { return Ok(None) };
         match self.snapshot_at(cut) {

@@ -106,11 +106,11 @@ impl Catalogue {
     /// The voter set of a journal created now. A node that is being promoted is left out, because it may not be
     /// reachable yet: in the new group, too, it gets its vote once it answers and holds the whole log.
     pub fn founders(&self) -> BTreeMap<u64, Member> {
-        let coming = match self.change.as_ref().map(|change| &change.what) {
+        let promoted = match self.change.as_ref().map(|change| &change.what) {
             Some(MemberChange::Promote { node }) => Some(*node),
             _ => None,
         };
-        let founders = self.voters().filter(|(node, _)| Some(*node) != coming);
+        let founders = self.voters().filter(|(node, _)| Some(*node) != promoted);
         founders.map(|(node, member)| (node, member.clone())).collect()
     }
 

@@ -128,7 +128,7 @@ pub fn describe_all(answers: &[PeerAnswer], hole: &Hole) -> String {
              replaced, with `journal members replace`)"
         );
     }
-    if is_something_else_everywhere(answers, hole) {
+    if conflicts_everywhere(answers, hole) {
         return format!(
             "{hole} (every other member has other entries there, so it cannot be filled: if the next election does not \
              let this node give it up, it must be replaced, with `journal members replace`)"
@@ -146,7 +146,7 @@ fn is_trimmed_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
 
 /// Whether all other members have answered, and hold other entries at all these positions. Waiting does not help then,
 /// because entries that only this node held cannot reach another node while this node does not run.
-fn is_something_else_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
+fn conflicts_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
     let holds_all = |state: &Answer| {
         state.first <= hole.first
             && state.last.is_some_and(|last| last.position >= hole.last)

@@ -43,7 +43,7 @@ impl HoleFiller {
     }
 
     /// Sets the replica that is stopped if a hole cannot be filled in time.
-    pub fn guard(&self, replica: Arc<Replica>) {
+    pub fn set_replica(&self, replica: Arc<Replica>) {
         // Cannot fail, because the group calls this only once.
         let _ = self.replica.set(replica);
     }
@@ -55,9 +55,9 @@ impl HoleFiller {
 
     pub fn run(self: Arc<Self>, stop: CancellationToken) -> impl Future<Output = ()> + Send {
         // Register the log before the task is first polled, so that peers can ask for entries at once.
-        let entered = self.shared.repairs.enter(self.group, Holder::Running(self.log.clone()));
+        let registration = self.shared.repairs.register(self.group, Holder::Running(self.log.clone()));
         async move {
-            let _: &Registration = &entered;
+            let _: &Registration = &registration;
             stop.run_until_cancelled(self.keep_filling()).await;
         }
     }
@@ -93,7 +93,7 @@ impl HoleFiller {
                 match tokio::time::timeout_at(deadline, self.round()).await {
                     Ok(waits) => why = waits,
                     // A peer took longer to answer than readers may wait.
-                    Err(_) if why.is_empty() => why = self.names(),
+                    Err(_) if why.is_empty() => why = self.describe_unanswered(),
                     Err(_) => {}
                 }
             }
@@ -152,7 +152,7 @@ impl HoleFiller {
         waits.join("; ")
     }
 
-    fn names(&self) -> String {
+    fn describe_unanswered(&self) -> String {
         let holes: Vec<String> =
             self.log.holes().iter().map(|hole| format!("{hole} (no member has answered)")).collect();
         holes.join("; ")

@@ -31,13 +31,13 @@ pub async fn before_start(
     on_wait: &OnWait,
 ) -> anyhow::Result<Opened> {
     let log = LogUnderRepair::new(damaged);
-    let _entered = shared.repairs.enter(group, Holder::Waiting(log.clone()));
+    let _registration = shared.repairs.register(group, Holder::Waiting(log.clone()));
     let (mut pause, mut voters) = (PAUSE_MIN, Voters::default());
     loop {
         let repaired = give_up.run_until_cancelled(round(shared, group, &log, &mut voters)).await;
         let Some(repaired) = repaired else { anyhow::bail!("the node stops, or the journal is gone") };
         match repaired? {
-            Round::Whole => break,
+            Round::Repaired => break,
             Round::Waits(why) => {
                 tracing::warn!(trouble = %Trouble::DAMAGED, journal = log.name, "waiting to be repaired: {why}");
                 on_wait(format!("damaged, and waiting for peers: {why}"));
@@ -55,7 +55,7 @@ pub async fn before_start(
 }
 
 enum Round {
-    Whole,
+    Repaired,
     /// The repair must wait, for this reason.
     Waits(String),
 }
@@ -66,7 +66,7 @@ type Voters = Option<(u64, Vec<BTreeSet<u64>>)>;
 
 /// Asks all members once for all missing entries.
 async fn round(shared: &Arc<Shared>, group: u64, log: &Arc<LogUnderRepair>, voters: &mut Voters) -> io::Result<Round> {
-    let state = look(shared, log, |damaged| (damaged.holes().to_vec(), damaged.is_state_lost()));
+    let state = inspect(shared, log, |damaged| (damaged.holes().to_vec(), damaged.is_state_lost()));
     let (holes, state_lost) = state.await?;
     if state_lost {
         let why = "the replicated state at the trim cut is lost, which entries cannot make again: this node must be \
@@ -86,13 +86,13 @@ async fn round(shared: &Arc<Shared>, group: u64, log: &Arc<LogUnderRepair>, vote
             };
             answers.push(ask::ask(shared, group, source, &hole, offer).await);
             let same = hole.clone();
-            filled = !look(shared, log, move |damaged| is_open(damaged, &same)).await?;
+            filled = !inspect(shared, log, move |damaged| is_open(damaged, &same)).await?;
             if filled {
                 break;
             }
         }
         ask::move_silent_last(&mut sources, &answers);
-        if let Some(error) = look(shared, log, Damaged::failed).await? {
+        if let Some(error) = inspect(shared, log, Damaged::failed).await? {
             return Err(error);
         }
         if !filled {
@@ -100,9 +100,9 @@ async fn round(shared: &Arc<Shared>, group: u64, log: &Arc<LogUnderRepair>, vote
             lowest.get_or_insert((hole, answers));
         }
     }
-    let Some((hole, answers)) = lowest else { return Ok(Round::Whole) };
+    let Some((hole, answers)) = lowest else { return Ok(Round::Repaired) };
     if cut(shared, log, hole, &answers, voters).await? {
-        return Ok(Round::Whole);
+        return Ok(Round::Repaired);
     }
     Ok(Round::Waits(waits.join("; ")))
 }
@@ -129,7 +129,7 @@ async fn cut(
     answers: &[PeerAnswer],
     voters: &mut Voters,
 ) -> io::Result<bool> {
-    let vote = look(shared, log, Damaged::vote).await?;
+    let vote = inspect(shared, log, Damaged::vote).await?;
     let mut facts = HoleFacts::new(&hole, vote, Vec::new());
     if !facts.is_ruled_out_by_any(answers) {
         return Ok(false);
@@ -181,13 +181,13 @@ async fn cut(
 
 /// Reads the state of the damaged log. This runs as offloaded work, because another thread may hold the lock while it
 /// reads entries for a peer.
-async fn look<T: Send + 'static>(
+async fn inspect<T: Send + 'static>(
     shared: &Arc<Shared>,
     log: &Arc<LogUnderRepair>,
-    look: impl FnOnce(&Damaged) -> T + Send + 'static,
+    inspect: impl FnOnce(&Damaged) -> T + Send + 'static,
 ) -> io::Result<T> {
     let log = log.clone();
-    shared.offload().run(move || Ok(log.with(|damaged| look(damaged)))).await
+    shared.offload().run(move || Ok(log.with(|damaged| inspect(damaged)))).await
 }
 
 fn is_open(damaged: &Damaged, hole: &Hole) -> bool {
