@@ -1,5 +1,5 @@
-//! The gRPC append stream, with backpressure: a stream without a task of its own reads requests and writes replies.
-//! While the client does not read its replies, its requests are not read either.
+//! The gRPC append stream, with backpressure. The stream has no task of its own: it reads requests only while the
+//! transport polls it for replies. So while the client does not read its replies, its requests are not read either.
 
 use std::sync::Arc;
 
@@ -111,8 +111,8 @@ impl Session {
                 // Yield before waiting, because the transport polls for the next reply before it sends the previous
                 // one, and then stops polling until flow control lets it send. A stream that is not polled must not be
                 // queued for budget, because it would hold the budget that it is granted. It must not be halfway
-                // through proposing a message to Raft either, because the message holds its budget, and the leadership,
-                // until all its entries are decided.
+                // through proposing a message to Raft either, because the message holds its budget, and delays any
+                // leadership transfer, until all its entries are decided.
                 tokio::task::yield_now().await;
                 continue;
             }

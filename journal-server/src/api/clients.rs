@@ -42,8 +42,8 @@ pub const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// the heartbeat interval, and long enough that yielding has no measurable cost.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// The lock that a client's task must acquire to run. It holds the time that client tasks have run since the last
-/// yield.
+/// The lock that a client's task must acquire to run. Its value is the time for which client tasks have run since the
+/// last yield.
 type NodeTurn = Arc<tokio::sync::Mutex<Duration>>;
 
 /// All clients of a node.
@@ -67,7 +67,7 @@ pub struct Client {
     node_turn: NodeTurn,
 }
 
-/// Bytes that were taken from the budget, until this is dropped.
+/// Bytes taken from the memory budgets of a client and of the node. Dropping the charge returns them.
 #[derive(Debug)]
 pub struct Charge {
     client: OwnedSemaphorePermit,
@@ -159,9 +159,10 @@ impl Client {
     /// Once `is_exempt` returns true, the task runs like any other.
     ///
     /// The runtime has one queue of tasks, so a heartbeat would wait for thousands of calls that became ready before
-    /// it. Here each poll needs two locks. They are free, except while a task holds them to yield at the end of a time
-    /// slice. All tasks that are ready then move from the runtime's queue to the wait queues of the locks, and return
-    /// one at a time. The node's lock has at most one waiter of each client, so clients take turns (round robin).
+    /// it. To prevent that, each poll of a client's task needs two locks, the client's and the node's. They are free,
+    /// except while a task holds them to yield at the end of a time slice. All tasks that are ready then move from the
+    /// runtime's queue to the wait queues of the locks, and return one at a time. The node's lock has at most one
+    /// waiter of each client, so clients take turns (round robin).
     pub async fn run<T>(self: Arc<Self>, task: impl Future<Output = T>, is_exempt: impl Fn() -> bool) -> T {
         let mut task = std::pin::pin!(task);
         while !is_exempt() {

@@ -29,7 +29,7 @@ pub struct ClusterService {
 impl cluster_server::Cluster for ClusterService {
     async fn status(&self, request: Request<wire::StatusRequest>) -> Result<Response<wire::StatusReply>, Status> {
         let mut status = self.node.status();
-        // A node that waits for its cluster answers too.
+        // A node that has no cluster yet answers with its own status only.
         let Ok(context) = self.context.open_to_nodes() else { return Ok(Response::new(status)) };
         let groups = &context.groups;
         // Read the positions before the catalogue, so that the catalogue is at least as new as its reported position.
@@ -170,7 +170,8 @@ impl ClusterService {
         let old = context
             .groups
             .with_catalogue(|catalogue| healthy_replaced_node(catalogue, node, |it| self.answers(context, it)));
-        // The old node is no longer in the catalogue, but still in its Raft group, which removes members last.
+        // The old node is no longer listed in the catalogue. It is still a member of the group `system`, because that
+        // group removes members last.
         let members = context.groups.system().status().nodes;
         let Some(Member { name, address }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
         let back = format!("`journal members replace {} {address}`", NodeId(node));
@@ -178,7 +179,7 @@ impl ClusterService {
         Err(Refusal::new(Reason::Invalid, why))
     }
 
-    /// Refuses a removal after which no majority of the voters would answer, because it could not finish.
+    /// Refuses a removal after which no majority of the voters would answer, because such a removal could not finish.
     fn check_quorum_without(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let catalogue = context.groups.with_catalogue(Catalogue::clone);
         if catalogue.members.get(&node).is_none_or(|record| !record.voter) {

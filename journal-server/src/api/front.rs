@@ -35,8 +35,8 @@ use crate::process::fatal::{self, FatalError};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A connection that sends nothing for this long after it was opened is closed, because segments need its file
-/// descriptor.
+/// A connection that sends nothing for this long after it was opened is closed, because idle connections must not use
+/// up the file descriptors that the logs need.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size in bytes of the buffer that receives the first bytes of a connection. Larger reads bypass it.
 const FIRST_BYTES_BUFFER: usize = 24;
@@ -208,8 +208,8 @@ async fn handshake(tls: Arc<Reloading<rustls::ServerConfig>>, io: BoxedIo) -> Re
 #[derive(Clone)]
 struct Executor {
     client: Arc<Client>,
-    /// Another node has called on this connection, so its tasks must not wait for clients. The caller's name is not
-    /// enough to know that, because without TLS any caller may be a node.
+    /// Set once another node has made a call on this connection. From then on the connection's tasks do not wait for
+    /// the turns of clients. The caller's name alone cannot identify a node, because without TLS any caller may be one.
     is_peer_connection: Arc<AtomicBool>,
 }
 
@@ -263,7 +263,7 @@ fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
 pub struct Charges(Arc<Mutex<Option<Charge>>>);
 
 impl Charges {
-    /// Hands the charge over together with the messages.
+    /// Takes the charge out. The caller keeps it for as long as it keeps the charged messages.
     pub fn take(&self) -> Option<Charge> {
         self.0.lock().take()
     }

@@ -150,7 +150,8 @@ struct Reading {
     permission: Permission,
     context: ServiceGate,
     client: Option<Arc<Client>>,
-    /// The charge of each run on the client's budget, until the run's encoded bytes take it over.
+    /// Holds each run's share of the client's memory budget until the run is encoded. From then on, the encoded bytes
+    /// hold it.
     charges: Charges,
 }
 
@@ -162,7 +163,7 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
         let next = tokio::select! {
             biased;
             next = charged(&mut reading.cursor, reading.client.as_ref()) => next,
-            // A removed node gets no entries any more, so the stream would otherwise stay silent for ever.
+            // End the stream when this node is removed from its cluster, because no more entries will arrive.
             () = reading.context.closed() => return Some((Err(refusal::removed().into()), None)),
         };
         if let Err(why) = reading.permission.check() {

@@ -1,4 +1,4 @@
-//! The gRPC services: translate messages, check authorization, delegate.
+//! The gRPC services. They translate messages, check authorization, and delegate the work to the node and its groups.
 
 mod append;
 pub mod caller;
@@ -37,7 +37,8 @@ use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{Checkpoint, JournalRecord, Registered, TrimPolicy};
 
-/// Access to the [`ServiceContext`], once there is one. A node that still forms or waits for a cluster has none.
+/// Gives the services access to the [`ServiceContext`]. There is no context while the node is still forming a cluster
+/// or waiting to join one.
 #[derive(Clone)]
 pub struct ServiceGate {
     context: watch::Receiver<Option<ServiceContext>>,
@@ -118,7 +119,7 @@ impl ServiceContext {
         self.rules.decide(caller(extensions), action, journal).map_err(denied)
     }
 
-    /// Refuses a caller that may do nothing at all with the journal.
+    /// Refuses a caller that has no permission of any kind for the journal.
     fn allow_any(&self, extensions: &Extensions, journal: &str) -> Result<(), Refusal> {
         self.rules.decide_any(caller(extensions), journal).map_err(denied)
     }

@@ -158,7 +158,8 @@ impl PeerService {
                 control_reply::Kind::PreVote(replica(request.group_id)?.pre_vote(request).await?)
             }
             control_request::Kind::Transfer(_) if self.node.disk.health() >= DiskHealth::Slow => {
-                // The leader chose this node because it has not received this node's disk health yet.
+                // Refuse the leadership. The leader cannot have received this node's latest disk health, or it would
+                // have chosen another successor.
                 let why = format!("the disk here is {}", self.node.disk.health());
                 control_reply::Kind::Transfer(wire::TransferReply { accepted: false, why })
             }

@@ -1,4 +1,5 @@
-//! The clients that follow journals on this node, for operators. In a cluster of adapters, these are the adapters.
+//! Tracks which clients tail journals on this node, so that operators can list them. These clients are usually etcd
+//! adapters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -31,7 +31,7 @@ pub enum Action {
     Append,
     Read,
     Trim,
-    /// Create, delete, set a quota; for `system`: members and leaders.
+    /// Create or delete a journal, or set its quota. For `system`: change members and transfer leaderships.
     Administer,
 }
 

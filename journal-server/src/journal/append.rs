@@ -4,8 +4,8 @@
 //! - When the stream ends, entries that Raft was given and has not decided become `Unknown`. Entries that Raft was
 //!   never given are refused, for the reason in the stream's last message. So no client waits for a deposed leader.
 //! - A client that does not read its answers holds up only itself. Its stream is not even polled then, but it blocks no
-//!   other stream: its part of the node's byte budget is released when its entries are decided, and it holds no place
-//!   in the queue for that budget.
+//!   other stream: its part of the node's byte budget is released when its entries are decided, and it does not wait in
+//!   the queue for that budget.
 //! - A leader whose disk is slower than its followers' disks is not part of the majority that commits: entries are
 //!   decided, and their bytes released, before they are written here. So the bytes that the log still has to write have
 //!   a limit of their own, which also holds up new entries.
@@ -26,8 +26,8 @@ use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
 use crate::refusal::{self, Reason, Refusal};
 use journal_log::{Kind, Stamp};
 
-/// Bytes waiting to be written by a journal's log above which new entries must wait, because the inflight budget does
-/// not count entries that are committed but not written here yet.
+/// New entries must wait while a journal's log has more than this many bytes left to write. This separate limit is
+/// needed because the inflight budget does not count entries that are committed but not written here yet.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// Interval at which a stream that waits for the log checks whether it has caught up.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -46,8 +46,8 @@ impl OfferedEntry {
     }
 }
 
-/// How long the stages of an append take. The log itself measures the time between the first two, which the entry
-/// spends in the leader's own log.
+/// How long the stages of an append take. The time that an entry spends in the leader's own log is not among them,
+/// because the log measures it itself.
 pub(super) struct Stages {
     admission: Histogram,
     commit: Histogram,
@@ -72,7 +72,7 @@ pub struct AppendStream {
     term: u64,
     leadership: watch::Receiver<Leadership>,
     outcomes: Arc<AppendOutcomes>,
-    /// For each message given to Raft: the slot after its last entry, and when Raft had all of it.
+    /// For each message given to Raft: the outcome slot after its last entry, and when that entry was proposed.
     fed: VecDeque<(u64, Instant)>,
     issued: u64,
     answered: u64,
@@ -84,7 +84,7 @@ pub struct AppendStream {
     deposed: bool,
 }
 
-/// Entries that wait for the node's byte budget. Meanwhile the stream goes on answering.
+/// Entries that wait for the node's byte budget. Meanwhile the stream still sends answers for earlier entries.
 struct Waiting {
     entries: Vec<OfferedEntry>,
     since: Instant,
@@ -142,8 +142,9 @@ impl Group {
         })
     }
 
-    /// Whether the disk is so far behind, with this journal or with all of the node, that new entries must wait. The
-    /// rings hold all entries that are not written yet. The undecided entries among them have a separate budget.
+    /// Whether the disk is so far behind, for this journal or for the whole node, that new entries must wait. The logs'
+    /// ring buffers keep all unwritten entries in memory, even beyond their budget. They may exceed it by
+    /// `NODE_INFLIGHT_BYTES`, which is the separate budget of the undecided entries.
     fn is_log_behind(&self) -> bool {
         self.replica.log().queued_bytes() > QUEUED_BYTES_MAX
             || self.shared.options.ring_budget.excess() > NODE_INFLIGHT_BYTES
@@ -177,7 +178,7 @@ impl AppendStream {
         self.outcomes.is_empty() && self.waiting.is_none()
     }
 
-    /// Why the stream takes no more entries, once it has ended; and whether every entry has its answer.
+    /// `None` until the stream has ended. Then returns why it ended, and whether every entry has its answer.
     pub fn ended(&self) -> Option<(&Refusal, bool)> {
         self.ended.as_ref().map(|why| (why, self.outcomes.is_empty()))
     }
@@ -265,11 +266,11 @@ impl AppendStream {
         }
     }
 
-    /// Waits until there may be something to answer or to go on with, or the leadership changed.
+    /// Waits until an outcome may be ready, waiting entries have got their budget, or the leadership has changed.
     pub async fn changed(&mut self) {
-        // Leave the semaphore's queue whenever this function returns, because this stream may not be polled again for
-        // long. If it stayed in the queue, it would hold the budget that it is granted, and block all streams that wait
-        // after it.
+        // Leave the semaphore's queue whenever this function returns, because this stream may not be polled again for a
+        // long time. If it stayed in the queue, it would hold the budget that it is granted, and block all streams that
+        // wait after it.
         let budget = async {
             let Some(waiting) = &self.waiting else { return std::future::pending().await };
             while self.group.is_log_behind() {

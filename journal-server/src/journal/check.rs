@@ -43,7 +43,7 @@ pub(super) fn new(replica: Arc<Replica>, stop: CancellationToken) -> (Handle, im
                 tail = replica.check_tail() => tail,
             };
             for answer in round.drain(..) {
-                // A caller that stopped waiting is no error.
+                // It is not an error if the caller has stopped waiting.
                 let _ = answer.send(tail.clone());
             }
         }

@@ -1,4 +1,5 @@
-//! A group's log together with the writer and the keeper that work on it, as threads or as tasks.
+//! A group's log together with its two workers, which run as threads or as tasks. The writer appends and syncs entries.
+//! The keeper preallocates segments and deletes trimmed ones.
 //!
 //! The code that starts an engine must also close it. Nothing may open the directory again before [`Engine::close`] has
 //! returned, because two writers would destroy the log.

@@ -1,22 +1,22 @@
 //! Admission by the kind of journal. According to its record in the catalogue, a journal accepts entries, the pieces of
 //! a checkpoint, or nothing.
 //!
-//! The pieces of a checkpoint free a full disk in the end, because the journal is trimmed up to the checkpoint. So they
-//! are admitted where ordinary entries are refused, and without the rate limit of urgent entries, because pieces would
-//! use up that limit and delay the urgent entries of the adapters for minutes.
+//! A finished checkpoint frees disk space, because the journal is then trimmed up to it. So its pieces are admitted
+//! even while ordinary entries are refused for lack of space. The rate limit of urgent entries does not apply to
+//! pieces, because they would use it up and delay the urgent entries of the adapters for minutes.
 
 use super::Admission;
 use super::append::OfferedEntry;
 use crate::refusal::{Reason, Refusal};
 use crate::state::JournalRecord;
 
-/// Disk space of a checkpoint's log beside its pieces: frame headers, a few bytes for each piece, and the fixed
-/// overhead of a log.
+/// Disk space that a checkpoint's log may use in addition to its pieces: frame headers, a few bytes for each piece, and
+/// the fixed overhead of a log.
 const LOG_OVERHEAD_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intake {
-    /// `quota_bytes` limits the journal's disk space on each node; 0: there is no limit but the disk.
+    /// `quota_bytes` limits the journal's disk space on each node. With 0, only the disk limits the journal.
     Entries { quota_bytes: u64 },
     /// The pieces of a checkpoint that is being written.
     Pieces { bytes_max: u64 },

@@ -1,4 +1,4 @@
-//! Whether this node leads the group in the sense that clients may rely on.
+//! Whether this node leads the group and may serve clients as its leader.
 //!
 //! Being Raft's leader is not enough. Until an entry of its own term is committed, a leader does not know the tail. And
 //! a leader without contact to a majority for an election timeout may be deposed already. Append streams end as soon as
@@ -125,8 +125,8 @@ async fn follow(
     publish.send_replace(Leadership::Not(refusal::shutting_down()));
 }
 
-/// Time until a leader's quorum may be lost; if it is lost, time until the next check. Never zero, because a loop
-/// without a pause would starve the other tasks.
+/// The time until a leader's quorum may be lost or, if it is lost already, until the next check. Never zero, because a
+/// loop without a pause would starve the other tasks.
 fn until_lost(quorum_age_ms: Option<u64>, timing: Timing) -> Duration {
     let left = quorum_age_ms.and_then(|age| (timing.election_ms_max + 1).checked_sub(age));
     Duration::from_millis(left.filter(|left| *left > 0).unwrap_or(timing.heartbeat_ms))

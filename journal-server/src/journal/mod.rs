@@ -71,19 +71,19 @@ struct Running {
     hole_filler: Arc<HoleFiller>,
 }
 
-/// How an opening is cancelled, and how it reports what it waits for.
+/// Lets the caller of [`Group::open`] cancel the call, and learn what the call is waiting for.
 pub struct Opening<'a> {
-    /// Cancels an opening that waits.
+    /// Cancels the call while it waits for a repair.
     pub give_up: &'a CancellationToken,
-    /// Called with the reason why the opening waits.
+    /// Called with the reason why the call waits.
     pub on_wait: &'a repair::OnWait,
 }
 
 impl Group {
-    /// Opens the group from its directory, which is created if it does not exist. If the group is new, `voters`
-    /// initialise it: each of these voters may initialise it, and members that join later never do. A damaged log is
-    /// repaired first, however long that takes. After an error no task of the group is left running. `options`
-    /// configures its log.
+    /// Opens the group from its directory, which is created if it does not exist. If the group is new and this node is
+    /// among `voters`, this node initialises the group with these voters. Members that join later never initialise it.
+    /// A damaged log is repaired first, however long that takes. After an error no task of the group is left running.
+    /// `options` configures the group's log.
     pub async fn open(
         shared: Arc<Shared>,
         id: u64,
@@ -247,9 +247,9 @@ impl Group {
         self.shared.limits
     }
 
-    /// Whether the replica stopped by itself and may be opened again, because it would not stop again at once: either
-    /// the damage that stopped it is repaired, or it stopped because reads failed for too long. After a failed write,
-    /// the process must be restarted instead.
+    /// Whether the replica stopped by itself and may be opened again. This is true if the damage that stopped it is
+    /// repaired, or if it stopped because reads failed for too long. In both cases it would not stop again at once.
+    /// After a failed write, the process must be restarted instead.
     pub fn is_to_be_reopened(&self) -> bool {
         let log = self.replica.log();
         let stopped = self.replica.status().role == Role::Stopped && !self.stop.is_cancelled();
@@ -325,10 +325,10 @@ impl Group {
         }
     }
 
-    /// Transfers the leadership to `to`, or to the follower that holds most of the log. The target must pass `may` and
-    /// hold enough of the log. Stops proposing entries, waits until all proposed entries are committed, then asks the
-    /// target to take over. Only entries that were never proposed are refused, with `Moved`. Returns the new leader,
-    /// which may be another node if the target did not take over within a heartbeat interval.
+    /// Transfers the leadership to `to`, or to the follower that holds most of the log. The target must pass `may_lead`
+    /// and hold enough of the log. Stops proposing entries, waits until all proposed entries are committed, then asks
+    /// the target to take over. Only entries that were never proposed are refused, with `Moved`. Returns the new
+    /// leader, which may be another node if the target did not take over within a heartbeat interval.
     pub async fn transfer(&self, to: Option<u64>, may_lead: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let status = self.status();
         let Some(term) = self.transferable_term() else {
@@ -406,7 +406,7 @@ async fn open_log(
     let dir = shared.identity.group_dir(JournalId(id));
     let ids = Ids { cluster: shared.cluster(), node: shared.node(), group: id };
     // If a journal that was opened here before has no log, its disk was lost. Never create that log again, because a
-    // voter with an empty log would have forgotten what it promised.
+    // voter with an empty log would have forgotten its votes and acknowledgements.
     let create = !shared.identity.file().groups.contains_key(&JournalId(id));
     let (fs, options) = (shared.env.fs.clone(), Options { create, ..options.clone() });
     let open = move || journal_log::open(fs, &dir, ids, options).map_err(std::io::Error::from);
@@ -513,7 +513,7 @@ async fn note_members(
     }
 }
 
-/// Reports a failed write or sync of the log, which is final for the whole node.
+/// Reports a failed write or sync of the log, which makes the whole node exit.
 async fn report_failure(log: journal_log::Log, failed: mpsc::Sender<Failure>, stop: CancellationToken) {
     if let Some(why) = stop.run_until_cancelled(log.failure()).await {
         drop(failed.try_send(Failure { exit: ExitReason::FailedDisk, why }));

@@ -57,7 +57,7 @@ pub(super) enum Holder {
 pub struct Repairs {
     holders: Mutex<BTreeMap<u64, (u64, Holder)>>,
     registered: AtomicU64,
-    /// Holes that were filled in logs that are closed now.
+    /// Number of holes that were filled in logs that have been closed since.
     past: AtomicU64,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Registration {
     number: u64,
 }
 
-/// The answer to a peer's repair request: what this node holds of a range of positions.
+/// The answer to a peer's repair request: the entries that this node holds in a range of positions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
     pub entries: Vec<LogEntry>,
@@ -159,7 +159,7 @@ impl Drop for Registration {
     }
 }
 
-/// Damaged positions that one answer can report. Further ones are reported in the next answers.
+/// Maximum number of damaged positions in one answer. Further ones are reported in the next answers.
 const DAMAGED_MAX: usize = 4096;
 
 fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {

@@ -28,7 +28,7 @@ use journal_log::Options;
 pub const NODE_INFLIGHT_BYTES: usize = 256 << 20;
 
 /// Memory for recent entries of all journals of a node, as a multiple of the limit for one journal (`ring-size`). Up to
-/// this number, busy journals do not compete for memory. More journals share the same total.
+/// this many busy journals each get the full limit. Any more than that share the same total.
 pub const RINGS_MAX: usize = 16;
 
 /// The resources that all groups of a node share.
@@ -72,7 +72,7 @@ impl Shared {
     }
 }
 
-/// Decisions of the node that a group asks for, because they depend on disks: the node's own and those of its peers.
+/// Decisions that a group delegates to the node, because they depend on the disks of the node and of its peers.
 pub trait Admission: Send + Sync + 'static {
     /// Whether a leadership may be transferred to this peer.
     fn may_lead(&self, node: u64) -> bool;

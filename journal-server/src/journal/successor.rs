@@ -1,8 +1,8 @@
-//! Chooses the successor for a leadership transfer. Pure.
+//! Chooses the successor for a leadership transfer. It does no I/O.
 //!
-//! A leadership moves only to a voter that can take over at once: its disk is healthy, and it has acknowledged to this
-//! leader, in the leader's own term, nearly all of the leader's log. Moving it anywhere else is worse than not moving
-//! it, because appends would stand still until the next election.
+//! A leadership moves only to a voter that can take over at once: its disk is healthy, and it has acknowledged nearly
+//! all of the leader's log in the current term. A transfer to any other node is worse than no transfer, because appends
+//! would stall until the next election.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,8 +25,8 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Returns the requested node or, without a request, the node that holds most of the log among the voters that are
-    /// `is_healthy`.
+    /// Returns the requested node or, without a request, the node that holds most of the log among the voters for which
+    /// `is_healthy` is true.
     pub fn successor(&self, requested: Option<u64>, is_healthy: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let refuse = |why: String| Err(Refusal::new(Reason::Invalid, why));
         if let Some(node) = requested {
@@ -44,7 +44,7 @@ impl Candidates {
         }
     }
 
-    /// The voters to ask, in this order, if `chosen` does not take over: first those that are `is_healthy`.
+    /// The voters to ask, in this order, if `chosen` does not take over. Healthy voters come first.
     pub fn fallbacks(&self, chosen: u64, is_healthy: impl Fn(u64) -> bool) -> Vec<u64> {
         let mut others: Vec<u64> = self.voters.iter().copied().filter(|node| *node != chosen).collect();
         others.sort_by_key(|node| Reverse((is_healthy(*node), self.matched.get(node))));

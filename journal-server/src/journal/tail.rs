@@ -1,5 +1,5 @@
-//! Tail streams: read a journal from a position on, then live. Any node serves them, and the runs leave no position
-//! out.
+//! Tail streams: read a journal from a position on, then follow new commits. Any node serves them. A stream consists of
+//! runs ([`Run`]), and each run begins where the previous one ended.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use super::Group;
 use crate::raft::progress::Progress;
 use journal_log::{Kind, LogEntry};
 
-/// One piece of the journal: every position of `[from, to)` is among the entries or holds none.
+/// The positions `[from, to)` of a journal, with all client entries among them. Positions that hold Raft's own entries
+/// or control entries do not appear in `entries`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
     pub from: u64,
@@ -19,7 +20,7 @@ pub struct Run {
     pub term: u64,
 }
 
-/// Why a tail ends.
+/// Why a tail stream ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TailEnd {
     /// The requested positions were trimmed.

@@ -22,7 +22,7 @@ use crate::raft::{Timing, fake_peer};
 use crate::refusal::Refusal;
 use crate::state::{GroupState, Journal, Member};
 
-/// A disk that has room for everything.
+/// Admits every entry, as if disk space were unlimited.
 struct AdmitAll;
 
 impl Admission for AdmitAll {

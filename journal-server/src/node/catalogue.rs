@@ -29,7 +29,7 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// How long a reopened replica must run before its restart backoff is reset. A replica that stops by itself is opened
-/// again after a pause, which doubles with each stop; after this time the next pause is the shortest again.
+/// again after a pause, which doubles with each stop until this reset.
 const STABLE: Duration = Duration::from_secs(60);
 /// Number of stops in a row at which `/livez` fails, because a restart may help.
 const STOPS_UNTIL_NOT_LIVE: u32 = 5;
@@ -41,8 +41,8 @@ const OPENING_MAX: Duration = Duration::from_secs(2);
 /// Interval at which this node tries to transfer the leaderships of groups whose replicated state is frozen here.
 const TRANSFER_FROZEN_EVERY: Duration = Duration::from_secs(1);
 
-/// Number of leadership transfers, or of groups being closed, that run at the same time. They run concurrently because
-/// one may wait seconds for a node that does not answer: hundreds in sequence would outlast any shutdown timeout.
+/// Number of leadership transfers, or of groups being closed, that run at the same time. Each may wait seconds for a
+/// node that does not answer, so hundreds in sequence would outlast any shutdown timeout.
 const TRANSFERS_MAX: usize = 32;
 
 /// Bytes of entries that the log of a checkpoint keeps in memory: a few pieces, for followers that are a little behind.
@@ -388,7 +388,8 @@ impl Groups {
         });
     }
 
-    /// Opens a journal, in as many attempts as it takes. Returns None once the journal is not wanted any more.
+    /// Opens a journal, in as many attempts as it takes. Returns None if `give_up` is cancelled, because the journal
+    /// was deleted or the node stops.
     async fn open(
         &self,
         id: u64,
@@ -426,8 +427,9 @@ impl Groups {
                         "the journal cannot be opened, trying again: {error:#}"
                     );
                     on_wait(format!("{error:#}"));
-                    // A damaged log waits for its repair, and a full disk for free space. Any other disk failure is
-                    // final, as everywhere in this server: recovery after the restart determines what is on the disk.
+                    // A damaged log waits for its repair, and a full disk for free space. Any other disk failure ends
+                    // the process, as everywhere in this server. Recovery after the restart then determines what is on
+                    // the disk.
                     if ExitReason::of(&error) == ExitReason::FailedDisk {
                         let why = format!("journal {id} cannot be opened: {error:#}");
                         drop(self.shared.failed.try_send(Failure { exit: ExitReason::FailedDisk, why }));
@@ -472,8 +474,9 @@ impl Groups {
         self.shared.offload().run(remove).await
     }
 
-    /// Transfers all leaderships of this node to nodes that `may` lead, several at a time. Clients then need not wait
-    /// for an election timeout when this node stops or its disk is slow. Returns whether no transfer failed.
+    /// Transfers all leaderships of this node to nodes for which `may_lead` is true, several at a time. Clients then
+    /// need not wait for an election timeout when this node stops or its disk is slow. Returns false if any transfer
+    /// failed.
     pub async fn hand_over(&self, may_lead: impl Fn(u64) -> bool + Sync) -> bool {
         let (may_lead, failed) = (&may_lead, &AtomicBool::new(false));
         let hand_over = async |group: Arc<Group>| {
@@ -490,7 +493,7 @@ impl Groups {
 
     /// Transfers the leaderships of groups that this node cannot serve, because an entry above its feature level has
     /// frozen their replicated state. This node does not know which other nodes have that level, so it chooses at
-    /// random: otherwise two nodes without that level could pass the leadership to each other for ever.
+    /// random. With a fixed choice, two nodes without that level could pass the leadership to each other for ever.
     async fn transfer_frozen(&self) {
         let transfer = async |group: Arc<Group>| {
             let own = self.shared.node();
@@ -596,7 +599,7 @@ mod tests {
     use crate::journal::test_group;
     use crate::process::health::Health;
 
-    /// Only a new process can open `system` again.
+    /// When the replica of `system` stops, only a new process can open it again.
     #[tokio::test]
     async fn a_node_without_its_catalogue_is_restarted() {
         let (failed, mut failures) = mpsc::channel(1);

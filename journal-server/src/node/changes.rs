@@ -1,5 +1,5 @@
-//! Logs what an operator must know about the cluster, once per change and by name: which members answer, whether they
-//! are enough for a majority, and which node leads each journal.
+//! Logs what an operator must know about the cluster: which members answer, whether they are enough for a majority, and
+//! which node leads each journal. Each change is logged once, with the names of nodes and journals.
 //!
 //! openraft logs the same facts many times a second, and names nodes by id, so its own lines are off by default.
 
@@ -68,11 +68,12 @@ impl Changes {
             groups
                 .with_catalogue(|catalogue| catalogue.journals.get(id).is_none_or(|record| record.checkpoint.is_none()))
         };
-        // A checkpoint has a group of its own, which lives for minutes. Its leader is of no interest.
+        // Skip the groups of checkpoints, because they live only for minutes and their leaders do not matter.
         let journals = groups.all().into_iter().filter(|group| is_journal(&group.id()));
         let leaders = journals.filter_map(|group| {
             let mut status = group.status();
-            // After a restart, a node knows the last leader from its own disk, and that node may be gone.
+            // Ignore a leader that does not answer. After a restart, this node reads the last leader from its own disk,
+            // and that leader may have failed since.
             status.leader.take_if(|(id, _)| *id != groups.shared().node() && !answers(*id));
             Some((group.id(), groups.name_of(group.id())?, status))
         });

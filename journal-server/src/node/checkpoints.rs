@@ -1,5 +1,5 @@
 //! Checkpoints on this node: begins and registers them in the catalogue, tells the other nodes which ones are complete
-//! here, and trims the journals that this node leads up to them.
+//! here, and trims each journal that this node leads as far as its checkpoints allow.
 //!
 //! Which checkpoints exist, and how far they allow a journal to be trimmed, is decided in `state/checkpoints.rs`. The
 //! leader of a journal trims it according to its own copy of the catalogue, which is safe because a stale copy only
@@ -29,18 +29,18 @@ const STEP_MAX: Duration = Duration::from_secs(5);
 /// Number of journals that are trimmed at the same time.
 const TRIMS: usize = 32;
 
-/// Longest time until this node knows of a commit that a caller knows of. Leaders announce a commit with their next
-/// heartbeat at the latest.
+/// Longest time to wait until this node learns of a commit that the caller has already seen. Leaders announce a commit
+/// with their next heartbeat at the latest.
 const COMMIT_MAX: Duration = Duration::from_secs(1);
 
-/// How far a journal is to be trimmed up to its checkpoints.
+/// Whether a journal's checkpoints allow a trim now, or what the trim waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trim {
     /// There is nothing to trim.
     Done,
     /// The entries below this position can be trimmed.
     Due(u64),
-    /// There is one checkpoint, and none before it.
+    /// The journal has only one registered checkpoint, and a trim needs two.
     WaitsForSecond,
     /// These voters must receive the checkpoint before the journal is trimmed.
     WaitsFor { checkpoint: u64, nodes: BTreeSet<u64> },
@@ -76,8 +76,8 @@ impl Groups {
         if !self.with_catalogue(belongs) {
             return Err(refusal::no_such_journal(format!("{id}, or it is no checkpoint of journal {journal}")).into());
         }
-        // A position beyond the journal's end would block all later checkpoints, because each must cover more than the
-        // one before.
+        // Check that the position is committed. A position beyond the journal's end would block all later checkpoints,
+        // because each must cover more than the one before.
         self.await_commit(journal, registered.position.saturating_add(1)).await?;
         self.await_commit(id, registered.end).await?;
         let registered = Registered { time_ms: self.shared().env.wall_clock.now_ms(), ..registered };
@@ -137,7 +137,7 @@ fn is_complete(checkpoint: &Group, end: u64) -> bool {
     checkpoint.progress().tail.min(durable) >= end && log.purged().is_none() && log.holes().is_empty()
 }
 
-/// How far this journal is to be trimmed now. The result is valid only on the journal's leader, which does the
+/// Decides how far this journal can be trimmed now. The result is valid only on the journal's leader, which does the
 /// trimming.
 pub fn trim_of(node: &Node, groups: &Groups, journal: &Group) -> Trim {
     let (trim_point, has_one) = groups.with_catalogue(|catalogue| {
@@ -155,7 +155,7 @@ pub fn trim_of(node: &Node, groups: &Groups, journal: &Group) -> Trim {
     }
 }
 
-/// Trims the journals that this node leads up to their checkpoints, until the node stops.
+/// Trims each journal that this node leads as far as its checkpoints allow, until the node stops.
 pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken) {
     let trim_one = async |(journal, before): (Arc<Group>, u64)| {
         let name = journal.name();

@@ -118,8 +118,8 @@ impl Forming {
         }
     }
 
-    /// Forms the cluster of the list, or waits until a cluster admits this node. Returns once there is no message left
-    /// to send.
+    /// Forms the cluster that `--initial-cluster` lists, or waits until a cluster admits this node. Returns once there
+    /// is no message left to send.
     pub async fn run(self, check: Check) {
         let Some(list) = self.0.list.clone() else {
             if self.0.identity.cluster().is_none() {
@@ -161,7 +161,8 @@ impl Forming {
                 }
                 Step::Offer(members) => {
                     let Some(cluster) = self.0.identity.cluster() else { continue };
-                    // The cluster exists from now on, and a majority of its members is enough.
+                    // Report this check as healthy already, because the cluster exists now and needs only a majority of
+                    // its members.
                     check.ok();
                     for member in members {
                         let request = self.offer_out(cluster.id, &cluster.members);

@@ -17,7 +17,7 @@ const SAMPLES: usize = 180;
 pub(super) struct Sample {
     sync_p99_us: u64,
     append_p99_us: u64,
-    /// By journal, without preallocated space.
+    /// The size of each journal on disk, without preallocated space.
     written_bytes: BTreeMap<u64, u64>,
 }
 

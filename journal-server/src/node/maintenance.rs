@@ -43,9 +43,9 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
                 if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE_INTERVAL * 2).await {
                     node.removal.on_report(&health);
-                    // Perhaps only one node knows that this node lost acknowledged entries. So a peer's answer counts
-                    // if the peer has applied as much of the catalogue as this node, even if other nodes have applied
-                    // more.
+                    // Believe any peer that has applied at least as much of the catalogue as this node, even if other
+                    // peers have applied more. That peer may be the only one that knows that this node lost
+                    // acknowledged entries.
                     if health.you_are_fenced && health.catalogue_applied >= own_groups.system().progress().applied {
                         own_groups.shared().peers.fenced().on_report();
                     }

@@ -1,5 +1,5 @@
 //! The membership reconciler: changes the members of each Raft group that this node leads, step by step, until they
-//! match the catalogue. It also records the catalogue's first state.
+//! match the catalogue. It also records the initial members in the catalogue.
 //!
 //! The change itself is recorded in the catalogue; this module only executes it, in small steps from the group's
 //! current membership. Every node runs the reconciler at every change of the catalogue, five times a second while a
@@ -156,10 +156,10 @@ async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
     Ok(Some(client.check_tail(request).await?.into_inner().tail))
 }
 
-/// Transfers all leaderships of this node, `led` among them, because it cannot carry out changes of members: either it
-/// does not learn of them, or it is fenced and must be replaced itself. Only a group's leader can change its members.
-/// The successor is chosen at random: otherwise two nodes that both learn of no change could pass the leaderships to
-/// each other for ever.
+/// Transfers all leaderships of this node, because only a group's leader can change its members, and this node cannot
+/// execute such changes. Either it does not learn of them, or it is fenced and must be replaced itself. The successor
+/// is chosen at random among the voters of `led`, one of the groups that this node leads. With a fixed choice, two
+/// nodes with the same problem could pass the leaderships to each other for ever.
 async fn transfer_leaderships(groups: &Groups, led: &Group) {
     let view = led.replica().view();
     let mut others = view.answering.clone();
@@ -188,9 +188,9 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
     for _ in 0..16 {
         let view = replica.view();
         let step = state::next_step(catalogue, &view);
-        // A node that is removed from the catalogue's group cannot change any other group any more, so the catalogue's
-        // group removes nodes last. But a joint configuration that this group has entered is always finished, whatever
-        // was requested since, because the other groups had removed the leaving nodes before this group entered it.
+        // The group `system` removes nodes last, because a node that has left `system` can no longer change the members
+        // of the groups that it leads. But if `system` is in a joint configuration already, it always finishes that
+        // step, whatever was requested since. The other groups had removed the leaving nodes before the step began.
         let begins = view.configs.len() < 2;
         if group.id() == JournalId::SYSTEM.0 && begins && removes_node(&step, &view) && other_groups_pending(catalogue)
         {
@@ -210,9 +210,9 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
                 tracing::debug!(journal = group.name(), ?nodes, "waiting for learners to catch up");
                 return Ok(true);
             }
-            // A leader that is to leave transfers its leadership first, and its successor takes the step. If no
-            // possible successor has a healthy disk, the leader takes the step itself and the others elect a leader,
-            // because this change may be the one that replaces the slow disks.
+            // If the step removes the leader, the leader transfers its leadership first, and its successor takes the
+            // step. If no possible successor has a healthy disk, the leader takes the step itself and the others elect
+            // a leader, because this change may be the one that replaces the slow disks.
             MemberStep::SetVoters(voters)
                 if !voters.contains(&own) && successors(&view, voters).into_iter().any(may_lead) =>
             {
@@ -242,8 +242,8 @@ async fn take(replica: &Replica, step: &MemberStep) -> Result<(), CommandError> 
     }
 }
 
-/// The possible successors: nodes that are voters before and after the change. A learner that is to become a voter
-/// cannot lead yet, however much of the log it holds.
+/// The possible successors: nodes that are voters before and after the change. A learner that is being promoted cannot
+/// lead yet, however much of the log it holds.
 fn successors(view: &GroupView, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
     view.configs.last().map(|now| now & voters).unwrap_or_default()
 }

@@ -1,5 +1,5 @@
-//! This node apart from its groups: identity, health, disk, and the health that its peers report. The loop that
-//! exchanges health reports and acts on them is in [`maintenance`].
+//! The state of this node that belongs to no single Raft group: identity, health, disk, and the health that its peers
+//! report. The loop that exchanges health reports and acts on them is in [`maintenance`].
 
 pub mod catalogue;
 mod changes;
@@ -58,8 +58,8 @@ pub struct Node {
 struct Handover {
     /// Notified when an entry arrives that another leader would admit.
     wanted: Notify,
-    /// The last transfer failed. Until a transfer succeeds, such entries are refused for lack of space, because clients
-    /// must not retry for ever.
+    /// Set if the last transfer failed. While it is set, entries are refused for lack of space instead of being
+    /// redirected to the next leader, because clients must not retry for ever.
     failed: AtomicBool,
 }
 
@@ -75,7 +75,7 @@ struct RemovalStatus {
 impl RemovalStatus {
     fn on_report(&self, health: &NodeHealth) {
         let mut as_of = self.as_of.lock();
-        // A node that reports position 0 has applied nothing of the catalogue, so it cannot know.
+        // A node that reports position 0 has applied nothing of the catalogue, so its report is ignored.
         if health.catalogue_applied > *as_of {
             *as_of = health.catalogue_applied;
             let changed = |before: &mut bool| std::mem::replace(before, health.you_left) != health.you_left;
@@ -159,8 +159,8 @@ impl Node {
         // Read the position first: the catalogue that is read afterwards is at least as new.
         let catalogue_applied = groups.system().progress().applied;
         let you_left = groups.with_catalogue(|catalogue| catalogue.removed.contains(&node.0));
-        // Also true if so far only a group leader on this node knows of the fencing, because the catalogue may have no
-        // leader to record it.
+        // Include losses that this node has detected as a leader and that are not in the catalogue yet, because the
+        // catalogue may have no leader to record them.
         let you_are_fenced = groups.all().iter().any(|it| it.replica().acknowledged().is_fenced(node.0));
         NodeHealth { catalogue_applied, you_left, you_are_fenced, ..self.health_report(groups) }
     }
@@ -187,7 +187,7 @@ impl Node {
         !self.peer_disks.lock().admit(self.disk.space_level(), false)
     }
 
-    /// The voters that must hold this checkpoint before the entries that it covers are trimmed.
+    /// The voters that must still receive this checkpoint before the entries that it covers are trimmed.
     fn lack_checkpoint(&self, checkpoint: u64, groups: &Groups) -> BTreeSet<u64> {
         let mut nodes = self.peer_disks.lock().lack_checkpoint(checkpoint, self.disk.space_level());
         if !groups.checkpoints_held().contains(&checkpoint) {
@@ -239,7 +239,7 @@ impl Node {
         self.handover.failed.store(failed, Ordering::Relaxed);
     }
 
-    /// A status without groups and members.
+    /// The status of this node, without its groups and the members of the cluster.
     pub fn status(&self) -> wire::StatusReply {
         let (space, syncs) = (self.disk.space(), self.disk.sync_times());
         wire::StatusReply {

@@ -1,7 +1,8 @@
-//! Keeps what the other members report of their disks, checkpoints and feature levels, and decides what that permits
-//! this node: admission of entries, trims, leadership transfers, and exiting when its disk hangs. Pure.
+//! Keeps what the other members report of their disks, checkpoints and feature levels, and decides from these reports
+//! whether this node may admit entries, trim, transfer leaderships, or exit when its disk hangs. It does no I/O.
 //!
-//! Reports of learners and of fenced nodes are kept but not counted, because they are part of no majority.
+//! Reports of learners and of fenced nodes are kept but not counted, because these nodes do not count towards a
+//! majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -99,8 +100,8 @@ impl PeerDisks {
     /// level.
     ///
     /// While no member is short of space, silent members count as having enough, because detecting dead members is
-    /// Raft's job. Once a member is short, silent ones do not count, because every majority that is left may need the
-    /// disk that is short, and an entry that this disk refuses would wait for ever.
+    /// Raft's job. Once a member is short, silent members count as having none. If they are dead, every remaining
+    /// majority may need the member that is short, and an entry that this member refuses would wait for ever.
     pub fn admit(&self, own: SpaceLevel, urgent: bool) -> bool {
         let others = self.voters.iter().map(|node| self.space_level(*node));
         let space_levels: Vec<Option<SpaceLevel>> = others.chain([Some(own)]).collect();
@@ -128,8 +129,9 @@ impl PeerDisks {
         !own.admits(urgent) && self.admit(own, urgent) && self.voters.iter().any(|node| self.has_space_to_lead(*node))
     }
 
-    /// Whether a node should lead instead of this one, whose disk is slow or hangs. If it hangs, any node whose disk is
-    /// not slow is better; if it is slow, only a node whose disk is healthy.
+    /// Whether a node should lead instead of this one, whose disk is slow or hangs. If this node's disk hangs, any node
+    /// whose disk is neither slow nor hung is better. If this node's disk is only slow, a better node must have a
+    /// healthy disk.
     pub fn is_better(&self, node: u64, own: DiskHealth) -> bool {
         match own {
             DiskHealth::Failed => self.may_lead(node),
@@ -137,20 +139,20 @@ impl PeerDisks {
         }
     }
 
-    /// Whether the other voters for which `are` is true form a majority without this node.
+    /// Whether the other voters for which `counts` is true form a majority without this node.
     fn others_form_majority(&self, counts: impl Fn(u64) -> bool) -> bool {
         self.voters.iter().filter(|node| counts(**node)).count() * 2 > self.voters.len() + 1
     }
 
     /// Whether this node, whose disk hangs, may exit, because enough other voters have usable disks. If shared storage
-    /// hangs for all nodes, no node may exit: the cluster is merely slow then.
+    /// hangs for all nodes, no node may exit, because the cluster is then merely slow.
     pub fn may_exit(&self) -> bool {
         self.others_form_majority(|node| self.may_lead(node))
     }
 
     /// Whether this node, whose disk is slow or worse, should transfer its leaderships to a node with a better disk.
-    /// False while the other voters are no majority without this node, because then every entry must be written to this
-    /// disk whichever node leads, and so must the vote for the next leader.
+    /// Returns false unless the other voters form a majority without this node. A transfer would not help otherwise,
+    /// because every entry, and the vote for the next leader, would still have to be written to this disk.
     pub fn should_transfer(&self, own: DiskHealth) -> bool {
         self.others_form_majority(|node| self.counted(node).is_some())
             && self.voters.iter().any(|node| self.is_better(*node, own))
@@ -314,7 +316,7 @@ mod tests {
         // if its disk hangs; and whether it does so if its disk is slow.
         let table = [
             ([fit, fit], true, true, true),
-            // Degraded disks keep working, but a slow node does not prefer them to its own.
+            // A degraded disk can take over from a disk that hangs, but not from one that is only slow.
             ([disk(Degraded), disk(Degraded)], true, true, false),
             ([fit, disk(Slow)], false, true, true),
             // The disks of the others are slow, too.

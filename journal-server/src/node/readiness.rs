@@ -1,4 +1,4 @@
-//! Whether clients may be sent to this node, and each trouble that keeps them away.
+//! Readiness: decides whether clients may be sent to this node, and reports each reason (trouble) why not.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::process::health::{Check, Health};
 use crate::raft::Role;
 use crate::refusal::{self, Reason};
 
-/// A node that has not been ready for this long no longer counts as starting.
+/// A node that stays unready for longer than this no longer counts as starting.
 const STARTING_MAX: Duration = Duration::from_secs(10);
 /// Number of journals that are named for each trouble. A few are enough, because a cause that affects hundreds of
 /// journals is rarely in the journals themselves.
@@ -25,7 +25,7 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    /// `starting` is the check that has kept clients away until now.
+    /// `starting` is the health check that has kept the node unready during its start.
     pub fn new(starting: Check) -> Readiness {
         Readiness { checks: BTreeMap::from([(Trouble::STARTING, starting)]), unready_since: None }
     }

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use super::fenced::FencedNodes;
 use super::types::{self, Vote};
 
-/// What followers acknowledged to this node as a leader, and which of them were found to have lost some of it. Each
-/// group has its own.
+/// What followers acknowledged to this node as a leader, and which followers have lost acknowledged entries. There is
+/// one instance per group.
 #[derive(Debug, Default)]
 pub struct Acknowledged {
     inner: Mutex<BTreeMap<u64, Follower>>,

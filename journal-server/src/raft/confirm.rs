@@ -1,9 +1,10 @@
 //! Leadership confirmation (ReadIndex): asks a majority, anew for every round of readers, whether this node still
 //! leads.
 //!
-//! openraft would confirm a read by the times at which it sent its replication requests, and credits a follower that
-//! answers one request with the time of a later one that ends at the same entry. With several requests in flight
-//! (`network`), an answer older than the read could then confirm it. Therefore its clocks are not used.
+//! openraft's own ReadIndex relies on the times at which it sent its replication requests. When a follower answers one
+//! request, openraft may record the send time of a later request that ends at the same entry. With several requests in
+//! flight (`network`), an answer older than the read could then confirm it. Therefore this module does not use those
+//! times.
 //!
 //! Why an answer is enough: the leader of a later term was elected by a majority, and every majority has a voter in
 //! common with the one that answered here. That voter had voted in no later term when it answered, which was after
@@ -41,8 +42,8 @@ impl LeaderClaim<'_> {
             .filter(|id| !self.acknowledged.is_fenced(*id))
             .filter_map(|id| Some((id, status.nodes.get(&id)?.address.as_str())))
             .map(async |(id, address)| {
-                // Read before the question is sent, because the answer may not include entries that the voter
-                // acknowledges afterwards.
+                // Read the acknowledged position before the request is sent, because the answer need not include
+                // entries that the voter acknowledges afterwards.
                 let acknowledged = self.acknowledged.last_of(id, status.term);
                 (id, acknowledged, self.ask(id, address).await)
             })
@@ -78,8 +79,8 @@ fn is_majority(configs: &[BTreeSet<u64>], confirmed_by: &BTreeSet<u64>) -> bool 
 }
 
 impl super::Replica {
-    /// A voter's answer. Reads the end of the log before the vote, because otherwise a later leader's truncation could
-    /// be reported without that leader's term.
+    /// This node's answer to a leadership confirmation. Reads the end of the log before the vote, because otherwise a
+    /// later leader's truncation could be reported without that leader's term.
     pub fn confirm(&self) -> peer::ConfirmReply {
         let last = self.log.written().map(|id| peer::LogId { term: id.term, position: id.position });
         peer::ConfirmReply { term: self.log.vote().map_or(0, |vote| vote.term), last }
@@ -179,7 +180,7 @@ mod tests {
     async fn entries_acknowledged_after_the_request_are_not_required() {
         let scene = Scene::new(2, &[&[1, 2, 3]]).await;
         scene.promised(2, TERM);
-        // The first poll asks the question. Nothing has been sent yet, so there is no answer.
+        // The first poll only queues the request, so there is no answer yet.
         let mut confirmed = std::pin::pin!(scene.confirm());
         assert!(futures::poll!(&mut confirmed).is_pending());
         scene.acknowledged.matched(2, TERM, journal_log::LogId::new(TERM, 10));

@@ -54,7 +54,7 @@ impl FakePeer {
         *self.promised.lock() = Some(promised);
     }
 
-    /// Leadership confirmations are not answered any more.
+    /// Stops answering leadership confirmations.
     pub fn fall_silent(&self) {
         *self.promised.lock() = None;
     }
@@ -108,7 +108,7 @@ impl peer_server::Peer for FakePeer {
         let replies = request.into_inner().filter_map(move |request| {
             let reply = request.map(|peer::ControlRequest { number, kind }| {
                 let reply = match kind {
-                    // The caller recognises the answer to its own request by the term.
+                    // Echo the group id in the field `term`, so that the caller can match the answer to its request.
                     Some(control_request::Kind::Heartbeat(heartbeat)) => {
                         let reply = peer::AppendEntriesReply { term: heartbeat.group_id, outcome: None };
                         Some(control_reply::Kind::Heartbeat(reply))

@@ -8,14 +8,14 @@
 //! from the node that detected the loss, which notifies the fenced node within a second.
 //!
 //! **Fencing prevents no useful election.** No leader replicates entries to a fenced node any more, so a leader that
-//! needed its vote could commit nothing. Where the other nodes are no majority without it, committed entries may be
-//! lost permanently, and an operator has to decide.
+//! needed its vote could commit nothing. If the other nodes do not form a majority without the fenced node, committed
+//! entries may be lost permanently, and an operator has to decide.
 //!
-//! **No healthy node stays fenced.** A replacement has a new id. A node that was removed, and added again with its old
-//! directory, is first taken off the fenced list by one entry, and then made a voter again by later entries. Any node
-//! that holds those later entries knows that the first one is committed, and applies it at every start. A node that
-//! detected the loss forgets it once the fenced node has left the cluster. And a node ignores a report from a node that
-//! has applied less of the catalogue than itself.
+//! **No healthy node stays fenced.** A replacement has a new id. A node may also be removed, and added again with its
+//! old directory. In that case one entry takes it off the fenced list, and only later entries make it a voter again.
+//! Any node that holds the later entries knows that the earlier entry is committed, and applies it at every start. A
+//! node that detected the loss forgets it once the fenced node has left the cluster. Finally, a node ignores a report
+//! that it is fenced if the sender has applied less of the catalogue than it has.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,8 +30,8 @@ use crate::state::{Catalogue, GroupState};
 #[derive(Debug, Default)]
 pub struct FencedNodes {
     own: u64,
-    /// Another node reported that this node is fenced. Never reset while the process lives, because the other node
-    /// may be gone, and its proof with it.
+    /// Another node reported that this node is fenced. Never reset while the process lives, because the other node may
+    /// be the only one that knows, and may fail.
     reported: AtomicBool,
     /// This node's copy of the catalogue.
     catalogue: Mutex<Option<watch::Receiver<Arc<GroupState>>>>,
@@ -47,7 +47,7 @@ impl FencedNodes {
         *self.catalogue.lock() = Some(catalogue);
     }
 
-    /// Another node reports that this node is fenced.
+    /// Records another node's report that this node is fenced.
     pub fn on_report(&self) {
         if !self.reported.swap(true, Ordering::Relaxed) {
             tracing::error!(

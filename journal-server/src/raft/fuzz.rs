@@ -1,22 +1,21 @@
-//! Entry points for fuzzers that act as peers of a node. Not a part of the node; `chaos/fuzz/` and `tests/fuzz/` call
-//! it.
+//! Entry points for fuzzers that act as peers of a node. Only `chaos/fuzz/` and `tests/fuzz/` call them.
 //!
-//! A message from a peer is refused or translated for openraft, and a translated message reads back as it was sent. No
-//! bytes from the network may cause a panic here.
+//! A message from a peer is refused or translated for openraft, and translating it back must yield the original
+//! message. No bytes from the network may cause a panic here.
 
 use journal_log::WriterTable;
 use proto::peer;
 
 use super::{state_machine, types};
 
-/// The entries of a request, as they would reach openraft and be forwarded to other nodes.
+/// Translates the entries of a request for openraft, and back again as for forwarding to other nodes.
 pub fn entries(entries: Vec<peer::LogEntry>, writers: Vec<String>) {
     let writers: WriterTable = writers.into_iter().collect();
     for message in entries {
         let Ok(entry) = types::entry_in(message.clone(), &writers) else { continue };
         let again = types::entry_out(entry, &mut WriterTable::default());
         assert_eq!((again.position, again.term, again.kind), (message.position, message.term, message.kind));
-        // A membership may be encoded in another way; everything else is opaque.
+        // Memberships and blank entries are encoded anew, so their bytes may differ. Other bodies must not change.
         if again.kind != journal_log::Kind::Membership as u32 && again.kind != journal_log::Kind::Blank as u32 {
             assert_eq!((again.crc, again.body), (message.crc, message.body));
         }
@@ -36,7 +35,7 @@ pub fn membership(message: peer::Membership) {
     }
 }
 
-/// A version of the state, as it comes in a snapshot or from disk.
+/// Decodes a version of the replicated state, as it would come from a snapshot or from disk.
 pub fn version(bytes: &[u8]) {
     let _ = state_machine::voters_of(bytes);
 }

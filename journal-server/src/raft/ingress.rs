@@ -19,8 +19,8 @@ use super::state_machine::SnapshotData;
 use super::types::{self, Malformed, StoredMembership, TypeConfig, malformed};
 use crate::state;
 
-/// Limits the requests of one stream whose replies are pending. A correct peer has a few in flight. A peer that does
-/// not read its replies gets backpressure, because its requests are not read either.
+/// Limits the requests of one stream whose replies are pending. A correct peer has a few in flight. If a peer does not
+/// read its replies, this node stops reading its requests (backpressure).
 const IN_FLIGHT_MAX: usize = 64;
 
 /// Admission: decides whether a request with these entries may be accepted. The error says why not.
@@ -60,8 +60,8 @@ impl Replica {
                     Ok(()) => match request_in(group, request) {
                         Ok(request) => {
                             contact.note(&request, Instant::now());
-                            // openraft already has the requests before this one, and their replies free space in the
-                            // channel.
+                            // This wait cannot deadlock, because openraft already has the earlier requests, and their
+                            // replies free space in the channel.
                             let _ = terms.send(types::segment_vote(&request.vote).term).await;
                             return Some((request, (requests, early_end)));
                         }
@@ -89,7 +89,7 @@ impl Replica {
         stream::once(async { opened }).chain(replies).chain(last)
     }
 
-    /// One request without a stream, such as a heartbeat.
+    /// Handles one append request outside a replication stream, such as a heartbeat.
     pub async fn heartbeat(&self, request: peer::AppendEntries) -> Result<peer::AppendEntriesReply, String> {
         let request = request_in(self.group, request).map_err(|error| error.to_string())?;
         self.contact.note(&request, Instant::now());
@@ -169,8 +169,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Removes entries that contradict a snapshot at `at` although they lie below it: entries of a later term than the
-    /// snapshot's end, which a deposed leader wrote. openraft removes them only if they reach up to the snapshot's
+    /// Removes entries that a deposed leader wrote and that conflict with a snapshot at `at`. These entries have a
+    /// lower position than `at`, but a later term. openraft removes them only if the log reaches the snapshot's
     /// position. Otherwise it considers its own log newer than the snapshot (and stops, where its assertions are
     /// compiled in).
     async fn remove_conflicts(&self, vote: types::Vote, at: journal_log::LogId) -> Result<(), String> {
@@ -178,7 +178,8 @@ impl Replica {
         let Some(first) = bounds.iter().find(|id| id.term > at.term && id.position <= at.position) else {
             return Ok(());
         };
-        // The leader that sent this snapshot does not have that entry, so a probe there finds the conflict.
+        // The leader that sent this snapshot does not have that entry, so an empty append request at its position makes
+        // openraft detect the conflict and truncate the log.
         let prev = journal_log::LogId { term: at.term, position: first.position };
         let probe = AppendEntriesRequest {
             vote,
@@ -207,7 +208,8 @@ fn request_in(group: u64, request: peer::AppendEntries) -> Result<AppendEntriesR
     Ok(request)
 }
 
-/// The vote of an elected leader. openraft asserts that no other node sends entries or snapshots.
+/// Decodes a vote, and refuses it unless it is the vote of an elected leader. openraft asserts that only leaders send
+/// entries or snapshots.
 fn leader_in(vote: Option<peer::Vote>) -> Result<types::Vote, Malformed> {
     match types::vote_in(vote)? {
         vote if types::segment_vote(&vote).committed => Ok(vote),

@@ -1,6 +1,6 @@
-//! Leader contact: when a group's leader last contacted this node, and what this node should hold by now. Only this
-//! contact shows whether a follower is up to date, because the vote on its disk may name a leader that is long gone,
-//! and its own log does not show what is missing.
+//! Leader contact: when a group's leader last contacted this node, and which entries this node should hold by now. A
+//! follower needs this to know whether it is up to date. Its stored vote may name a leader that failed long ago, and
+//! its own log does not reveal which entries are missing.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use super::types::{self, TypeConfig};
 
-/// The initial phase of a contact lasts `timeout / INITIAL_SHARE`. During it, each commit index received from the
-/// leader is due at once. A quarter, because the first requests may have been built before a retry delay and carry an
-/// old commit index.
+/// The initial phase of a contact lasts `timeout / INITIAL_SHARE`. During it, the follower counts as behind until it
+/// has reached the latest commit index received from the leader. The phase lasts a quarter of the timeout, because the
+/// first requests may have been built before a retry delay and carry an old commit index.
 const INITIAL_SHARE: u32 = 4;
 
 /// Contact with the leader of one group, as this node observes it.
@@ -51,7 +51,7 @@ impl LeaderContact {
         let tail = request.leader_commit.as_ref().map_or(0, |last| last.index() + 1);
         let mut last = self.last.lock();
         *last = Some(match *last {
-            // The request comes from a deposed leader that does not know it yet.
+            // Ignore the request, because it comes from a deposed leader.
             Some(before) if before.term > term => before,
             Some(before) if now.duration_since(before.at) <= self.timeout => {
                 // A new leader may not know yet how much is committed.
@@ -66,13 +66,13 @@ impl LeaderContact {
                 };
                 LastContact { since: before.since, at: now, term, tail, due, next }
             }
-            // The first request ever or after a silence: how much this node missed is unknown.
+            // This is the first request ever, or the first after a silence. The whole reported tail is due at once,
+            // because this node does not know how much it has missed.
             _ => LastContact { since: now, at: now, term, tail, due: tail, next: (tail, now) },
         });
     }
 
-    /// The reason why a follower in `term`, with the committed entries below `tail`, is out of date; `None` if it is
-    /// not.
+    /// Why this follower is out of date, given its `term` and its committed `tail`. `None` if it is up to date.
     pub fn trouble(&self, term: u64, tail: u64, now: Instant) -> Option<(Trouble, String)> {
         let Some(last) = self.last.lock().filter(|last| last.term >= term) else {
             return Some((Trouble::NO_LEADER, "its leader has not been heard here yet".to_owned()));
@@ -105,7 +105,7 @@ mod tests {
             Scene { contact: LeaderContact::new(TIMEOUT), now: Instant::now() }
         }
 
-        /// The leader of that term reports the committed tail.
+        /// Simulates a request in which the leader of `term` reports `tail` as committed.
         fn receive(&self, term: u64, tail: u64) {
             let request = AppendEntriesRequest {
                 vote: types::vote(Vote { term, node: 1, committed: true }),

@@ -1,8 +1,8 @@
 //! The segment log as openraft's log storage.
 //!
-//! openraft awaits every call here inside the task that also sends heartbeats and counts votes, so
-//! nothing here blocks: appends, truncations, purges and hints are queued, and only a vote is waited
-//! for. Entries are readable from the ring as soon as `append` returns.
+//! openraft awaits every call here inside the task that also sends heartbeats and counts votes, so nothing here blocks:
+//! appends, truncations, purges and hints are queued, and only a vote is waited for. Entries are readable from the
+//! log's in-memory ring buffer as soon as `append` returns.
 //!
 //! `save_committed` is the journal's commit hook: it advances the watermark that tail streams follow, before openraft
 //! does anything else with a commit.
@@ -40,9 +40,9 @@ impl LogStore {
         LogStore { log, progress, offload }
     }
 
-    /// A log that has failed accepts nothing more, so it does not hold what Raft believes it does. Raft must learn of
-    /// that before it continues, because it would report entries as committed that are not there, and readers would see
-    /// the old entries in their place.
+    /// Returns an error if the log has failed. A failed log accepts no more changes, so its content differs from what
+    /// Raft expects. If Raft continued, it would report entries as committed that are not in the log, and readers would
+    /// see older entries at those positions.
     fn check(&self) -> io::Result<()> {
         match self.log.failed() {
             None => Ok(()),
@@ -94,9 +94,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.scan(range).try_collect().await
     }
 
-    /// Entries to apply. openraft's own implementation holds all of them in memory at once, and they may be gigabytes,
-    /// because a new leader commits nothing before its own first entry: if its majority needs a follower that lags
-    /// behind, this follower receives everything that it lacks before it applies any of it.
+    /// Streams the entries to apply. openraft's own implementation holds all of them in memory at once, and they may
+    /// amount to gigabytes. This happens when a new leader needs a lagging follower for its majority. The leader
+    /// commits nothing before its own first entry, so the follower receives its whole backlog before it can apply any
+    /// of it.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -108,9 +109,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.log.vote().map(types::vote))
     }
 
-    /// Entries to replicate; no entries if they were purged meanwhile. Only a replication stream that openraft has
-    /// closed can still ask for purged entries, because a purge waits for all open streams. Such a stream ends by
-    /// itself, while an error would count as a failed disk and stop this replica.
+    /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Only a replication stream that
+    /// openraft has closed can still ask for purged entries, because a purge waits for all open streams. Such a stream
+    /// ends by itself, while an error would count as a failed disk and stop this replica.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         match self.read(start, end, REPLICATE_BYTES_MAX).await {
             Err(_) if start < self.log.first_position() => Ok(Vec::new()),
@@ -352,7 +353,7 @@ mod tests {
         let Ok(Opened::Ready { log, .. }) = opened else { panic!("an empty disk is not damaged") };
         let progress = Arc::new(ProgressTracker::new(1));
         let reader = progress.watch();
-        // Nothing runs but this call: no state machine, no metrics, not even a writer.
+        // `save_committed` alone must publish the commit, because no state machine or writer runs here.
         let mut store = LogStore::new(log, progress, Offload::Inline);
         store.save_committed(Some(types::log_id(SegmentId::new(3, 7)))).await.unwrap();
         assert!(reader.has_changed().unwrap());

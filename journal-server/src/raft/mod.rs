@@ -1,8 +1,8 @@
 //! Raft: the only module that names openraft. All other code uses a [`Replica`].
 //!
 //! openraft runs the protocol; this module gives it a log (`log_store`, over `journal-log`), a state machine
-//! (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a runtime. Its defaults are wrong
-//! for us in many places; `docs/TESTING.md` lists the traps and their tests.
+//! (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a runtime. Many of openraft's
+//! defaults do not suit this server. `docs/TESTING.md` lists these pitfalls and their tests.
 
 mod acknowledged;
 mod confirm;
@@ -184,7 +184,7 @@ impl Replica {
         })
     }
 
-    /// Initialises the group with exactly these voters. Every one of them may do this, and more than once.
+    /// Initialises the group with exactly these voters. Each of these voters may call this, also repeatedly.
     pub async fn initialize(&self, voters: BTreeMap<u64, Member>) -> anyhow::Result<()> {
         match self.raft.initialize(voters).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
@@ -222,8 +222,8 @@ impl Replica {
         }
     }
 
-    /// The linearizable tail (ReadIndex): the tail that is committed here, once a majority has confirmed that no
-    /// other leader can have committed more before this call.
+    /// Returns the linearizable tail (ReadIndex). This is the tail committed on this node, after a majority has
+    /// confirmed that no other leader can have committed more before this call.
     pub async fn check_tail(&self) -> Result<u64, Refusal> {
         let status = self.status();
         if status.role != Role::Leader {
@@ -275,7 +275,8 @@ impl Replica {
         &self.acknowledged
     }
 
-    /// Why a follower in `term` is out of date, if it is: its leader is silent, or far ahead.
+    /// Why this node, as a follower in `term`, is out of date: its leader is silent or far ahead. `None` if it is up to
+    /// date.
     pub fn follower_trouble(&self, term: u64) -> Option<(Trouble, String)> {
         self.contact.trouble(term, self.progress.get().tail, Instant::now())
     }
@@ -324,8 +325,7 @@ impl Replica {
         let tail = self.progress.get().tail;
         let caught_up = status.matched.iter().filter(|(_, matched)| is_lag_small(&self.log, **matched + 1, tail));
         let caught_up = caught_up.map(|(id, _)| *id);
-        // A node that held the whole log before it died may never vote again, so a node counts as caught up only if it
-        // also answers.
+        // A node counts as caught up only if it also answers, because it may have died after it received the log.
         let answering = self.answering();
         let caught_up = caught_up.filter(|node| answering.contains(node)).chain([self.node]).collect();
         GroupView { configs: status.configs, nodes: status.nodes, caught_up, answering }
@@ -345,7 +345,8 @@ impl Replica {
     }
 
     pub async fn set_member(&self, node: u64, member: Member) -> Result<(), CommandError> {
-        // Update the address first, because the change may need the very node that has moved.
+        // Update the address first, because the change may need the acknowledgement of the node whose address has
+        // changed.
         self.connections.set(self.peers.get(node, &member.address));
         let change = ChangeMembers::SetNodes([(node, member)].into());
         self.raft.change_membership(change, true).await.map(drop).map_err(command_error)
@@ -375,8 +376,9 @@ impl Replica {
         if self.log.purged().is_some_and(|purged| purged.position >= cut) {
             return Ok(());
         }
-        // Check the chain first, because an error while openraft builds the snapshot would stop this replica. A peer
-        // may still repair damage at the cut, or a later cut may remove the damage.
+        // Check first that the chain checksum at the cut can be read, because an error while openraft builds the
+        // snapshot would stop this replica. An error here only delays the purge, until the damage is repaired from a
+        // peer or a later trim removes it.
         state_machine::chain_at(&self.log, self.offload, cut).await?;
         self.raft.trigger().snapshot().await?;
         let mut built = self.raft.watch_snapshot_progress();
@@ -398,7 +400,8 @@ impl Replica {
 const CAUGHT_UP_LAG: u64 = 4096;
 const CAUGHT_UP_BYTES: usize = 8 << 20;
 
-/// Whether `[from, tail)` is within these limits. False if some of the entries are no longer in the leader's memory.
+/// Whether the entries in `[from, tail)` are within `CAUGHT_UP_LAG` and `CAUGHT_UP_BYTES`. False if some of the entries
+/// are no longer in the leader's memory.
 fn is_lag_small(log: &Log, from: u64, tail: u64) -> bool {
     let lag = tail.saturating_sub(from);
     let cached = || log.read_cached(from, tail, CAUGHT_UP_BYTES).map_or(0, |entries| entries.len() as u64);
@@ -416,19 +419,19 @@ impl ReplicaStatusWatch {
     }
 }
 
-/// Why a command or a change of membership was not carried out here.
+/// Why a command or a change of membership did not succeed on this node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The command may have been carried out.
+    /// The command may or may not have been executed.
     #[error("outcome unknown: {0}")]
     Unknown(String),
 }
 
-/// The voters in force below a position of a log that cannot run yet: those of the last membership there, committed
-/// or not. Empty if none is known. `read` returns the next entries from a position on, and the positions that cannot
-/// be read.
+/// Returns the voter sets of the last membership below `position`, committed or not, in a damaged log whose group
+/// cannot run yet. The result is empty if no membership is known. `read` returns the next entries from a position on,
+/// and the positions that cannot be read.
 pub fn voters_below(
     position: u64,
     versions: &[Version],
@@ -491,7 +494,7 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
         enable_leader_restore: Some(false),
         // Followers learn of entries at once, not at the end of the core's loop.
         broadcast_submitted_on_append: Some(true),
-        // Nothing is purged by policy: purge follows trim.
+        // openraft never purges by itself. The log is purged only after a trim.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,

@@ -1,9 +1,9 @@
-//! openraft's network, outgoing: replication is pipelined on the bulk connection, with a window for flow control;
-//! everything else uses the control stream.
+//! The outgoing side of openraft's network. Replication is pipelined on a peer's bulk connection, with a window for
+//! flow control. Snapshots use that connection, too. All other calls use the peer's control streams.
 //!
 //! Fencing: a follower whose log holds less than it acknowledged under this leadership has lost entries that may have
-//! been committed because of its acknowledgement. This leader logs an error, fences the follower, and never sends it
-//! anything again, because replicating to it would hide the loss.
+//! been committed because of its acknowledgement. This leader logs an error, fences the follower, and never sends to it
+//! again, because further replication would hide the loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,16 +37,16 @@ use journal_log::{self, Log, WriterTable};
 /// Limits the append requests of one group in flight to one follower (flow control). More than one, because otherwise
 /// each request would wait for the reply to the one before.
 const PIPELINE: usize = 4;
-/// Limits how long a stream with requests in flight may go without a reply before it is given up, because openraft
-/// would wait for ever. Limits the opening of a stream, too.
+/// Limits how long a stream with requests in flight may go without a reply before it is closed. openraft itself would
+/// wait for ever. The same timeout applies to opening a stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a commit index without entries is delayed, so that it can be sent together with entries. The timer rounds
-/// this up to its next step, which takes half a millisecond on average.
+/// up to its next millisecond, so the actual delay is half a millisecond on average.
 const COMMIT_LINGER: Duration = Duration::from_micros(1);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The connections to the other members of one group. openraft makes the links of a leadership once, and keeps them
-/// when only an address changes, so the links look the connection up here at every call.
+/// The connections to the other members of one group. openraft creates each [`Link`] once per leadership, and keeps it
+/// when the member's address changes. So a link looks up its connection here at every call.
 #[derive(Default)]
 pub struct MemberConnections(Mutex<BTreeMap<u64, Arc<Peer>>>);
 
@@ -61,7 +61,7 @@ impl MemberConnections {
     }
 }
 
-/// Makes the networks of one group.
+/// Creates the links from this node to the other members of one group.
 pub struct Network {
     pub group: u64,
     /// Used to read this node's own vote, whose term is the term of the leadership.
@@ -69,9 +69,9 @@ pub struct Network {
     pub peers: Arc<Peers>,
     pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<Acknowledged>,
-    /// Receives every follower that is found to have lost entries, to be recorded in the catalogue. The channel is
-    /// bounded and may drop reports, because the membership reconciler also reports [`Acknowledged::detected_losses`]
-    /// repeatedly until the catalogue lists those nodes.
+    /// Receives the id of every follower that has lost entries, so that the catalogue can record it as fenced. The
+    /// channel is bounded and may drop reports, because the membership reconciler also reports
+    /// [`Acknowledged::detected_losses`] repeatedly until the catalogue lists those nodes.
     pub lost: mpsc::Sender<u64>,
 }
 
@@ -252,7 +252,7 @@ impl Link {
         }
     }
 
-    /// One request over the control stream.
+    /// Sends one append request over the control stream.
     async fn heartbeat(
         &self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -268,15 +268,15 @@ impl Link {
 
     /// Opens a replication stream and feeds it, at most [`PIPELINE`] requests ahead of the replies.
     ///
-    /// Nothing is sent before the follower has reported the end of its log, because every request keeps the follower
-    /// from calling an election. Otherwise a leader that can send but not receive would block elections each time it
-    /// reopens the stream. Also, a follower that has lost entries is sent nothing at all.
+    /// Nothing is sent before the follower has reported the end of its log, for two reasons. First, every request
+    /// resets the follower's election timer, so a leader that can send but not receive would block elections each time
+    /// it reopens the stream. Second, a follower that has lost entries must not be sent anything.
     async fn replicate<'s, S>(&'s mut self, mut input: S) -> Rpc<AppendResults<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // openraft's backoff lives in the request stream, so a call that fails before it takes a request is repeated
-        // without a pause.
+        // Take a request before anything can fail, because openraft applies its backoff inside the request stream. A
+        // call that failed earlier would be retried without a pause.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         self.refuse_fenced()?;
         let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
@@ -288,8 +288,9 @@ impl Link {
                 Some((request_out(group, request), feed))
             })
         };
-        // The connection polls for requests even if their replies are not awaited any more. The requests of a stream
-        // that was given up would wait for ever, and consume the requests that openraft provides for the next stream.
+        // End the request stream explicitly when this stream is abandoned, because the connection keeps polling it even
+        // if no task awaits the replies. It would otherwise live for ever, and consume requests that openraft provides
+        // for the next stream.
         let given_up = CancellationToken::new();
         let requests = requests.take_until(given_up.clone().cancelled_owned());
         let given_up = given_up.drop_guard();
@@ -399,7 +400,8 @@ impl Link {
                 let at = conflict.at.ok_or_else(|| unreachable("a conflict without a position"))?;
                 let at = types::segment_id(&types::id_in(at).map_err(unreachable)?);
                 let seen = journal_log::LogId { position: at.position.saturating_sub(1), ..at };
-                // A conflict at an entry that the follower acknowledged is a loss, whichever stream shows it.
+                // A conflict at an entry that the follower acknowledged is a loss, whether replication or a heartbeat
+                // reports it.
                 if self.has_lost(term, Some(seen)) {
                     self.refuse_fenced()?;
                 }
@@ -510,7 +512,7 @@ mod tests {
         assert_eq!((taken(), taken()), (Some(PIPELINE as u64 + 1), None));
     }
 
-    /// The link to a follower, from the leader of that term.
+    /// Creates the link from the leader of `term` to a follower.
     async fn link_to(follower: &FakePeer, term: u64) -> Link {
         let ids = Ids { cluster: 1, node: 1, group: 1 };
         let opened = journal_log::open(FaultDisk::new(7).mount(), Path::new("/1"), ids, Options::default());
@@ -592,8 +594,8 @@ mod tests {
         ends("the requests of a stream whose window is full").await;
     }
 
-    /// Once openraft has the failure it may purge the entries that the next request would read, and it drops the
-    /// results only some time later.
+    /// As soon as openraft has received the failure, it may purge the entries that the next request would read. It
+    /// drops the stream of results only later, so the requests must end before that.
     #[tokio::test]
     async fn a_stream_that_fails_reads_no_more_entries() {
         let follower = FakePeer::default();

@@ -1,10 +1,11 @@
 //! The outcomes of one append stream, in the order in which its entries arrived.
 //!
-//! Raft settles entries from its own task, nearly always in order. The stream's task takes whole runs of settled
-//! outcomes and answers each run with one message. It shares [`AppendOutcomes`] with the responders of its entries.
+//! Each entry gets a slot in [`AppendOutcomes`]. Raft's task settles a slot (sets its outcome) through the entry's
+//! responder, nearly always in order. The stream's task takes consecutive equal outcomes as one run, and answers each
+//! run with one message.
 //!
-//! Invariants: every issued slot is answered exactly once, in order; an outcome that is set never changes; a decided
-//! slot holds no resources of its node, even if its answer is never taken.
+//! Invariants: every issued slot is answered exactly once, in order; an outcome that is set never changes; a settled
+//! slot holds no resources of the node, even if the stream never takes its outcome.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -31,7 +32,7 @@ pub enum Outcomes {
     Unknown { count: u64, why: String },
 }
 
-/// Resources of the node that entries hold together, until the last of them is decided.
+/// Resources of the node that several entries share. They are released when the last of these entries is decided.
 pub type EntryResources = Arc<dyn Debug + Send + Sync>;
 
 #[derive(Debug, Default)]
@@ -42,7 +43,7 @@ pub struct AppendOutcomes {
 
 #[derive(Debug, Default)]
 struct Slots {
-    /// The number of the first slot in `pending`: all before it are answered.
+    /// The number of the first slot in `pending`. All earlier slots are answered.
     base: u64,
     pending: VecDeque<Slot>,
     /// Bytes of the entries in `pending`.
@@ -67,7 +68,7 @@ enum Outcome {
 }
 
 impl AppendOutcomes {
-    /// Takes the next slot, for an entry of that many bytes.
+    /// Allocates the next slot for an entry of size `bytes`, and returns the slot's number.
     pub fn issue(&self, bytes: usize, resources: EntryResources) -> u64 {
         let mut slots = self.slots.lock();
         slots.bytes += bytes;
@@ -75,7 +76,8 @@ impl AppendOutcomes {
         slots.base + slots.pending.len() as u64 - 1
     }
 
-    /// Bytes of entries whose answer was not taken yet. A limit on them (backpressure) bounds the answers, too.
+    /// Bytes of entries whose answer was not taken yet. The stream limits this number (backpressure), which also bounds
+    /// the memory of the waiting answers.
     pub fn unanswered_bytes(&self) -> usize {
         self.slots.lock().bytes
     }
@@ -121,8 +123,8 @@ impl AppendOutcomes {
         self.slots.lock().pending.is_empty()
     }
 
-    /// When the front of the queue was last settled. This is when the outcomes that can be taken now, or were taken
-    /// last, first became available.
+    /// When the front of the queue was last settled. At that moment, the current or most recent result of `take` became
+    /// available.
     pub fn settled(&self) -> Option<Instant> {
         self.slots.lock().settled
     }

@@ -63,8 +63,8 @@ pub struct Peer {
     address: String,
     bulk: Channel,
     control: mpsc::Sender<ControlCall>,
-    /// Votes wait for the disk of the peer, which handles a limited number of calls of one stream at a time. So they
-    /// have a stream of their own, and hold up no heartbeats.
+    /// Votes have a stream of their own, so that they cannot delay heartbeats. A vote waits for the peer's disk, and
+    /// the peer handles only a limited number of calls per stream at a time.
     votes: mpsc::Sender<ControlCall>,
     sender_identity: SenderIdentity,
 }

@@ -1,6 +1,6 @@
 //! The progress of one group on this node: the high watermarks that readers follow.
 //!
-//! The group owns them. Only Raft's storage (commit) and state machine (apply, trim) move them, and never back.
+//! Only Raft's log storage (on commit) and its state machine (on apply and trim) advance them. They never decrease.
 
 use tokio::sync::watch;
 
@@ -45,7 +45,8 @@ impl ProgressTracker {
         });
     }
 
-    /// Applied entries alone do not wake readers, because readers follow the commit.
+    /// Records the applied position and the start. Wakes readers only if the start has moved, because readers wait for
+    /// commits and not for applied entries.
     pub fn applied(&self, last: LogId, start: u64) {
         self.0.send_if_modified(|progress| {
             progress.applied = progress.applied.max(last.position + 1);

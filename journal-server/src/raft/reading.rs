@@ -1,6 +1,6 @@
-//! Reads a group's log for Raft and for tail streams, which must not see its holes. A read that meets damage waits
-//! until the hole is repaired. A read that fails with an I/O error is retried with backoff, because an error here stops
-//! the replica.
+//! Reads a group's log for Raft and for tail streams, and hides holes (damaged entries) from them. A read that reaches
+//! a hole waits until the hole is repaired. A read that fails with an I/O error is retried with backoff, because an
+//! error here stops the replica.
 
 use std::io;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Entries of `[from, to)`: at least one if there is one, then up to `max_bytes`.
+/// Reads entries of `[from, to)`, up to `max_bytes`. The first entry is returned even if it is larger.
 pub async fn read(log: &Log, offload: Offload, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
     if let Some(entries) = log.read_cached(from, to, max_bytes) {
         return Ok(entries);

@@ -1,7 +1,7 @@
-//! Passes openraft's answer to a proposed entry straight into the append stream's outcomes, at commit.
+//! Records the outcome of a proposed entry in its append stream as soon as openraft commits the entry.
 //!
-//! Waiting for apply would cost another channel hop, and ordinary entries do not depend on it. If openraft stops
-//! without an answer, the outcome becomes `Unknown` when the responder is dropped.
+//! Waiting for apply would cost another channel hop, and the outcome of an ordinary entry does not depend on applying
+//! it. If openraft stops without an answer, the outcome becomes `Unknown` when the responder is dropped.
 
 use std::sync::Arc;
 

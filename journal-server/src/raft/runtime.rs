@@ -23,14 +23,15 @@ thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Makes all randomness of Raft on this thread a function of `seed`. Turns the tick grid off, because many nodes may
-/// share the thread, and their ticks must stay out of step as those of many processes are.
+/// Makes all randomness of Raft on this thread a function of `seed`. Also turns off the alignment of ticks (`on_grid`),
+/// because many simulated nodes share the thread, and their ticks must be as independent as the ticks of separate
+/// processes.
 pub fn seed_thread(seed: u64) {
     SEED.set(Some(seed));
     GRID.set(Grid::Off);
 }
 
-/// One step of SplitMix64: every seed leads to another, and their outputs look unrelated.
+/// One step of SplitMix64: advances the thread's seed and returns a pseudo-random number.
 fn next_seed() -> u64 {
     let seed = SEED.get().unwrap_or_else(rand::random).wrapping_add(0x9e37_79b9_7f4a_7c15);
     SEED.set(Some(seed));
@@ -39,11 +40,12 @@ fn next_seed() -> u64 {
     z ^ (z >> 31)
 }
 
-/// How long a candidate waits for a vote. A vote is written to disk before it is granted, and disks may be slow, all of
-/// them at once. A late vote still counts as long as the candidate has not begun another campaign. Another campaign
-/// needs a majority of pre-votes, and a node answers a pre-vote only after it has finished writing its vote.
+/// How long a candidate waits for a vote. The timeout is long because a vote is written to disk before it is granted,
+/// and all disks may be slow at the same time. A late vote still counts as long as the candidate has not begun another
+/// campaign. Another campaign needs a majority of pre-votes, and a node answers a pre-vote only after it has finished
+/// writing its vote.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A sleep until a moment at least this far ahead is a tick, and is aligned to the grid. Other sleeps are not.
+/// A sleep whose deadline is at least this far ahead counts as a Raft tick, and is aligned by `on_grid`.
 const TICK_MIN: Duration = Duration::from_millis(2);
 /// Shorter waits than this yield a few times before they use a timer.
 const BRIEF: Duration = Duration::from_micros(10);
@@ -59,9 +61,9 @@ thread_local! {
     static GRID: Cell<Grid> = const { Cell::new(Grid::Unset) };
 }
 
-/// The first point of the grid at or after `deadline`. Every group would tick at its own random phase. On a common grid
-/// the ticks coincide, so that a process with many groups wakes once for all of them and their heartbeats travel in one
-/// write. The grid begins when it is first used, so that nodes stay out of step with each other.
+/// Rounds `deadline` up to a grid of instants that are `TICK` apart. Without the grid, every group would tick at its
+/// own random phase. With it the ticks coincide, so a process with many groups wakes once for all of them, and sends
+/// their heartbeats in one write. The grid begins at its first use, so that different nodes tick at different moments.
 fn on_grid(deadline: Instant) -> Instant {
     let began = match GRID.get() {
         Grid::Off => return deadline,
@@ -76,9 +78,9 @@ fn on_grid(deadline: Instant) -> Instant {
     began + Duration::from_micros(since.next_multiple_of(TICK.as_micros() as u64))
 }
 
-/// A sleep that never ends early, because a caller that computes its next deadline from the clock would spin. A pause
-/// too short for a timer yields a few times, which takes about as long as the pause, before it uses the timer. This
-/// matters because openraft pauses for a microsecond between two completions of the disk, and a timer would make it a
+/// A sleep that never ends early, because a caller that computes its next deadline from the clock would spin. A very
+/// short sleep first yields a few times, which usually takes long enough, and only then uses a timer. This matters
+/// because openraft sleeps for a microsecond between two disk completions, and a timer would stretch that sleep to a
 /// millisecond.
 #[derive(Debug)]
 pub enum Sleep {
@@ -148,8 +150,8 @@ impl AsyncRuntime for Runtime {
         }
     }
 
-    /// openraft wraps its calls to other nodes in this timeout, and gives a vote no longer than the shortest election
-    /// timeout. Storage that is slower than that would prevent every election. So this timeout is at least
+    /// openraft wraps its calls to other nodes in this timeout, and would wait for a vote only for the shortest
+    /// election timeout. Storage that is slower than that would prevent every election. So this timeout is at least
     /// `VOTE_TIMEOUT`, the longest timeout of any call, and `network` limits each kind of call itself. (openraft also
     /// uses it to wait for a stopped core, but such a core answers at once.)
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Self::Timeout<R, F> {
@@ -189,7 +191,7 @@ mod tests {
     type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
     /// A ticker that is woken early asks for the same deadline again, at once, until the clock has reached the
-    /// deadline. With a clock that stands still while a task runs, it asks for ever.
+    /// deadline. A simulated clock does not advance while a task runs, so the ticker would spin for ever.
     #[tokio::test(start_paused = true)]
     async fn no_sleep_ends_before_its_deadline() {
         for wait in [0, 1, 9, 10, 500, 999, 1_000, 1_999, 2_000, 19_999, 20_000, 100_000] {

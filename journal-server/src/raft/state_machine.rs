@@ -1,10 +1,11 @@
 //! The replicated state as openraft's state machine, and its snapshots.
 //!
-//! Only control entries and memberships change the state. Ordinary entries only advance the applied position. Every
-//! change of the state becomes a version, written into the segment stream at the entry that made it. As an exception,
-//! trims that follow each other closely share one version, and the applied position on disk does not advance until that
-//! version is saved. The snapshot at a cut is the version in force there, so a joining node receives all entries from
-//! `start` on, and a purge never removes entries that a reader may still ask for.
+//! Only control entries and memberships change the state. Ordinary entries only advance the applied position. After
+//! every change, the whole state is written to the log as a *version*, labelled with the entry that caused the change.
+//! As an exception, trims that follow each other closely share one version, and the applied position on disk does not
+//! advance until that version is saved. A snapshot is taken at the *cut*, the last trimmed position, and consists of
+//! the version in force there. So a joining node receives all entries from `start` on, and a purge never removes
+//! entries that a reader may still ask for.
 //!
 //! A control entry above this build's feature level freezes the state there. Apply continues to consume entries,
 //! because openraft stops the group otherwise, but the applied position on disk stays below that entry, so that an
@@ -49,8 +50,8 @@ pub struct StateMachine {
     progress: Arc<ProgressTracker>,
     offload: Offload,
     applied: Option<LogId>,
-    /// The applied position on disk: the state after this entry is saved as a version. Lower than `applied` while a
-    /// trim waits for its version, because a restart must apply that trim again.
+    /// The applied position on disk: the state after this entry is saved as a version. Lower than `applied` while the
+    /// state after a trim is not saved yet, because a restart must apply that trim again.
     saved: Option<LogId>,
     /// The position of the last version.
     version_at: u64,
@@ -83,7 +84,8 @@ impl StateMachine {
             }
             None => (genesis, StoredMembership::default()),
         };
-        // Raft reports only new commits, so the tail of an idle journal would otherwise stay unknown.
+        // Publish the recovered commit position, because Raft reports only new commits. The tail of an idle journal
+        // would otherwise stay unknown.
         if let Some(committed) = log.recovered_commit().max(applied) {
             progress.committed(committed);
         }
@@ -105,7 +107,7 @@ impl StateMachine {
         })
     }
 
-    /// Follows the state. The catalogue's watchers open and close groups according to it.
+    /// Subscribes to changes of the state. The node watches the catalogue's state to open and close its groups.
     pub fn watch(&self) -> watch::Receiver<Arc<GroupState>> {
         self.state.subscribe()
     }
@@ -114,7 +116,7 @@ impl StateMachine {
         self.frozen.subscribe()
     }
 
-    /// Applies one entry; true if the state or the membership changed.
+    /// Applies one entry. Returns its outcome, and whether the state or the membership changed.
     fn apply_one(&mut self, id: LogId, payload: EntryPayload<types::Data, u64, state::Member>) -> (Outcome, bool) {
         match payload {
             EntryPayload::Membership(membership) => {
@@ -181,7 +183,7 @@ impl StateMachine {
     }
 }
 
-/// Builds the snapshot at one cut.
+/// Builds the snapshot at one log position.
 #[derive(Debug)]
 pub struct Builder {
     log: Log,
@@ -198,14 +200,16 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let (_, membership) = decode(&self.version)?;
         let at = self.at;
         let chain = match chain_at(&self.log, self.offload, at.position).await {
-            // A snapshot that was installed meanwhile removed the log below it. Raft keeps the newer one.
+            // A newer snapshot was installed meanwhile, and has purged this position. The chain checksum does not
+            // matter then, because Raft keeps the newer snapshot.
             Err(_) if self.is_overtaken() => 0,
             chain => chain?,
         };
         let meta = SnapshotMeta { last_log_id: Some(types::log_id(at)), last_membership: membership };
         let snapshot = SnapshotData { version: self.version.clone(), chain };
         let mut current = self.current.lock();
-        // A snapshot that a newer one has superseded is not sent to followers, because it may lack its chain.
+        // Return the newer snapshot if there is one. A superseded snapshot must not reach followers, because it may
+        // lack its chain checksum.
         if let Some((newest, snapshot)) = current.clone().filter(|(newest, _)| *newest > at) {
             return with_meta(newest, snapshot);
         }
@@ -341,9 +345,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// Makes the empty log of a new group begin at the `start` of its state instead of at position 0, as if a snapshot had
 /// been installed. Call it before Raft starts, only on founders, and in place of [`super::Replica::initialize`].
 ///
-/// Every founder writes the same voters, purge mark and chain. So the first leader's log matches the logs of all
-/// founders. Any node that has not begun its log this way, founder or not, is sent the same snapshot. The mark is of
-/// term 0, in which no node leads.
+/// The founders are the group's first voters. Each writes the same voters, purge mark and chain checksum. So the first
+/// leader's log matches the logs of all founders. Any node that has not begun its log this way, founder or not, is sent
+/// the same snapshot. The purge mark has term 0, in which no node leads.
 pub async fn begin_log(log: &Log, genesis: &GroupState, voters: &BTreeMap<u64, state::Member>) -> anyhow::Result<()> {
     let at = journal_log::LogId::new(0, genesis.start() - 1);
     let membership = Membership::new(vec![voters.keys().copied().collect()], voters.clone())?;
@@ -354,7 +358,7 @@ pub async fn begin_log(log: &Log, genesis: &GroupState, voters: &BTreeMap<u64, s
     Ok(written.await.unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?)
 }
 
-/// The sets of voters that a written version names.
+/// The voter sets in an encoded version of the state.
 pub(super) fn voters_of(version: &[u8]) -> io::Result<Vec<BTreeSet<u64>>> {
     Ok(decode(version)?.1.membership().get_joint_config().clone())
 }

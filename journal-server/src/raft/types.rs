@@ -145,8 +145,8 @@ pub(super) fn id_out(id: &LogId) -> peer::LogId {
     peer::LogId { term: id.term, position: id.position }
 }
 
-/// Terms and positions from a peer must be below this. It is half of the log's own limit, because terms and positions
-/// keep increasing from there and must stay within that limit.
+/// Terms and positions from a peer must be below this. It is half of the log's own limit, so that an accepted term or
+/// position can keep increasing without reaching the log's limit.
 const NUMBERS_END: u64 = journal_log::NUMBERS_END / 2;
 
 fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {

@@ -1,5 +1,5 @@
-//! The catalogue, which is the state of the group `system`: which journals exist, who the members are, and which
-//! change of members is under way.
+//! The catalogue is the state of the group `system`. It records which journals exist, which nodes are members, and
+//! which change of members is under way.
 //!
 //! The catalogue holds the *desired* state. The leader of each group brings its group to that state (membership
 //! reconciler) and reports [`Command::ChangeCarried`]. Because the change is recorded before any group acts on it, the
@@ -11,18 +11,20 @@ use super::{Checkpoint, Command, Member, MemberChange, Outcome, Refused, TrimPol
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalogue {
-    /// By id. The group `system` is not in it.
+    /// The journals by id, without the group `system`.
     pub journals: BTreeMap<u64, JournalRecord>,
     pub members: BTreeMap<u64, MemberRecord>,
     pub change: Option<PendingChange>,
-    /// Fenced nodes: they lost entries that they had acknowledged. They stay here until they are removed.
+    /// Nodes that are fenced because they lost entries that they had acknowledged. They stay in this set until they are
+    /// removed from the cluster.
     pub fenced: BTreeSet<u64>,
     /// Former members that every group has removed. A removed node asks other nodes whether it is listed here, because
     /// the entries that removed it may never reach it.
     pub removed: BTreeSet<u64>,
     /// The first readable position of `system` itself.
     pub start: u64,
-    /// The feature level in force: every member knows it, and nothing above it is proposed. It never decreases.
+    /// The feature level in force: every member supports it, and no command of a higher level is proposed. It never
+    /// decreases.
     pub level: u32,
 }
 
@@ -32,20 +34,22 @@ pub struct JournalRecord {
     pub policy: TrimPolicy,
     /// The quota on each node's disk, in bytes. With 0, only the disk limits the journal.
     pub quota_bytes: u64,
-    /// Exactly these nodes initialise the group, with exactly this set.
+    /// The first voters (founders) of the journal's Raft group. Each of them initialises the group with this set.
     pub voters: BTreeMap<u64, Member>,
     /// A random number drawn by the node that created the journal. A restored journal keeps the lineage of the journal
     /// that it continues.
     pub lineage: u64,
     /// How many restores lie between the beginning of the lineage and this journal.
     pub generation: u64,
-    /// The position at which the log begins. In a command, 0 stands for 1.
+    /// The position at which the log begins. In a create command, 0 selects the default, which is 1.
     pub first: u64,
-    /// The parent journal: its access rules apply to this journal, and deleting it deletes this one. 0: none.
+    /// The parent journal: its access rules apply to this journal, and deleting it deletes this one. 0 if there is no
+    /// parent.
     pub parent: u64,
     /// Set only for a journal that holds the pieces of a checkpoint.
     pub checkpoint: Option<Checkpoint>,
-    /// The entries below this position may be trimmed, because a checkpoint replaces them; 0: none.
+    /// The entries below this position may be trimmed, because a checkpoint replaces them. 0 if no entry may be trimmed
+    /// yet.
     pub covered: u64,
 }
 
@@ -60,7 +64,7 @@ pub struct PendingChange {
     /// The log position of the entry that asked for the change.
     pub id: u64,
     pub what: MemberChange,
-    /// The groups that have yet to carry it out; 0 is `system`.
+    /// The groups that have not completed the change yet. Group 0 is `system`.
     pub groups: BTreeSet<u64>,
     /// Nodes that are removed by this change, or by an earlier change that it displaced. Until the change ends they
     /// still vote in some groups, and may lead.
@@ -81,18 +85,18 @@ impl Default for Catalogue {
     }
 }
 
-/// The first position of a new journal must be below this. No journal reaches this position by appending, and a journal
-/// that began higher could reach positions that no log accepts.
+/// The first position of a new journal must be below this limit. A journal that began higher could grow beyond the
+/// highest position that a log accepts. In practice, no journal reaches the limit by appending.
 const FIRST_END: u64 = 1 << 60;
 
 impl Catalogue {
-    /// The name by which access rules know a journal. A child journal has the rules of its parent.
+    /// The journal name that access rules are matched against. For a child journal, this is the name of its parent.
     pub fn name_for_rules(&self, id: u64) -> Option<&str> {
         let record = self.journals.get(&id)?;
         Some(&self.journals.get(&record.parent).unwrap_or(record).name)
     }
 
-    /// The journal of this name. Checkpoints are known to clients by their ids only.
+    /// The journal of this name. Checkpoints are not found, because clients address them by id only.
     pub fn by_name(&self, name: &str) -> Option<(u64, &JournalRecord)> {
         let mut journals = self.journals.iter().filter(|(_, record)| record.checkpoint.is_none());
         journals.find(|(_, record)| record.name == name).map(|(id, record)| (*id, record))
@@ -104,7 +108,8 @@ impl Catalogue {
     }
 
     /// The voter set of a journal created now. A node that is being promoted is left out, because it may not be
-    /// reachable yet: in the new group, too, it gets its vote once it answers and holds the whole log.
+    /// reachable yet. As in every other group, it becomes a voter of the new group once it answers and holds the whole
+    /// log.
     pub fn founders(&self) -> BTreeMap<u64, Member> {
         let promoted = match self.change.as_ref().map(|change| &change.what) {
             Some(MemberChange::Promote { node }) => Some(*node),
@@ -189,8 +194,8 @@ impl Catalogue {
 
     /// Adds a journal whose id is `position`.
     pub(super) fn add(&mut self, position: u64, new: JournalRecord) -> Outcome {
-        // The proposer read the voter set from this state some entries ago. A change in between would create a group
-        // of former members, and in a cluster that was just formed, a group without voters.
+        // The proposer read the voter set from an earlier state of the catalogue. Without this check, the new group
+        // could consist of former members. In a cluster that was just formed, it could have no voters at all.
         if new.voters.is_empty() || new.voters != self.founders() {
             return Outcome::Refused(Refused::OtherMembers);
         }
@@ -306,10 +311,10 @@ impl Catalogue {
     }
 }
 
-/// Whether a change may displace the one that is under way. A change that waits for a node that never comes back
-/// would never end: that node may be the one being promoted, or a voter that a removal needs for its majority. So an
-/// operator may still remove, replace or move such a node. This is safe because the membership reconciler brings a
-/// group to the catalogue's members from any state.
+/// Whether a change may displace the one that is under way. A change never ends if it waits for a dead node, such as
+/// the node that is being promoted, or a voter that a removal needs for its majority. So an operator may still remove
+/// or replace such a node, or change its address. This is safe because the membership reconciler brings a group to the
+/// catalogue's members from any state.
 fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
     use MemberChange::{AddLearner, Promote, Remove, Replace, SetAddress};
     let (Remove { node: about } | SetAddress { node: about, .. } | Replace { old: about, .. }) = change else {

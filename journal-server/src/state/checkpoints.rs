@@ -3,29 +3,29 @@
 //!
 //! A checkpoint is a journal of its own, a child of the journal that it belongs to. So replication, repair and changes
 //! of members cover it like any other journal, and deleting it frees its disk space at once. The catalogue alone
-//! decides which checkpoints exist. Beginning one is a compare-and-set: of two writers one wins, and the other one
-//! finds that its journal is gone (fencing). No client can trim or delete a checkpoint.
+//! decides which checkpoints exist. Beginning one is a compare-and-set: a writer must name the unfinished checkpoint
+//! that it replaces. The replaced checkpoint is deleted, so its writer cannot continue (fencing). No client can trim or
+//! delete a checkpoint.
 //!
-//! The two newest registered ones are kept. A reader that begins with the older one and replays the journal compares
-//! its state with the newer checkpoint when it passes that position, which verifies the newer one. So the journal is
-//! trimmed up to the older one. As an exception, only the newest checkpoint is kept while writes are refused for lack
-//! of disk space.
+//! The two newest registered checkpoints are kept, and the journal is trimmed only up to the older one. This lets a
+//! reader verify the newer one: it loads the older checkpoint, replays the journal up to the newer one, and compares
+//! the two states. As an exception, only the newest checkpoint is kept while writes are refused for lack of disk space.
 
 use std::collections::BTreeMap;
 
 use super::{Catalogue, JournalRecord, Member, Outcome, Refused, TrimPolicy};
 
-/// Registered checkpoints that a journal keeps.
+/// Number of registered checkpoints that a journal keeps.
 const KEPT: usize = 2;
 
 /// What the catalogue records of a checkpoint, in addition to the fields of every journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The largest size that its writer announced: the quota of its journal.
+    /// The maximum size that the writer announced. It is the quota of the checkpoint's own journal.
     pub bytes_max: u64,
     /// Milliseconds since 1970, by the clock of the node that proposed it.
     pub begun_ms: u64,
-    /// None while it is written.
+    /// `None` while the checkpoint is being written.
     pub registered: Option<Registered>,
 }
 
@@ -34,7 +34,7 @@ pub struct Checkpoint {
 pub struct Registered {
     /// The last entry of the parent journal that the checkpoint covers.
     pub position: u64,
-    /// Its pieces are the entries of its own journal below this position.
+    /// The checkpoint consists of the entries (pieces) below this position in its own journal.
     pub end: u64,
     pub bytes: u64,
     /// The content hash. The programs that read checkpoints compare it.
@@ -45,9 +45,9 @@ pub struct Registered {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BeginCheckpoint {
-    /// The journal that it belongs to.
+    /// The journal that the checkpoint belongs to.
     pub journal: u64,
-    /// The unfinished checkpoint that it replaces; 0: there is none.
+    /// The unfinished checkpoint that the new one replaces, or 0 if there is none.
     pub replaces: u64,
     pub bytes_max: u64,
     /// As for every new journal, exactly these nodes initialise the group.
@@ -153,7 +153,7 @@ mod tests {
 
     const JOURNAL: u64 = 5;
 
-    /// A catalogue with a journal. Each request is the entry at the position that it names.
+    /// A catalogue with a journal. The helpers apply commands to it as if they were log entries.
     struct World(Catalogue);
 
     impl World {
@@ -200,7 +200,7 @@ mod tests {
         }
         assert_eq!(world.begin(12, 10), Outcome::Journal { id: 12, created: true });
         assert_eq!(world.kept().0, [12]);
-        // The writer that was replaced cannot finish, and cannot replace the one that replaced it.
+        // The writer of the replaced checkpoint 10 can neither finish it nor displace checkpoint 12.
         assert_eq!(world.finish(10, 50), Outcome::Refused(Refused::NoSuchJournal));
         assert_eq!(world.begin(13, 10), Outcome::Refused(Refused::OtherCheckpoint(12)));
         // A checkpoint that was finished meanwhile cannot be replaced either.
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn two_checkpoints_are_kept_and_the_older_allows_the_trim() {
         let mut world = World::new();
-        // The checkpoints that are kept after each one is finished, and what is covered then.
+        // Columns: id and position of the finished checkpoint, the checkpoints kept afterwards, and the trim point.
         let table = [(10, 100, vec![10], 0), (20, 200, vec![10, 20], 100), (30, 300, vec![20, 30], 200)];
         for (id, position, kept, covered) in table {
             world.begin(id, 0);

@@ -1,4 +1,5 @@
-//! Control entries and versions of the state as bytes. Both carry the feature level they need.
+//! Encodes and decodes control entries, and versions of a group's replicated state. Each encoded value includes the
+//! feature level that a node needs to read it.
 
 use std::collections::BTreeMap;
 

@@ -10,11 +10,12 @@ pub enum Command {
     Trim {
         before: u64,
     },
-    /// The members that the cluster was formed with. Proposed by the first leader of `system`; has no effect later.
+    /// Records the members that the cluster was formed with. The first leader of the group `system` proposes it. It has
+    /// no effect once the catalogue has members.
     Found {
         members: BTreeMap<u64, Member>,
     },
-    /// The journal's id is the position of this entry.
+    /// Creates a journal. Its id is the position of this entry.
     CreateJournal(JournalRecord),
     DeleteJournal {
         id: u64,
@@ -24,7 +25,7 @@ pub enum Command {
         quota_bytes: u64,
     },
     ChangeMembers(MemberChange),
-    /// One group has carried out the pending change.
+    /// Records that one group has completed the pending change of members.
     ChangeCarried {
         change_id: u64,
         group_id: u64,
@@ -33,19 +34,20 @@ pub enum Command {
     Fence {
         node: u64,
     },
-    /// All current members (`members`) know this feature level, so commands that need it may be proposed from here
-    /// on.
+    /// Raises the feature level, because all current members (`members`) support it. After this entry, commands that
+    /// need this level may be proposed.
     RaiseLevel {
         level: u32,
         members: BTreeSet<u64>,
     },
-    /// The position of this entry is the id of the checkpoint, and of the journal that holds its pieces.
+    /// Begins a checkpoint. The position of this entry becomes the id of the checkpoint, and of the journal that holds
+    /// its pieces.
     BeginCheckpoint(BeginCheckpoint),
     FinishCheckpoint {
         id: u64,
         registered: Registered,
     },
-    /// Disk space is short: of the journal's registered checkpoints only the newest one is kept.
+    /// Deletes all registered checkpoints of the journal except the newest one. Proposed when disk space is short.
     KeepNewestCheckpoint {
         journal: u64,
     },
@@ -85,12 +87,12 @@ impl MemberChange {
 /// The outcome of applying an entry, which its proposer gets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Not a control entry.
+    /// The entry is not a control entry.
     Nothing,
     Trimmed {
         start: u64,
     },
-    /// A journal of that name and policy exists. `created`: this entry created it.
+    /// A journal of that name and policy exists. `created` is true if this entry created it.
     Journal {
         id: u64,
         created: bool,
@@ -112,7 +114,8 @@ pub enum Refused {
     Exists,
     #[error("another change of members is under way (asked for at position {0}); it goes on by itself")]
     ChangeUnderWay(u64),
-    /// The id of the unfinished checkpoint; 0: there is none.
+    /// The command does not name the journal's unfinished checkpoint. Holds the id of that checkpoint, or 0 if there is
+    /// none.
     #[error("{}", other_checkpoint(*.0))]
     OtherCheckpoint(u64),
     #[error("the members changed meanwhile, or are only now written down; ask again")]

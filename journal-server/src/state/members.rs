@@ -1,8 +1,9 @@
 //! Membership reconciler: computes the next step that brings one group's members to those of the catalogue. The leader
 //! calls it at every election and every few seconds, so a new leader continues where the last one stopped.
 //!
-//! Pure. Steps are small, and each leaves the group able to work: first learners are added, then one joint change
-//! sets the voters once the new nodes hold the whole log, then the remaining former members are removed.
+//! This module does no I/O. The steps are small, and the group can work after each of them. First, new nodes are added
+//! as learners. Once they hold the whole log, one joint-consensus change sets the voters. Finally, the remaining former
+//! members are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ pub struct GroupView {
     /// One set of voters, or two in a joint configuration.
     pub configs: Vec<BTreeSet<u64>>,
     pub nodes: BTreeMap<u64, Member>,
-    /// Nodes that hold the log from `start` up to (nearly) its end, and answer.
+    /// Nodes that answer the leader and hold all or nearly all of its log.
     pub caught_up: BTreeSet<u64>,
     /// Nodes that answered the leader recently.
     pub answering: BTreeSet<u64>,
@@ -44,7 +45,7 @@ pub enum MemberStep {
 /// The next step from `view` towards the members in `catalogue`, or [`MemberStep::Done`].
 pub fn next_step(catalogue: &Catalogue, view: &GroupView) -> MemberStep {
     let members = &catalogue.members;
-    // Finish a joint configuration before anything else, in the direction it was going.
+    // If the group is in a joint configuration, first complete the change to its new voter set.
     if let [_, target] = view.configs.as_slice() {
         return MemberStep::SetVoters(target.clone());
     }
@@ -93,7 +94,7 @@ mod tests {
         Member { name: format!("n{node}"), address: format!("n{node}:1") }
     }
 
-    /// Carries out steps on a view until none is left. Nodes that a step waits for catch up at once.
+    /// Applies steps to a view until none is left. Nodes that a step waits for catch up at once.
     fn reconcile(catalogue: &Catalogue, view: &mut GroupView) -> Vec<MemberStep> {
         let mut steps = Vec::new();
         loop {
@@ -158,7 +159,7 @@ mod tests {
         assert!(!view.nodes.contains_key(&2));
     }
 
-    /// The change would take effect when it is written, and could then never be committed.
+    /// Such a removal would take effect when it is written, and could then never be committed.
     #[test]
     fn no_member_leaves_if_the_majority_would_be_lost() {
         let (mut state, mut view) = formed();

@@ -1,8 +1,8 @@
-//! The replicated state machine of a group, which applies its control entries. Pure: no clock, no randomness, no I/O,
-//! so that every node that has applied the same entries holds the same state.
+//! The replicated state machine of a group, which applies its control entries. It uses no clock, randomness or I/O, so
+//! that every node that has applied the same entries holds the same state.
 //!
-//! The state is small by design. A journal's state is its `start`; the catalogue's is which journals and members
-//! exist. The payload of ordinary entries is never read.
+//! The state is small by design. The state of a journal is only its first readable position (`start`). The state of the
+//! catalogue lists the journals and members. The payload of ordinary entries is never read.
 
 mod catalogue;
 mod checkpoints;
@@ -64,7 +64,7 @@ impl GroupState {
             GroupState::Journal(journal) => &mut journal.start,
             GroupState::Catalogue(catalogue) => &mut catalogue.start,
         };
-        // All entries below this one are applied, so the trim may reach at most up to this entry.
+        // A trim never reaches beyond its own entry, because only the entries before it are applied.
         *start = before.min(position).max(*start);
         Outcome::Trimmed { start: *start }
     }

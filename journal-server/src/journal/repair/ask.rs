@@ -29,8 +29,8 @@ pub struct PeerAnswer {
     pub state: Result<Answer, String>,
 }
 
-/// The members to ask: those of the group and of `system` as this node last knew them, and those of the cluster that it
-/// formed or joined.
+/// The members to ask, from the node file: the last known members of the group and of `system`, and the members that
+/// the cluster had when this node formed or joined it.
 pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
     let file = shared.identity.file();
     let of_group = file.groups.get(&JournalId(group)).into_iter().flatten();
@@ -51,8 +51,8 @@ pub fn move_silent_last(sources: &mut [Source], answers: &[PeerAnswer]) {
     sources.sort_by_key(|source| answers.iter().any(|answer| answer.source == *source && answer.state.is_err()));
 }
 
-/// Asks one member for everything that it holds of a hole, page by page, and passes the entries to `offer`. Returns the
-/// first page's answer, because it describes the state of the member's log.
+/// Asks one member for all entries that it holds at the positions of a hole, page by page, and passes the entries to
+/// `offer`. Returns the first page's answer, because it describes the state of the member's log.
 pub async fn ask<F>(
     shared: &Shared,
     group: u64,

@@ -1,4 +1,5 @@
-//! Decides whether a node may cut a damaged entry that no peer can return. Pure.
+//! Decides whether a node may cut a damaged entry that no peer can return. To cut an entry is to truncate the log
+//! before it. This module does no I/O.
 //!
 //! This node may have acknowledged the damaged entry E. If a leader counted that acknowledgement, E may be committed,
 //! and cutting E could lose it. So E is cut only if it is certain that no leader has counted, or can ever count, this
@@ -16,7 +17,7 @@
 //! position of E, or has another entry there. A log that is trimmed or damaged there proves nothing.
 //!
 //! The *voter sets* are those of the last membership below E: one set, or two during a change (joint consensus). That
-//! membership is in the same log as E, as the chain proves.
+//! membership is in the same log as E, as the chain checksum proves.
 //!
 //! E may be cut if every majority of every voter set contains a voter that rules E out. Before the cut, this node
 //! stores the newest vote of those voters as its own.
@@ -32,8 +33,8 @@
 //!      new set decides alone, but it is one of the two voter sets. Any other set takes over only through a joint
 //!      membership, whose entry also needs a majority of the older set.)
 //!   2. By the rule, this majority contains a voter V that rules E out.
-//!   3. V has voted in a term above `b`, and so above `t`. After that vote V cannot acknowledge anything in term `t`,
-//!      neither so far nor later. So V acknowledged E before that vote.
+//!   3. V has voted in a term above `b`, and so above `t`. After that vote V can never acknowledge anything in term
+//!      `t`. So V acknowledged E before that vote.
 //!   4. V lacks E now. So a leader of a term above `t`, whose log lacks E, has removed E from the log of V.
 //!   5. But every leader of a term above `t` holds all entries that were committed in `t`. This is a contradiction.
 //!
@@ -43,7 +44,7 @@
 //! leader might believe that this node still has E.
 //!
 //! It is not enough that the term of V is above the term of E. A later leader, which still leads, may have sent E
-//! again. It may have this node's acknowledgement already, and wait only for that of V.
+//! again. That leader may have this node's acknowledgement already, and wait only for the acknowledgement of V.
 //!
 //! In a hole of several positions, E is the first one. The others cannot be committed without it.
 
@@ -112,7 +113,7 @@ impl HoleFacts {
         };
         let all_blocked = !self.voters.is_empty() && self.voters.iter().all(blocked);
         match newest {
-            // Store the vote as a promise only, because this node has not heard from a leader of that term itself.
+            // Store the vote as uncommitted (a promise only), because no leader of that term has contacted this node.
             Some(vote) if all_blocked => Decision::Cut { vote: Vote { committed: false, ..vote } },
             _ => Decision::Wait,
         }
@@ -193,11 +194,11 @@ mod tests {
     fn a_voter_of_a_former_leader_does_not_prove_absence() {
         let shorter = LogId::new(4, 9);
         let mut case = case(THREE);
-        // The entry is of term 5, and a leader of term 8 may have had it acknowledged once more.
+        // The entry is of term 5, but this node may have acknowledged it again to the leader of term 8.
         case.vote = Some(Vote { term: 8, node: 2, committed: true });
         assert_eq!(case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]), Decision::Wait);
         assert_eq!(case.rule(&[answer(2, 9, shorter), answer(3, 9, shorter)]), cut(2, 9));
-        // A promise has acknowledged nothing.
+        // A node that has only voted for a candidate has acknowledged nothing in that term.
         case.vote = Some(Vote { term: 8, node: 1, committed: false });
         assert_eq!(case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]), cut(2, 8));
         assert_eq!(case.rule(&[answer(2, 7, shorter), answer(3, 8, shorter)]), Decision::Wait);

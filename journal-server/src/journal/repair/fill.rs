@@ -1,5 +1,5 @@
 //! Repairs a running log while it is in use: holes are filled from the other members. If that takes too long, the group
-//! stops on this node, because a replica that cannot read its log must not go on leading or voting.
+//! stops on this node, because a replica that cannot read its log must not continue to lead or vote.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -127,9 +127,10 @@ impl HoleFiller {
         }
     }
 
-    /// Whether the entries of a hole may still be read. Below the start they are trimmed: the other members have purged
-    /// them, and the next trim with an undamaged trim point removes the hole. But a leader may have to send even those
-    /// to a follower that is far behind, and a failed read would stop its replica without an explanation.
+    /// Whether the entries of a hole may still be read. Entries below the journal's start are normally not needed. The
+    /// other members have purged them, and the next trim with an undamaged trim point removes the hole. But a leader
+    /// may have to send even trimmed entries to a follower that is far behind, and a failed read would stop its replica
+    /// without an explanation.
     fn is_needed(&self) -> bool {
         let start = self.progress.get().start;
         let follows = self.replica.get().is_some_and(|replica| replica.status().role != Role::Leader);
@@ -197,7 +198,7 @@ impl HoleFiller {
         (!filled).then(|| ask::describe_all(&answers, hole))
     }
 
-    /// The members to ask: those in force or, before Raft knows them, those of the node file.
+    /// The members to ask: the group's current members or, before Raft has started, the members in the node file.
     fn sources(&self) -> Vec<Source> {
         let nodes = self.replica.get().map(|replica| replica.status().nodes).unwrap_or_default();
         let own = self.shared.node();

@@ -6,8 +6,8 @@
 //! seconds, the group stops on this node.
 //!
 //! Nothing is guessed: `journal-log` accepts only entries that provably were in the log. Entries that no node has are
-//! given up only if they cannot have been committed (`cut`). Otherwise the node waits, for ever if need be, and reports
-//! what it waits for.
+//! discarded only if they cannot have been committed (`cut`). Otherwise the node waits, for ever if need be, and
+//! reports what it waits for.
 
 mod ask;
 mod cut;

@@ -168,7 +168,7 @@ async fn cut(
                 );
                 Ok(true)
             }
-            // The cut was refused, but the disk works. So the repair goes on waiting.
+            // The cut was refused, but the disk works. So the repair keeps waiting.
             Err(Error::Refused { why }) => {
                 tracing::warn!(journal = log.name, "the damaged end is not cut: {why}");
                 Ok(false)
