@@ -45,7 +45,7 @@ async fn cuts_it(test: ClusterTest, old: usize, (file, at): &(PathBuf, u64)) -> 
     eventually("the node is ready again", Duration::from_secs(60), async || node.ready().await.is_ok()).await;
     test.same_on(old).await;
     let log = std::fs::read_to_string(node.log()).unwrap();
-    assert!(log.contains("cut what others never had"), "nothing was cut");
+    assert!(log.contains("truncated damaged entries that were never committed"), "nothing was cut");
     log
 }
 
@@ -63,5 +63,5 @@ async fn such_an_entry_is_cut_in_a_sealed_segment_too() {
     let (test, old, unshared) = cut_off(options, 40, 60 << 10).await;
     assert!(unshared.last().unwrap().0 > unshared[0].0, "all of them are in one segment: {unshared:?}");
     let log = cuts_it(test, old, &unshared[0]).await;
-    assert!(log.contains("opened anew frame by frame"), "the damage was found before Raft read it");
+    assert!(log.contains("reopening with a full scan"), "the damage was found before Raft read it");
 }

@@ -14,7 +14,7 @@ async fn a_follower_without_leader_contact_is_not_ready() {
     let (number, follower) = cluster.others(leader).next().unwrap();
     cluster.isolate(number);
     eventually("the follower reports the reason", Duration::from_secs(10), async || {
-        follower.ready().await.is_err_and(|why| why.contains("quiet: its leader has not been heard here for"))
+        follower.ready().await.is_err_and(|why| why.contains("quiet: its leader has not contacted this node for"))
     })
     .await;
     cluster.heal();

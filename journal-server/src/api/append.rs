@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(small.map(|entry| entry.payload), [vec![7; 10], vec![7; 20]]);
         let mut large = [entry(buffer.clone())];
         own_small_payloads(&mut large);
-        assert!(!buffer.is_unique(), "a long payload is copied for nothing");
+        assert!(!buffer.is_unique(), "a long payload must not be copied");
     }
 
     #[tokio::test]
@@ -225,11 +225,11 @@ mod tests {
         let mut replies = std::pin::pin!(replies);
         let opened = replies.next().await.unwrap().unwrap().outcome;
         assert!(matches!(opened, Some(append_reply::Outcome::Opened(_))), "{opened:?}");
-        assert!(client.try_charge(usize::MAX).is_none(), "the message is in memory, and is not charged");
+        assert!(client.try_charge(usize::MAX).is_none(), "a waiting message must stay charged");
         drop(others);
         let committed = replies.next().await.unwrap().unwrap().outcome;
         assert!(matches!(committed, Some(append_reply::Outcome::Committed(_))), "{committed:?}");
-        assert!(client.try_charge(usize::MAX).is_some(), "it is charged twice");
+        assert!(client.try_charge(usize::MAX).is_some(), "the charge must end once Raft has the message");
     }
 
     /// The transport stops polling the stream while a reply waits for the client.
@@ -258,7 +258,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(10), decided).await.expect("a part of the message was given to Raft");
+        tokio::time::timeout(Duration::from_secs(10), decided).await.expect("no entry may stay undecided");
 
         let mut committed = 0;
         while let Some(reply) = replies.next().await {

@@ -89,7 +89,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         let wire::BeginCheckpointRequest { journal_id, replaces, bytes_max } = request;
         let groups = self.groups_to_trim(&extensions, journal_id)?;
         if bytes_max == 0 {
-            return Err(Refusal::new(Reason::Invalid, "say how large the checkpoint may become").into());
+            return Err(Refusal::new(Reason::Invalid, "the maximum size of the checkpoint is missing").into());
         }
         let checkpoint_id = groups.begin_checkpoint(journal_id, replaces, bytes_max).await.map_err(status_of)?;
         Ok(Response::new(wire::BeginCheckpointReply { checkpoint_id }))
@@ -104,7 +104,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         let groups = self.groups_to_trim(&extensions, journal_id)?;
         let invalid = |why: &str| Refusal::new(Reason::Invalid, why);
         let wire::RegisteredCheckpoint { position, end, bytes, hash, .. } =
-            checkpoint.ok_or_else(|| invalid("say what the checkpoint covers"))?;
+            checkpoint.ok_or_else(|| invalid("the metadata of the checkpoint is missing"))?;
         let hash = <[u8; 16]>::try_from(&hash[..]).map_err(|_| invalid("a content hash has 16 bytes"))?;
         let registered = Registered { position, end, bytes, hash, time_ms: 0 };
         groups.finish_checkpoint(journal_id, checkpoint_id, registered).await.map_err(status_of)?;
@@ -142,7 +142,7 @@ impl CatalogueService {
         if bytes == 0 || bytes >= least {
             return Ok(());
         }
-        let message = format!("a quota of {bytes} bytes is too small: two segments, {least} bytes, are the least");
+        let message = format!("a quota of {bytes} bytes is too small: the minimum is two segments, {least} bytes");
         Err(Refusal::new(Reason::Invalid, message))
     }
 }

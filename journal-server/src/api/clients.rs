@@ -232,7 +232,7 @@ mod tests {
         let waits = greedy.client.clone().charge(CLIENT_BYTES);
         tokio::pin!(waits);
         assert!(futures::poll!(&mut waits).is_pending());
-        let _other = other.client.try_charge(CLIENT_BYTES).expect("what waits for its own share holds nothing");
+        let _other = other.client.try_charge(CLIENT_BYTES).expect("a waiting client must not hold the node's budget");
         drop(held);
         assert!(futures::poll!(&mut waits).is_ready());
     }
@@ -268,7 +268,7 @@ mod tests {
         assert!(clients.admit(&named("a"), ADDRESS, false).is_err());
         let ahead: u64 = open.iter().map(|admitted| u64::from(admitted.window_bytes)).sum();
         assert!(ahead < 2 * CLIENT_CONNECTIONS as u64 * u64::from(WINDOW_BYTES_MIN), "{ahead}");
-        clients.admit(&named("b"), ADDRESS, false).expect("another client has its own");
+        clients.admit(&named("b"), ADDRESS, false).expect("another client has its own limit");
         drop(open);
         clients.admit(&named("a"), ADDRESS, false).unwrap();
     }
@@ -279,6 +279,6 @@ mod tests {
         let admit = |name: usize, is_peer| clients.admit(&named(&name.to_string()), ADDRESS, is_peer);
         let _open: Vec<_> = (0..NODE_CONNECTIONS).map(|it| admit(it / CLIENT_CONNECTIONS, false).unwrap()).collect();
         assert!(admit(NODE_CONNECTIONS, false).is_err());
-        admit(NODE_CONNECTIONS, true).expect("a node that cannot connect sends no heartbeats");
+        admit(NODE_CONNECTIONS, true).expect("another node must still be able to connect");
     }
 }

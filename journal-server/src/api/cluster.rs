@@ -86,7 +86,7 @@ impl cluster_server::Cluster for ClusterService {
         let node_id = change.node();
         match system.command(&Command::ChangeMembers(change)).await.map_err(status_of)? {
             Outcome::ChangeRecorded { id } => {
-                let message = format!("recorded at position {id}; every journal carries it out by itself");
+                let message = format!("recorded at position {id}; every journal applies the change automatically");
                 Ok(Response::new(wire::ChangeMembersReply { node_id, message, position: id }))
             }
             other => Err(status_of(CommandError::Unknown(format!("the change answered {other:?}")))),
@@ -218,7 +218,7 @@ impl ClusterService {
                     .collect()
             })
         };
-        Ok(match request.change.ok_or_else(|| invalid("say what is to change"))? {
+        Ok(match request.change.ok_or_else(|| invalid("the request names no change"))? {
             Change::AddLearner(address) => {
                 let (node, member) = self.node.admit_joining(&address, members(), level).await?;
                 MemberChange::AddLearner { node, member }
@@ -321,9 +321,9 @@ mod tests {
         }
         let GroupState::Catalogue(mut catalogue) = state else { unreachable!("made as a catalogue") };
         assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), Some(2));
-        assert_eq!(healthy_replaced_node(&catalogue, 3, |node| node <= 3), None, "that is another matter");
-        assert_eq!(healthy_replaced_node(&catalogue, 10, |_| false), None, "it is lost");
+        assert_eq!(healthy_replaced_node(&catalogue, 3, |node| node <= 3), None, "node 3 replaces no node");
+        assert_eq!(healthy_replaced_node(&catalogue, 10, |_| false), None, "the old node does not answer");
         catalogue.fenced.insert(2);
-        assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), None, "it cannot be kept");
+        assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), None, "the old node is fenced");
     }
 }

@@ -429,11 +429,11 @@ mod tests {
         let mut surplus = connect();
         assert_eq!(surplus.read(&mut [0]).await.unwrap(), 0);
         let mut first = std::pin::pin!(silent[0].read_u8());
-        assert!(futures::poll!(&mut first).is_pending(), "it is closed only because its handshake takes too long");
+        assert!(futures::poll!(&mut first).is_pending(), "connections within the limit must stay open");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_is_read_only_as_its_client_has_room() {
+    async fn a_request_is_read_only_as_its_clients_budget_allows() {
         let (client, charges) = (one_client(), Charges::default());
         let request = || BudgetedBody {
             body: Full::new(Bytes::from_static(b"message")),
@@ -448,7 +448,7 @@ mod tests {
         assert!(futures::poll!(&mut read).is_pending());
         drop(all);
         assert_eq!(read.await.unwrap().unwrap().into_data().unwrap(), "message");
-        assert!(client.try_charge(usize::MAX).is_none(), "the message is not charged");
+        assert!(client.try_charge(usize::MAX).is_none(), "the message must be charged");
         drop(charges.take());
 
         let _all = client.try_charge(usize::MAX).unwrap();
@@ -464,7 +464,7 @@ mod tests {
         let unsent = answer.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!(unsent, "message");
         drop(answer);
-        assert!(client.try_charge(1).is_none(), "the bytes are in memory, and not charged");
+        assert!(client.try_charge(1).is_none(), "unsent bytes must stay charged");
         drop(unsent);
         assert!(client.try_charge(usize::MAX).is_some());
     }

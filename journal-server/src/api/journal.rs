@@ -260,7 +260,7 @@ mod tests {
         let all = client.try_charge(usize::MAX).unwrap();
         cursor.go_back(run.from);
         let mut waits = std::pin::pin!(charged(&mut cursor, Some(&client)));
-        assert!(futures::poll!(&mut waits).is_pending(), "it is sent without room");
+        assert!(futures::poll!(&mut waits).is_pending(), "the run must wait for budget");
         drop(all);
         assert_eq!(waits.await.unwrap().0.entries, run.entries);
     }
@@ -280,7 +280,7 @@ mod tests {
         let (run, _charge) = waits.await.unwrap();
         assert_eq!(run.entries, small.entries);
         let next = cursor.next().await.unwrap();
-        assert_eq!((next.from, next.entries[0].body.len()), (run.to, 100_000), "an entry is left out");
+        assert_eq!((next.from, next.entries[0].body.len()), (run.to, 100_000), "no entry may be skipped");
     }
 
     /// The transport asks for the next run while the last one waits for a client that does not read.
@@ -302,7 +302,7 @@ mod tests {
         let mut runs = std::pin::pin!(tail(reading));
         runs.next().await.unwrap().unwrap();
         assert!(futures::poll!(runs.next()).is_pending());
-        assert!(client.try_charge(usize::MAX).is_none(), "the run is not sent, and not charged");
+        assert!(client.try_charge(usize::MAX).is_none(), "an unsent run must stay charged");
         drop(charges.take());
         assert!(client.try_charge(usize::MAX).is_some());
     }

@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(page, "[-] no-leader: kubernetes, for 3 s\nnot ready\n");
         let (status, page) = get(&pages, "/livez?verbose", "*/*").await;
-        assert_eq!(status, StatusCode::OK, "not ready is not dead");
+        assert_eq!(status, StatusCode::OK, "an unready node is still live");
         assert_eq!(page, "[+] disk-slow: a sync takes 2 s\n[+] no-leader: kubernetes, for 3 s\nok\n");
 
         let (status, page) = get(&pages, "/readyz", "application/json").await;
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_page_is_refused() {
+    async fn unknown_paths_and_methods_are_refused() {
         let pages = pages();
         assert_eq!(get(&pages, "/other", "*/*").await.0, StatusCode::NOT_FOUND);
         let post = Request::post("/livez").body(()).unwrap();

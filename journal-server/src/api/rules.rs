@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_certificate_with_a_nodes_name_speaks_as_a_node() {
+    fn only_a_certificate_with_a_nodes_name_counts_as_a_node() {
         let rules = Rules::open(Some(vec!["journal-*.example".into(), "10.0.0.1".into()]));
         rules.decide_node(&named("journal-a.example")).unwrap();
         rules.decide_node(&named("x|10.0.0.1")).unwrap();

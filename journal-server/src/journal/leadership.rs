@@ -188,7 +188,7 @@ mod tests {
         let first = handle.begin_transfer(refusal::moved(None));
         assert!(first.is_some());
         assert!(handle.begin_transfer(refusal::moved(None)).is_none());
-        assert!(handle.transfer.borrow().is_some(), "entries are taken during the first transfer");
+        assert!(handle.transfer.borrow().is_some(), "the first transfer must still block entries");
         drop(first);
         assert!(handle.transfer.borrow().is_none());
         assert!(handle.begin_transfer(refusal::moved(None)).is_some());
@@ -199,6 +199,6 @@ mod tests {
         let timing = Timing { heartbeat_ms: 100, election_ms_min: 400, election_ms_max: 800 };
         let rest = |age| until_lost(age, timing).as_millis();
         assert_eq!((rest(Some(0)), rest(Some(300)), rest(Some(800))), (801, 501, 1));
-        assert_eq!((rest(Some(801)), rest(Some(5000)), rest(None)), (100, 100, 100), "lost: looked for again");
+        assert_eq!((rest(Some(801)), rest(Some(5000)), rest(None)), (100, 100, 100), "a lost quorum is rechecked");
     }
 }

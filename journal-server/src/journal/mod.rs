@@ -116,7 +116,7 @@ impl Group {
                         return Err(error);
                     }
                     let journal = &*options.name;
-                    tracing::warn!(journal, "damaged where Raft reads first, opened anew frame by frame: {error:#}");
+                    tracing::warn!(journal, "Raft found damage at its start, reopening with a full scan: {error:#}");
                     options.read_all = true;
                 }
             }

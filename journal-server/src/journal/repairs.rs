@@ -227,7 +227,7 @@ mod tests {
         let body = bytes.windows(70).position(|some| some == [4u8; 70]).unwrap();
         assert!(disk.flip(path, body as u64, 1));
         disk.kill();
-        let Opened::Damaged(damaged) = open() else { panic!("what was synced cannot be read") };
+        let Opened::Damaged(damaged) = open() else { panic!("a flipped bit in a synced entry is damage") };
         for (from, expected) in [(1, vec![1]), (2, vec![2]), (3, vec![3, 5])] {
             assert_eq!(positions(answer_waiting(&damaged, from, 9, 1000)), expected);
         }

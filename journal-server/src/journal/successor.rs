@@ -31,8 +31,10 @@ impl Candidates {
         let refuse = |why: String| Err(Refusal::new(Reason::Invalid, why));
         if let Some(node) = requested {
             return match () {
-                () if !self.voters.contains(&node) => refuse("no such voter to which it could move".into()),
-                () if !is_healthy(node) => refuse("the disk of that node is not well, or it is not reachable".into()),
+                () if !self.voters.contains(&node) => {
+                    refuse("that node is not a voter that can take over the leadership".into())
+                }
+                () if !is_healthy(node) => refuse("that node has an unhealthy disk, or is not reachable".into()),
                 () if !self.holds_enough(node) => refuse("that node is too far behind to lead".into()),
                 () => Ok(node),
             };
@@ -40,7 +42,7 @@ impl Candidates {
         let able = self.voters.iter().copied().filter(|node| is_healthy(*node) && self.holds_enough(*node));
         match able.max_by_key(|node| self.matched.get(node)) {
             Some(node) => Ok(node),
-            None => refuse("no other voter is well and holds the log".into()),
+            None => refuse("no other voter is healthy and holds the log".into()),
         }
     }
 
@@ -65,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_one_that_holds_most_takes_over() {
+    fn the_voter_with_the_longest_log_takes_over() {
         assert_eq!(candidates(&[(2, 9_000), (3, 10_000), (4, 8_000)]).successor(None, |_| true), Ok(3));
     }
 
@@ -78,13 +80,13 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_never_agreed_with_the_leaders_is_not_ours() {
+    fn a_voter_that_acknowledged_nothing_does_not_take_over() {
         assert!(candidates(&[]).successor(None, |_| true).is_err());
         assert!(candidates(&[(2, 9_000)]).successor(Some(4), |_| true).is_err());
     }
 
     #[test]
-    fn one_that_is_far_behind_does_not_take_over() {
+    fn a_voter_that_is_far_behind_does_not_take_over() {
         assert!(candidates(&[(2, 5_000)]).successor(None, |_| true).is_err());
         assert_eq!(candidates(&[(2, 10_000 - LAG_MAX)]).successor(None, |_| true), Ok(2));
     }

@@ -79,7 +79,7 @@ impl TailCursor {
 
     /// Moves the cursor back, so that the next run begins at `from`.
     pub fn go_back(&mut self, from: u64) {
-        assert!(from <= self.next, "a tail leaves nothing out");
+        assert!(from <= self.next, "a tail cursor must not skip positions");
         self.next = from;
     }
 

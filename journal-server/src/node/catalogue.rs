@@ -211,7 +211,7 @@ impl Groups {
         if id < applied && self.name_of(id).is_none() {
             refusal::no_such_journal(id)
         } else {
-            Refusal::new(Reason::NotReady, format!("this node has not heard of a journal {id} yet"))
+            Refusal::new(Reason::NotReady, format!("this node does not know of a journal {id} yet"))
         }
     }
 
@@ -503,7 +503,7 @@ impl Groups {
             match group.transfer(None, |node| node == chosen).await {
                 Ok(_) => tracing::warn!(
                     journal = group.name(),
-                    "the replicated state stands still here: another node leads now"
+                    "the replicated state is frozen here: another node leads now"
                 ),
                 Err(refusal) => {
                     tracing::debug!(journal = group.name(), "no node has taken over the leadership: {refusal}")
@@ -607,7 +607,7 @@ mod tests {
         let groups = Groups::start(shared.clone(), voters).await.unwrap();
         groups.system().replica().shutdown().await;
         let failure = tokio::time::timeout(Duration::from_secs(10), failures.recv()).await;
-        let failure = failure.expect("the node goes on without its catalogue").unwrap();
+        let failure = failure.expect("the node must exit when its catalogue stops").unwrap();
         assert_eq!(failure.exit, ExitReason::Start);
         shared.stop.cancel();
     }
@@ -618,7 +618,7 @@ mod tests {
         let mut stops = Stops::new(health.check("replica of journal a"));
         for stop in 1..=5 {
             assert!(health.live(), "before stop {stop}");
-            assert!(!stops.may_reopen("a", String::new), "it is opened again without a pause");
+            assert!(!stops.may_reopen("a", String::new), "a stopped replica must not reopen without a pause");
             tokio::time::sleep(RETRY_MAX).await;
             assert!(stops.may_reopen("a", String::new));
         }
@@ -629,6 +629,6 @@ mod tests {
     async fn a_slow_journal_delays_others_only_briefly() {
         let (_still_opening, slow) = watch::channel(false);
         let started = tokio::time::timeout(2 * OPENING_MAX, wait_for_openings(vec![slow])).await;
-        started.expect("the node waits for its slowest journal");
+        started.expect("the node must not wait for its slowest journal");
     }
 }

@@ -194,7 +194,7 @@ async fn keep_newest(groups: &Groups) {
                 )
             }
             Err(error) => {
-                tracing::debug!(journal = groups.name_of(journal), "the older checkpoint is not given up yet: {error}")
+                tracing::debug!(journal = groups.name_of(journal), "the older checkpoint is not deleted yet: {error}")
             }
         }
     }

@@ -273,8 +273,8 @@ mod tests {
             }
         };
         tokio::select! {
-            () = forming.run(check) => panic!("no node took the offer"),
-            ready = tokio::time::timeout(Duration::from_secs(10), ready) => ready.expect("it waits for b"),
+            () = forming.run(check) => panic!("`run` must not return, because no node accepted the offer"),
+            ready = tokio::time::timeout(Duration::from_secs(10), ready) => ready.expect("must not wait for b"),
         }
     }
 }

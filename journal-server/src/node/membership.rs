@@ -41,7 +41,7 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
         let busy = match reconcile_once(&groups).await {
             Ok(busy) => busy,
             Err(error) => {
-                tracing::debug!("the members could not be looked after: {error:#}");
+                tracing::debug!("membership reconciliation failed: {error:#}");
                 true
             }
         };
@@ -91,7 +91,7 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
         match steps(groups, &group, &catalogue).await {
             Ok(more) => busy |= more,
             Err(error) => {
-                tracing::debug!(journal = group.name(), "no step of a change of members: {error:#}");
+                tracing::debug!(journal = group.name(), "membership step failed: {error:#}");
                 busy = true;
             }
         }
@@ -124,7 +124,7 @@ async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
             versions = versions.len(),
             bytes,
             before = progress.applied,
-            "the catalogue's past is forgotten"
+            "old versions of the catalogue trimmed"
         );
     }
     Ok(())
@@ -172,7 +172,7 @@ async fn transfer_leaderships(groups: &Groups, led: &Group) {
     let successors = successors(&view, &others);
     let chance = groups.shared().env.rng.next_u64() as usize;
     if let Some(chosen) = successors.iter().copied().nth(chance % successors.len().max(1)) {
-        tracing::warn!("no change of members can be carried out from here: another node is to lead");
+        tracing::warn!("this node cannot execute changes of members: transferring its leaderships");
         groups.hand_over(|node| node == chosen).await;
     }
 }
@@ -200,7 +200,7 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
             MemberStep::Done => {
                 let pending = catalogue.change.as_ref().filter(|change| change.groups.contains(&group.id()));
                 if let Some(change) = pending {
-                    tracing::info!(journal = group.name(), change = change.id, "change of members carried out");
+                    tracing::info!(journal = group.name(), change = change.id, "change of members completed");
                     let carried = Command::ChangeCarried { change_id: change.id, group_id: group.id() };
                     report(groups, carried).await;
                 }

@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(others([fit, fit]).common_level(4, [2, 3].into_iter()), Some(2));
         assert_eq!(others([fit, fit]).common_level(1, [2, 3].into_iter()), Some(1));
         assert_eq!(others([None, fit]).common_level(4, [2, 3].into_iter()), None);
-        assert_eq!(others([fit, fit]).common_level(4, [2, 3, 4].into_iter()), None, "one was never heard");
+        assert_eq!(others([fit, fit]).common_level(4, [2, 3, 4].into_iter()), None, "node 4 has never reported");
     }
 
     #[test]

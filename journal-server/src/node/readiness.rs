@@ -56,7 +56,7 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
     }
     let members = groups.system().status().nodes;
     if !members.is_empty() && !members.contains_key(&groups.shared().node()) {
-        return only(Trouble::NO_CLUSTER, "this node is not a member, as far as it has heard");
+        return only(Trouble::NO_CLUSTER, "this node is not a member, as far as it knows");
     }
     let closed = groups.closed().into_iter().map(|(id, why)| (id, (Trouble::JOURNAL_CLOSED, why)));
     let running = groups.all().into_iter().filter_map(|group| Some((group.id(), trouble_of(&group)?)));

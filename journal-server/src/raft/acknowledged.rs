@@ -118,7 +118,7 @@ mod tests {
         publish.send_replace(catalogue(&[]));
         assert!(
             !acknowledged.is_fenced(2) && acknowledged.detected_losses().is_empty(),
-            "it is reported as fenced again"
+            "a re-added node must not be fenced"
         );
     }
 

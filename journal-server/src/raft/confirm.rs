@@ -167,8 +167,8 @@ mod tests {
         let scene = Scene::new(2, &[&[1, 2, 3]]).await;
         scene.promised(2, TERM);
         scene.acknowledged.matched(2, TERM, journal_log::LogId::new(TERM, 10));
-        assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum), "it shows an empty log");
-        assert!(!scene.acknowledged.is_fenced(2), "that is for its replication to find out");
+        assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum), "node 2 reports an empty log");
+        assert!(!scene.acknowledged.is_fenced(2), "only replication fences a node");
         scene.others[0]
             .promise(peer::ConfirmReply { term: TERM, last: Some(peer::LogId { term: TERM, position: 10 }) });
         assert_eq!(scene.confirm().await, Ok(()));

@@ -52,7 +52,7 @@ impl FencedNodes {
         if !self.reported.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 trouble = %Trouble::NODE_FENCED,
-                "others know that this node lost what it had acknowledged: it must be replaced"
+                "a peer reports that this node lost what it had acknowledged: it must be replaced"
             );
         }
     }
@@ -90,6 +90,6 @@ mod tests {
         assert!(fenced.contains(2) && !fenced.contains(1));
         fenced.on_report();
         publish.send_replace(catalogue(&[]));
-        assert!(fenced.contains(1) && !fenced.contains(2), "the one was let go, the other has lost something");
+        assert!(fenced.contains(1) && !fenced.contains(2), "node 2 is no longer listed, and a peer reported node 1");
     }
 }

@@ -392,7 +392,7 @@ mod tests {
         writer.join().unwrap();
 
         let (replica, _) = follower(&disk).await;
-        assert_eq!(replica.progress.get().start, ENTRIES / 2, "a trim is forgotten");
+        assert_eq!(replica.progress.get().start, ENTRIES / 2, "the last trim must survive a restart");
         replica.shutdown().await;
         replica.log().close();
     }
@@ -471,7 +471,7 @@ mod tests {
         assert_eq!(ask(2, 2).await, (false, false));
         assert_eq!(ask(2, 3).await, (true, true));
         replica.peers.fenced().on_report();
-        assert_eq!(ask(3, 3).await, (false, false), "it voted, and others know what it has lost");
+        assert_eq!(ask(3, 3).await, (false, false), "a node that is reported as fenced must not vote");
         replica.shutdown().await;
         replica.log().close();
     }

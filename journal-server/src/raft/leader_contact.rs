@@ -75,11 +75,11 @@ impl LeaderContact {
     /// Why this follower is out of date, given its `term` and its committed `tail`. `None` if it is up to date.
     pub fn trouble(&self, term: u64, tail: u64, now: Instant) -> Option<(Trouble, String)> {
         let Some(last) = self.last.lock().filter(|last| last.term >= term) else {
-            return Some((Trouble::NO_LEADER, "its leader has not been heard here yet".to_owned()));
+            return Some((Trouble::NO_LEADER, "its leader has not contacted this node yet".to_owned()));
         };
         let silence = now.duration_since(last.at);
         if silence > self.timeout {
-            return Some((Trouble::NO_LEADER, format!("its leader has not been heard here for {silence:.1?}")));
+            return Some((Trouble::NO_LEADER, format!("its leader has not contacted this node for {silence:.1?}")));
         }
         let lacks = || format!("this node lacks {} positions of what is committed", last.tail - tail);
         (tail < last.due).then(|| (Trouble::FOLLOWER_BEHIND, lacks()))
@@ -124,17 +124,17 @@ mod tests {
     #[test]
     fn a_follower_of_a_silent_leader_is_unready() {
         let mut scene = Scene::new();
-        assert!(scene.trouble(5, 10).contains("not been heard here yet"));
+        assert!(scene.trouble(5, 10).contains("not contacted this node yet"));
         scene.receive(5, 10);
         assert_eq!(scene.trouble(5, 10), "");
         scene.now += TIMEOUT + HEARTBEAT;
-        assert_eq!(scene.trouble(5, 10), "its leader has not been heard here for 2.1s");
+        assert_eq!(scene.trouble(5, 10), "its leader has not contacted this node for 2.1s");
         // A deposed leader does not count as contact.
         scene.receive(4, 10);
-        assert!(scene.trouble(5, 10).contains("not been heard"));
+        assert!(scene.trouble(5, 10).contains("not contacted"));
         scene.receive(6, 10);
         assert_eq!(scene.trouble(6, 10), "");
-        assert!(scene.trouble(7, 10).contains("not been heard here yet"), "the next one has not spoken");
+        assert!(scene.trouble(7, 10).contains("not contacted this node yet"), "no request of term 7 has arrived");
     }
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_may_be_a_little_behind_however_much_that_is() {
+    fn a_follower_may_lag_by_a_heartbeat_at_any_write_rate() {
         let mut scene = Scene::new();
         let (each, mut tail) = (1_000_000, 1u64);
         for heartbeat in 0..100 {

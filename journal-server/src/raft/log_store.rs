@@ -268,7 +268,7 @@ mod tests {
         store.truncate_after(Some(types::log_id(SegmentId::new(1, 0)))).await.unwrap_err();
         assert_eq!(log.log_id_at(2), Some(SegmentId::new(1, 2)));
         store.save_committed(Some(types::log_id(SegmentId::new(2, 2)))).await.unwrap_err();
-        assert_eq!(progress.get(), before, "what a new leader committed was claimed of the old entries");
+        assert_eq!(progress.get(), before, "the old entries must not be reported as committed");
     }
 
     fn unwritten_store() -> LogStore {
@@ -297,10 +297,12 @@ mod tests {
             store.truncate_after(Some(id(1))).await.unwrap();
             store.purge(id(0)).await.unwrap();
         };
-        tokio::time::timeout(std::time::Duration::from_secs(5), calls).await.expect("a call waits for the disk");
+        tokio::time::timeout(std::time::Duration::from_secs(5), calls)
+            .await
+            .expect("these calls must not wait for the disk");
         let vote = types::vote(journal_log::Vote { term: 2, node: 1, committed: false });
         let saved = tokio::time::timeout(std::time::Duration::from_millis(50), store.save_vote(&vote)).await;
-        assert!(saved.is_err(), "a vote was given that is on no disk");
+        assert!(saved.is_err(), "`save_vote` must wait until the vote is on disk");
     }
 
     #[tokio::test]

@@ -530,11 +530,11 @@ mod tests {
     fn openraft_settings_with_unsuitable_defaults_are_set() {
         let timing = Timing { heartbeat_ms: 200, election_ms_min: 500, election_ms_max: 1000 };
         let config = config(1, timing).unwrap();
-        assert_eq!(config.enable_leader_restore, Some(false), "a restarted leader serves what it no longer knows");
-        assert_eq!(config.quorum_loss_probe_interval, Some(2500), "an old leader's heartbeats hold up elections");
+        assert_eq!(config.enable_leader_restore, Some(false), "a restarted leader could serve stale reads");
+        assert_eq!(config.quorum_loss_probe_interval, Some(2500), "an old leader could block elections");
         assert_eq!(config.enable_pre_vote, Some(true), "without it, a node that was cut off deposes the leader");
-        assert_eq!(config.broadcast_submitted_on_append, Some(true), "followers hear of entries late");
-        assert!(matches!(config.snapshot_policy, SnapshotPolicy::Never), "it purges what was not trimmed");
-        assert!(config.heartbeat_interval < timing.heartbeat_ms, "a heartbeat that is due at a tick misses it");
+        assert_eq!(config.broadcast_submitted_on_append, Some(true), "followers would receive entries late");
+        assert!(matches!(config.snapshot_policy, SnapshotPolicy::Never), "openraft would purge untrimmed entries");
+        assert!(config.heartbeat_interval < timing.heartbeat_ms, "a heartbeat could miss its tick");
     }
 }

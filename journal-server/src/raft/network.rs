@@ -144,7 +144,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             Ok(upto) => AppendEntriesResponse::PartialSuccess(upto),
             Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
             Err(StreamAppendError::Conflict(_)) => {
-                debug_assert!(prev.is_some(), "nothing never conflicts");
+                debug_assert!(prev.is_some(), "a request without a previous entry cannot conflict");
                 AppendEntriesResponse::Conflict
             }
         })
@@ -342,11 +342,11 @@ impl Link {
     fn check_opening(&self, reply: Option<peer::AppendEntriesReply>) -> Rpc<()> {
         let its_term = reply.as_ref().map_or(0, |reply| reply.term);
         let Some(append_entries_reply::Outcome::Opened(opened)) = reply.and_then(|reply| reply.outcome) else {
-            return Err(unreachable("the stream does not begin with what the follower holds"));
+            return Err(unreachable("the follower's first reply does not report the end of its log"));
         };
         // A later leader may have truncated what the follower acknowledged to this leader, which is not a loss.
         if its_term > self.own_term() {
-            return Err(unreachable(format!("it knows of term {its_term}")));
+            return Err(unreachable(format!("the follower is at the later term {its_term}")));
         }
         let last = opened.last.map(|id| journal_log::LogId { term: id.term, position: id.position });
         if self.has_lost(self.own_term(), last) { self.refuse_fenced() } else { Ok(()) }
@@ -377,7 +377,7 @@ impl Link {
                 term,
                 ?acknowledged,
                 shown = ?last,
-                "this node shows less than it acknowledged: it is fenced and must be replaced"
+                "a follower holds fewer entries than it acknowledged: it is fenced and must be replaced"
             );
             let _ = self.lost.try_send(node);
         }
@@ -413,7 +413,7 @@ impl Link {
             }
             Outcome::Full(full) => return Err(unreachable(format!("its disk is out of space: {}", full.space_level))),
             Outcome::Refused(why) => return Err(unreachable(why)),
-            Outcome::Opened(_) => return Err(unreachable("a stream is opened once")),
+            Outcome::Opened(_) => return Err(unreachable("the follower sent a second opening reply")),
         })
     }
 }
@@ -506,7 +506,7 @@ mod tests {
         let mut taken = || feed.next().now_or_never().flatten().map(|request| request.entries[0].log_id.index());
         let sent: Vec<u64> = std::iter::from_fn(&mut taken).collect();
         assert_eq!(sent, (1..=PIPELINE as u64).collect::<Vec<_>>());
-        const { assert!(PIPELINE > 1, "one at a time is what openraft does by itself") };
+        const { assert!(PIPELINE > 1, "a window of one request is no pipeline") };
         // Each reply allows one more request.
         window.free.add_permits(1);
         assert_eq!((taken(), taken()), (Some(PIPELINE as u64 + 1), None));
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_follower_gets_no_entry_before_it_has_shown_its_log() {
+    async fn a_follower_gets_no_entry_before_it_reports_its_log_end() {
         let follower = FakePeer::default();
         let mut link = link_to(&follower, 1).await;
         let becomes = async |count: fn(&FakePeer) -> usize, wanted| {
@@ -544,16 +544,18 @@ mod tests {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            tokio::time::timeout(Duration::from_secs(10), condition).await.expect("it comes to this");
+            tokio::time::timeout(Duration::from_secs(10), condition)
+                .await
+                .expect("the count must reach the wanted value");
             tokio::time::sleep(Duration::from_millis(100)).await;
-            assert_eq!(count(&follower), wanted, "more came");
+            assert_eq!(count(&follower), wanted, "the count must not exceed the wanted value");
         };
         tokio::spawn(async move {
             let _results = link.replicate(stream::iter((1..).map(request))).await.unwrap();
             std::future::pending::<()>().await
         });
         becomes(FakePeer::replication_streams, 1).await;
-        assert_eq!(follower.append_requests(), 0, "requests of an isolated leader delay the election");
+        assert_eq!(follower.append_requests(), 0, "requests of an isolated leader would delay the election");
         follower.opening_permits.add_permits(1);
         becomes(FakePeer::append_requests, PIPELINE).await;
     }
@@ -583,7 +585,7 @@ mod tests {
         // The follower knows of a later term.
         follower.promise(peer::ConfirmReply { term: 2, last: None });
         assert!(link.replicate(requests()).await.is_err());
-        ends("the requests of a stream that was not opened").await;
+        ends("the requests must end if the stream cannot be opened").await;
 
         follower.promise(peer::ConfirmReply::default());
         let results = link.replicate(requests()).await.unwrap();
@@ -591,7 +593,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(results);
-        ends("the requests of a stream whose window is full").await;
+        ends("the requests must end even if the window is full").await;
     }
 
     /// As soon as openraft has received the failure, it may purge the entries that the next request would read. It
@@ -633,7 +635,7 @@ mod tests {
         // The connection stays open, but no reply comes. Paused time skips the wait.
         tokio::time::pause();
         let result = tokio::time::timeout(2 * IDLE_TIMEOUT, results.next()).await;
-        assert!(matches!(result.expect("it would wait for ever"), Some(Err(_))));
+        assert!(matches!(result.expect("the stream must time out"), Some(Err(_))));
     }
 
     #[tokio::test]

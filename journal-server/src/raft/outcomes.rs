@@ -62,7 +62,7 @@ struct Slot {
 #[derive(Debug)]
 enum Outcome {
     /// The resources are released when the entry is decided.
-    Open(#[expect(dead_code, reason = "it is only to be dropped")] EntryResources),
+    Open(#[expect(dead_code, reason = "held only so that dropping it releases the resources")] EntryResources),
     At(u64),
     Settled(Settled),
 }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_that_stands_is_never_changed() {
+    fn a_settled_outcome_is_never_changed() {
         let outcomes = AppendOutcomes::default();
         outcomes.issue(1, nothing());
         outcomes.issue(1, nothing());
@@ -233,6 +233,6 @@ mod tests {
         assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (1, 2));
         outcomes.settle_open(&Settled::Unknown("gone".into()));
         assert_eq!(Arc::strong_count(&second), 1);
-        assert_eq!(outcomes.unanswered_bytes(), 30, "answers that are not taken are unbounded");
+        assert_eq!(outcomes.unanswered_bytes(), 30, "answers must count until they are taken");
     }
 }

@@ -138,7 +138,7 @@ impl StateMachine {
                     tracing::error!(
                         trouble = %Trouble::UPGRADE_NEEDED,
                         journal = self.log.name(),
-                        "the replicated state stands still from here on: {at}"
+                        "the replicated state is frozen from here on: {at}"
                     );
                     self.frozen.send_replace(Some(at.clone()));
                     (Outcome::Refused(state::Refused::Invalid(at)), false)

@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unreadable_number_of_a_peer_is_refused() {
+    fn a_term_or_position_that_is_too_high_is_refused() {
         let far = [1 << 61, 1 << 62, u64::MAX];
         for number in far {
             assert!(vote_in(Some(peer::Vote { term: number, node_id: 1, committed: false })).is_err());

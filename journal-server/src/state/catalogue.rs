@@ -158,7 +158,7 @@ impl Catalogue {
                 self.keep_newest(*journal, 1);
                 Outcome::Done
             }
-            Command::Trim { .. } => unreachable!("every group trims the same way, before this"),
+            Command::Trim { .. } => unreachable!("`GroupState::apply` handles trims itself"),
         }
     }
 
@@ -183,11 +183,11 @@ impl Catalogue {
         let invalid = |why: &str| Outcome::Refused(Refused::Invalid(why.to_owned()));
         match self.journals.get(&new.parent) {
             None if new.parent > 0 => return Outcome::Refused(Refused::NoSuchJournal),
-            Some(parent) if parent.parent > 0 => return invalid("the parent belongs to another journal itself"),
+            Some(parent) if parent.parent > 0 => return invalid("the parent journal has a parent itself"),
             _ => {}
         }
         if new.first >= FIRST_END {
-            return invalid("no journal can begin at so high a position");
+            return invalid("the first position of the journal is too high");
         }
         self.add(position, JournalRecord { first: new.first.max(1), ..new.clone() })
     }
@@ -376,7 +376,7 @@ mod tests {
         catalogue.apply(10, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
         assert_eq!(catalogue.apply(11, &Command::DeleteJournal { id: 5 }), Outcome::Done);
         assert_eq!(catalogue.journals.keys().collect::<Vec<_>>(), [&6]);
-        assert_eq!(catalogue.change.unwrap().groups, [0, 6].into(), "a change waits for a journal that is deleted");
+        assert_eq!(catalogue.change.unwrap().groups, [0, 6].into(), "a change must not wait for a deleted journal");
     }
 
     #[test]
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_created_before_the_members_is_retried() {
+    fn create_is_refused_until_the_members_are_recorded() {
         let mut catalogue = Catalogue::default();
         assert_eq!(create(&mut catalogue, 1, "early"), Outcome::Refused(Refused::OtherMembers));
         let asked =
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_ends_when_the_last_group_has_carried_it() {
+    fn a_change_ends_when_the_last_group_has_completed_it() {
         let mut catalogue = three();
         create(&mut catalogue, 5, "a");
         let add = Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") });
@@ -436,7 +436,7 @@ mod tests {
         assert_eq!(founders(&catalogue), [1, 2, 3]);
         assert_eq!(create(&mut catalogue, 8, "a"), Outcome::Journal { id: 8, created: true });
         catalogue.apply(9, &Command::ChangeCarried { change_id: 7, group_id: 0 });
-        assert_eq!(founders(&catalogue), [1, 2, 3], "the new one has yet to carry it out");
+        assert_eq!(founders(&catalogue), [1, 2, 3], "journal 8 has not completed the promotion yet");
         catalogue.apply(10, &Command::ChangeCarried { change_id: 7, group_id: 8 });
         assert_eq!(founders(&catalogue), [1, 2, 3, 4]);
     }
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_that_dies_on_its_way_can_be_replaced_itself() {
+    fn a_replacement_that_dies_while_joining_can_be_replaced() {
         let mut catalogue = three();
         create(&mut catalogue, 5, "a");
         let replace = |old, new, name| MemberChange::Replace { old, new, member: member(name) };

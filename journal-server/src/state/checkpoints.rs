@@ -180,7 +180,7 @@ mod tests {
         /// The ids of all checkpoints, and the position below which the journal may be trimmed.
         fn kept(&self) -> (Vec<u64>, u64) {
             let covered = self.0.trim_point(JOURNAL).map_or(0, |(position, _)| position);
-            assert_eq!(covered, self.0.journals[&JOURNAL].covered, "nothing replaces the trimmed entries");
+            assert_eq!(covered, self.0.journals[&JOURNAL].covered, "a checkpoint must replace the trimmed entries");
             (self.0.checkpoints(JOURNAL).map(|(id, _)| id).collect(), covered)
         }
     }
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_writers_one_begins_and_a_later_one_must_name_it() {
+    fn a_new_checkpoint_must_name_the_unfinished_one() {
         let mut world = World::new();
         assert_eq!(world.begin(10, 0), Outcome::Journal { id: 10, created: true });
         assert_eq!(world.0.journals[&10].name, "k8s/checkpoint-10");
@@ -239,7 +239,7 @@ mod tests {
         };
         assert_eq!(keep(&mut world), (vec![], 0));
         world.begin(10, 0);
-        assert_eq!(keep(&mut world), (vec![10], 0), "one that is being written covers nothing");
+        assert_eq!(keep(&mut world), (vec![10], 0), "an unfinished checkpoint must not allow a trim");
         world.finish(10, 100);
         assert_eq!(keep(&mut world), (vec![10], 100));
         assert_eq!(keep(&mut world), (vec![10], 100));
@@ -258,7 +258,7 @@ mod tests {
         assert!(matches!(world.0.apply(11, &of_itself), Outcome::Refused(Refused::Invalid(_))));
         let of_none = Command::BeginCheckpoint(begin(4, 0, world.0.founders()));
         assert_eq!(world.0.apply(12, &of_none), Outcome::Refused(Refused::NoSuchJournal));
-        assert_eq!(world.0.by_name("k8s/checkpoint-10"), None, "clients could delete it by its name");
+        assert_eq!(world.0.by_name("k8s/checkpoint-10"), None, "clients must not find a checkpoint by name");
         world.0.apply(13, &Command::DeleteJournal { id: JOURNAL });
         assert!(world.0.journals.is_empty());
     }

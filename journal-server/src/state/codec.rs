@@ -96,7 +96,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
             time_ms: begin.time_ms,
         }),
         Wire::FinishCheckpoint(finish) => {
-            let registered = finish.registered.ok_or_else(|| missing("what is registered"))?;
+            let registered = finish.registered.ok_or_else(|| missing("the checkpoint's metadata"))?;
             Command::FinishCheckpoint { id: finish.id, registered: registered_in(registered)? }
         }
         Wire::KeepNewest(keep) => Command::KeepNewestCheckpoint { journal: keep.journal_id },
@@ -278,7 +278,7 @@ fn catalogue_in(wire: wire::CatalogueState) -> Result<Catalogue, BadState> {
         catalogue.members.insert(node, MemberRecord { member, voter: record.voter });
     }
     if let Some(change) = wire.change {
-        let what = change_in(change.what.ok_or_else(|| missing("what changes"))?)?;
+        let what = change_in(change.what.ok_or_else(|| missing("the pending change"))?)?;
         let (groups, leaving) = (change.groups.into_iter().collect(), change.leaving.into_iter().collect());
         catalogue.change = Some(PendingChange { id: change.id, what, groups, leaving });
     }

@@ -112,13 +112,13 @@ pub enum Refused {
     NoSuchJournal,
     #[error("a journal of this name exists with another trim policy, parent or first position")]
     Exists,
-    #[error("another change of members is under way (asked for at position {0}); it goes on by itself")]
+    #[error("another change of members is under way (asked for at position {0}); it continues automatically")]
     ChangeUnderWay(u64),
     /// The command does not name the journal's unfinished checkpoint. Holds the id of that checkpoint, or 0 if there is
     /// none.
     #[error("{}", other_checkpoint(*.0))]
     OtherCheckpoint(u64),
-    #[error("the members changed meanwhile, or are only now written down; ask again")]
+    #[error("the members changed meanwhile, or are not recorded yet; try again")]
     OtherMembers,
     #[error("{0}")]
     Invalid(String),
@@ -127,6 +127,6 @@ pub enum Refused {
 fn other_checkpoint(unfinished: u64) -> String {
     match unfinished {
         0 => "the checkpoint to be replaced is not being written any more".to_owned(),
-        id => format!("checkpoint {id} of this journal is being written; another one must name it as replaced"),
+        id => format!("checkpoint {id} of this journal is being written; a new one must replace it explicitly"),
     }
 }

@@ -115,7 +115,7 @@ mod tests {
                 }
             }
             steps.push(step);
-            assert!(steps.len() < 50, "no end: {steps:?}");
+            assert!(steps.len() < 50, "the steps do not end: {steps:?}");
         }
     }
 

@@ -19,7 +19,7 @@ pub use members::{GroupView, MemberStep, next_step};
 pub use types::{Member, TrimPolicy};
 
 /// The state of one group.
-#[expect(clippy::large_enum_variant, reason = "there is one to a group")]
+#[expect(clippy::large_enum_variant, reason = "there is only one value per group")]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupState {
     Journal(Journal),
@@ -55,7 +55,9 @@ impl GroupState {
         match (self, command) {
             (state, Command::Trim { before }) => state.trim(position, *before),
             (GroupState::Catalogue(catalogue), command) => catalogue.apply(position, command),
-            (GroupState::Journal(_), _) => Outcome::Refused(Refused::Invalid("that command is the catalogue's".into())),
+            (GroupState::Journal(_), _) => {
+                Outcome::Refused(Refused::Invalid("that command is valid only for the catalogue".into()))
+            }
         }
     }
 

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_of_the_entrys_own_term_may_still_be_given_it() {
+    fn a_voter_in_the_entrys_term_may_still_receive_it() {
         let shorter = LogId::new(5, 9);
         assert_eq!(case(THREE).rule(&[answer(2, 5, shorter), answer(3, 7, shorter)]), Decision::Wait);
     }

@@ -163,7 +163,7 @@ impl HoleFiller {
         let log = self.log.clone();
         let recheck = move || log.recheck_blocking().map_err(io::Error::other);
         if let Err(error) = self.shared.offload().run(recheck).await {
-            tracing::warn!(journal = self.log.name(), "looking at damage again: {error}");
+            tracing::warn!(journal = self.log.name(), "rechecking the damage failed: {error}");
         }
     }
 
@@ -175,7 +175,7 @@ impl HoleFiller {
                 let log = self.log.clone();
                 async move {
                     let patch = move || match log.patch_blocking(&entries) {
-                        Err(Error::Refused { why }) => Ok(Err(format!("offers something else: {why}"))),
+                        Err(Error::Refused { why }) => Ok(Err(format!("returned entries that do not match: {why}"))),
                         done => done.map(Ok).map_err(io::Error::other),
                     };
                     self.shared.offload().run(patch).await.map_err(|error| error.to_string())?

@@ -69,7 +69,7 @@ async fn round(shared: &Arc<Shared>, group: u64, log: &Arc<LogUnderRepair>, vote
     let state = inspect(shared, log, |damaged| (damaged.holes().to_vec(), damaged.is_state_lost()));
     let (holes, state_lost) = state.await?;
     if state_lost {
-        let why = "the replicated state at the trim cut is lost, which entries cannot make again: this node must be \
+        let why = "the replicated state at the trim cut is lost, and cannot be rebuilt from entries: this node must be \
                    replaced (journal members replace)";
         return Ok(Round::Waits(why.to_owned()));
     }
@@ -116,7 +116,7 @@ async fn fill(shared: &Arc<Shared>, log: Arc<LogUnderRepair>, entries: Vec<LogEn
     };
     match shared.offload().run(fill).await {
         Ok(None) => Ok(()),
-        Ok(Some(why)) => Err(format!("offers something else: {why}")),
+        Ok(Some(why)) => Err(format!("returned entries that do not match: {why}")),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -164,7 +164,7 @@ async fn cut(
                 tracing::warn!(
                     journal = log.name,
                     from = hole.first,
-                    "cut what others never had: it was never committed"
+                    "truncated damaged entries that were never committed"
                 );
                 Ok(true)
             }
