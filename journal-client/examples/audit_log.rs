@@ -1,5 +1,5 @@
-//! An audit log: programs record what they did, and readers anywhere see it in one order and continue where
-//! they stopped.
+//! An audit log: programs record what they did, and all readers see the records in the same order. A reader that
+//! restarts continues where it stopped.
 //!
 //! ```text
 //! audit_log record 127.0.0.1:7400,127.0.0.1:7410 alice deleted the database

@@ -6,9 +6,9 @@
 //! ```
 //!
 //! The worker's state is one position and the most recent jobs done, saved together after each run. A worker
-//! that crashes starts again from its saved state. A job may be done twice if the worker crashed between
-//! doing and saving it, as with every queue, but no job is skipped, and a job that was appended twice (see
-//! `put`) is done once.
+//! that crashes starts again from its saved state. As with every queue, a job may be done twice if the worker crashes
+//! after doing the job and before saving its state. No job is skipped, and a job that was appended twice (see `put`) is
+//! done once.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -20,7 +20,7 @@ use futures::StreamExt;
 use journal_client::{AppendError, Cluster, Entry, Journal, RemoteJournal, Settings, TcpConnector, TrimPolicy};
 use proto::Position;
 
-/// How many jobs the worker remembers. Duplicates of a job are fewer than this many jobs apart.
+/// How many jobs the worker remembers. A duplicate is recognised only if it follows the original within this many jobs.
 const JOBS_REMEMBERED: usize = 1000;
 /// Positions between trims. A trim is itself an entry, so trimming after every job would be wasteful.
 const TRIM_EVERY: u64 = 100;

@@ -34,9 +34,9 @@ pub struct Registered {
     pub end: Position,
     pub bytes: u64,
     pub hash: ContentHash,
-    /// When it was registered, in milliseconds since 1970, by the clock of a node. Registering ignores this field.
+    /// When it was registered, in milliseconds since 1970, by the clock of a node. Ignored by `finish_checkpoint`.
     pub registered_ms: u64,
-    /// Bytes in the journal after the checkpoint, as counted by the node that answered. Registering ignores this field.
+    /// Bytes in the journal after the checkpoint, as counted by the node that answered. Ignored by `finish_checkpoint`.
     pub tail_bytes: u64,
 }
 

@@ -675,7 +675,8 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
     let (id, Registered { end, .. }) = written[1];
     let pieces = journal.checkpoint(id);
     let start = pieces.check_tail().await.expect("check_tail").start;
-    // Late entries may lie after the end, because not every node knows at once that the checkpoint is registered.
+    // The checkpoint's journal may hold entries at or after `end`, because a node accepts entries until it learns that
+    // the checkpoint is registered.
     let read = pieces.tail(start).await.expect("tail").flat_map(|run| stream::iter(run.expect("no error").entries));
     let last = read.take_while(|entry| ready(entry.position < end)).take(1).collect::<Vec<_>>().await;
     assert_eq!(last[0].payload, "piece 1");

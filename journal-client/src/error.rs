@@ -65,9 +65,9 @@ impl Reason {
         )
     }
 
-    /// Whether the refusal concerns only the node that was asked, or only this moment, so that the next leader will
-    /// accept the same request. Other transient refusals (no disk space, too many urgent entries, a membership change
-    /// in progress) are returned to the caller at once.
+    /// Whether the refusal concerns only the node that was asked, or only this moment, so that the current or next
+    /// leader will accept the same request. The client retries such requests by itself. It returns all other transient
+    /// refusals (no disk space, too many urgent entries, a membership change in progress) to the caller at once.
     pub fn is_of_the_node(self) -> bool {
         matches!(
             self,
@@ -121,7 +121,7 @@ pub enum TailError {
     /// The entries asked for are trimmed. Reading can continue at `start`.
     #[error("the journal begins at {start} now")]
     Gap { start: Position },
-    /// A run did not begin where the last one ended, or a checksum was wrong. Never ignored.
+    /// A run did not begin where the last one ended, or a checksum was wrong. The client never skips such a run.
     #[error("the tail is broken at {at}: {why}")]
     Broken { at: Position, why: String },
     #[error(transparent)]

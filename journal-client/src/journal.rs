@@ -15,7 +15,8 @@ use tokio::sync::oneshot;
 use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, TailError};
 
-/// One opaque payload, with an end-to-end checksum that stays with it from the writer over the disk to the reader.
+/// One opaque payload, with an end-to-end checksum: the writer computes it, the nodes store it, and the reader verifies
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub payload: Bytes,
@@ -65,7 +66,8 @@ pub trait Journal: Send + Sync + 'static {
     /// Streams the journal from `from` on, without end: first the existing entries, then each new entry. Runs are
     /// checked to be gap-free.
     ///
-    /// `from` may lie above the tail: the stream waits. Below `start` it ends with [`TailError::Gap`].
+    /// If `from` is above the tail, the stream waits. If `from` is below `start`, the stream ends with
+    /// [`TailError::Gap`].
     async fn tail(&self, from: Position) -> Result<TailStream, Error>;
 
     /// The linearizable tail: above every entry that was acknowledged before the call.
@@ -95,8 +97,8 @@ pub trait Journal: Send + Sync + 'static {
 /// An ordered, pipelined append stream. It ends at the first entry that is not certainly in the journal.
 ///
 /// As long as every entry is acknowledged, an appender fails over from leader to leader. It leaves a leader as soon as
-/// it learns of a newer term. Entries that a leader rejected unread because leadership was moving are sent to the next
-/// leader, in order.
+/// it learns of a newer term. Entries that a leader rejected because it was transferring its leadership are sent to the
+/// next leader, in order.
 ///
 /// The appender ends at the first entry that is rejected for another reason, or is `Unknown`. Later entries are
 /// rejected too ([`Reason::StreamEnded`](crate::Reason)), but those already in flight may still be appended, or become
@@ -185,7 +187,7 @@ pub struct Description {
     pub name: String,
     /// Who may trim the journal.
     pub policy: TrimPolicy,
-    /// The same in every journal that was restored from this one, and in no other.
+    /// A random number that this journal shares only with the journals that were restored from it.
     pub lineage: Lineage,
     /// Raised by every restore, because a restore may lose the newest entries.
     pub generation: u64,
@@ -198,6 +200,6 @@ pub struct Description {
     pub entry_bytes_max: u64,
     /// Bytes that the journal takes on the disk of the node that answered, without those of its checkpoints.
     pub disk_bytes: u64,
-    /// The registered checkpoints by position, then the unfinished one, if there is one.
+    /// The registered checkpoints, ordered by position, and then the unfinished one, if there is one.
     pub checkpoints: Vec<Checkpoint>,
 }

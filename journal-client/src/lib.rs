@@ -1,10 +1,10 @@
 //! The client library of the journal.
 //!
 //! [`Journal`] is the contract. [`RemoteJournal`] implements it against a cluster, [`MemoryJournal`] within a
-//! process, and the [`conformance`] suite tests both against it.
+//! process, and the [`conformance`] suite checks that both fulfil the contract.
 //!
 //! Only [`refusal`] and the remote journal use wire types, and only [`transport`] uses sockets. [`tls`] and the log
-//! writer [`stderr`] are shared by the journal's server and by clients that are servers themselves.
+//! writer [`stderr`] are here because both `journal-server` and `etcd-adapter` use them.
 
 mod channel;
 mod checkpoint;

@@ -1,4 +1,4 @@
-//! A journal within a process, for tests, for simulation, and for an adapter that keeps nothing.
+//! A journal within a process, for tests, for simulation, and for an adapter that does not persist its data.
 //!
 //! It fulfils the whole contract except durability: acknowledged entries last only as long as the process. It has no
 //! threads, starts no tasks, and answers at once. A test may set the outcome of the next entries
@@ -108,7 +108,7 @@ impl MemoryJournal {
     /// Makes the journal begin at `first`, as if everything below had been trimmed. The journal must be empty.
     pub fn begin_at(&self, first: Position) {
         let mut state = self.shared.state.lock();
-        debug_assert!(state.entries.is_empty(), "a journal with entries has begun");
+        debug_assert!(state.entries.is_empty(), "the journal must be empty");
         (state.start, state.tail) = (first, first);
         self.shared.tail.send_replace(first);
     }
@@ -250,7 +250,7 @@ impl Journal for MemoryJournal {
                     }
                     Ok(None) => {
                         let moved = tail.wait_for(|tail| *tail > from).await;
-                        moved.expect("the sender is beside us in `shared`");
+                        moved.expect("`shared` keeps the sender alive");
                     }
                 }
             }

@@ -35,7 +35,7 @@ struct Waiting {
 }
 
 impl Lines {
-    /// Creates the log queue of this process. Call it once: [`flush`] flushes only the first one.
+    /// Creates the log queue of this process. Call it only once, because a process has only one queue.
     pub fn to_stderr() -> io::Result<Lines> {
         let report = |dropped: u64| tracing::warn!(dropped, "log lines dropped: output blocked");
         let lines = Lines::to(io::stderr(), report)?;

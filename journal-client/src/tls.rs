@@ -2,8 +2,8 @@
 //!
 //! Each new connection checks the files (a few `stat` calls) and reads them again if one has changed. Files that are
 //! unreadable or do not match never replace a working configuration, and an expired certificate never replaces a valid
-//! one. In both cases the old configuration stays in use and the reason is logged. Such files are tried again, because
-//! the failure may be temporary. Established connections keep the certificates they were made with.
+//! one. In both cases the old configuration stays in use and the reason is logged. Rejected files are tried again,
+//! because the failure may be temporary. Established connections keep the certificates they were made with.
 
 mod clients;
 mod refused;
@@ -200,7 +200,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 type Make<T, P> = Box<dyn Fn(&P) -> Result<T, TlsError> + Send + Sync>;
 
-/// A value made from certificate files, and made again when they change.
+/// A value, such as a TLS configuration, that is built from certificate files and rebuilt when they change.
 pub struct Reloading<T, P = Tls> {
     tls: P,
     make: Make<T, P>,
@@ -232,7 +232,8 @@ pub struct CertificateStatus {
 
 /// A client or server that presents a certificate to its peers.
 pub trait ShowsCertificate: Send + Sync {
-    /// The status for the files as they are now. `None` if there is no certificate. Does file I/O.
+    /// Reloads the files if they have changed, and returns the certificate's status. `None` if there is no certificate.
+    /// Does file I/O.
     fn certificate(&self) -> Option<CertificateStatus>;
 }
 
@@ -248,7 +249,7 @@ impl<T: Send + Sync, P: CertificateSource> ShowsCertificate for Reloading<T, P> 
 impl<T, P: CertificateSource> Reloading<T, P> {
     /// Reads the files at once, so that errors in them are reported at startup.
     pub fn new(tls: P, make: impl Fn(&P) -> Result<T, TlsError> + Send + Sync + 'static) -> Result<Self, TlsError> {
-        // The stamps are taken before the files are read, so that a change in between is found the next time.
+        // Read the file metadata before the contents, so that the next check detects a change between the two.
         let stamps = stamps(&tls);
         let value = Arc::new(make(&tls)?);
         let validity = validity(&tls);
@@ -261,7 +262,8 @@ impl<T, P: CertificateSource> Reloading<T, P> {
         Ok(Reloading { tls, make: Box::new(make), current })
     }
 
-    /// The value for the files as they are now or, if those are invalid, the last valid one. Does file I/O.
+    /// Returns the value, rebuilt first if the files have changed. If the changed files are invalid, returns the last
+    /// valid value. Does file I/O.
     pub fn current(&self) -> Arc<T> {
         let stamps = stamps(&self.tls);
         let mut current = self.current.lock();

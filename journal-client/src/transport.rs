@@ -1,9 +1,9 @@
 //! How bytes reach a node. Nothing else in this crate opens a socket.
 //!
-//! [`Connector`] is the seam: [`TcpConnector`] is TCP with or without TLS, and a simulator provides another
-//! one. [`channel`] puts HTTP/2 on top, with the settings that all connections of this project share: no
-//! Nagle delay, a keep-alive that detects a dead peer within 1.5 seconds, and flow-control windows that bound
-//! the bytes in flight to a slow reader.
+//! [`Connector`] is the interface for opening connections: [`TcpConnector`] is TCP with or without TLS, and a simulator
+//! provides another one. [`channel`] puts HTTP/2 on top, with the settings that all connections of this project share:
+//! no Nagle delay, a keep-alive that detects a dead peer within 1.5 seconds, and flow-control windows that bound the
+//! bytes in flight to a slow reader.
 
 use std::io;
 use std::net::SocketAddr;
@@ -97,7 +97,7 @@ impl Connector for TcpConnector {
     }
 }
 
-/// Enables TCP keep-alive, because a machine that lost power closes no connection: the layer above must get
+/// Enables TCP keep-alive, because a machine that lost power does not close its connections. The layer above must get
 /// an error within seconds, whether or not it is sending.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -205,8 +205,8 @@ fn refuse_beyond_loopback(address: &str, resolved: &[SocketAddr]) -> io::Result<
     }
 }
 
-/// How long to wait for one address of a name before trying the next one in parallel, because a machine that
-/// is down answers nothing.
+/// When a host name resolves to several addresses: how long to wait for one address before also trying the next.
+/// Waiting for an error is not enough, because a machine that is down sends no answer.
 const NEXT_ADDRESS: Duration = Duration::from_millis(200);
 
 /// Connects to the first address that accepts.

@@ -113,7 +113,7 @@ async fn valid_new_certificates_are_used_without_a_restart() {
     touch_later(&identity(dir.path(), "server", &["127.0.0.1"], &new, &new));
     assert!(connects(&connector, &address).await.is_err());
 
-    // Half a renewal: the new files are invalid, so the old certificates stay in use.
+    // An incomplete renewal leaves invalid files, so the client keeps its old certificates.
     std::fs::write(&client.ca, "no certificate").unwrap();
     assert!(connects(&connector, &address).await.is_err());
 
@@ -185,7 +185,7 @@ async fn an_expired_certificate_is_refused_on_reconnection() {
     std::fs::write(&files.cert, params.signed_by(&key, &ours).unwrap().pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
 
-    // One connector for all connections, because it would keep session tickets and resume with them.
+    // Use one connector for all connections, so that it would resume the session if the server allowed that.
     let client = connector(&tls);
     for _ in 0..3 {
         connects(&client, &address).await.unwrap();
@@ -236,7 +236,7 @@ fn a_refused_certificate_is_used_once_it_is_valid() {
     touch_later(&tls);
     let deadline = Instant::now() + Duration::from_secs(30);
     while certificates.current() == old {
-        assert!(Instant::now() < deadline, "the old certificate stays in use until it ends");
+        assert!(Instant::now() < deadline, "the new certificate was never loaded");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -34,14 +34,14 @@ pub fn target(name: &str) -> Option<Target> {
 
 /// The entry point for libFuzzer.
 pub fn run(name: &str, data: &[u8]) -> &'static str {
-    (target(name).expect("the fuzz targets name what is in the table").run)(data)
+    (target(name).expect("the name is in `TARGETS`").run)(data)
 }
 
 /// Decodes the bytes as a message, and checks that the message encodes and decodes to itself.
 fn reads_the_same_again<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<M> {
     let message = M::decode(bytes).ok()?;
     let again = M::decode(message.encode_to_vec().as_slice());
-    assert!(again.as_ref() == Ok(&message), "a message reads back as another");
+    assert!(again.as_ref() == Ok(&message), "the message changed in a round trip");
     Some(message)
 }
 
@@ -104,8 +104,8 @@ fn check(message: DecodedMessage) {
     let refusal = |wire: journal::Refusal| {
         let refusal = Refusal::from(wire);
         let status = tonic::Status::from(refusal.clone());
-        let again = Refusal::of_status(&status).expect("a refusal travels as one");
-        assert_eq!(again.reason, refusal.reason, "it arrives as another refusal");
+        let again = Refusal::of_status(&status).expect("the status contains the refusal");
+        assert_eq!(again.reason, refusal.reason, "the reason changed in a round trip");
     };
     let message = match message.take::<peer::AppendEntries>() {
         Ok(request) => {
@@ -208,14 +208,14 @@ fn messages() -> Vec<Vec<u8>> {
     (0..MESSAGES.len() as u8).map(|number| vec![number]).chain(full.into_iter().map(numbered)).collect()
 }
 
-/// A control entry, and a version of the state.
+/// Decodes the bytes both as a control command and as a saved version of the replicated state.
 fn state(data: &[u8]) -> &'static str {
     raft::fuzz::version(data);
     let _ = reads_the_same_again::<state::Version>(data);
     match crate::state::decode_command(data) {
         Ok(command) => {
             let again = crate::state::decode_command(&crate::state::encode_command(&command));
-            assert_eq!(again, Ok(command), "a command reads back as another");
+            assert_eq!(again, Ok(command), "the command changed in a round trip");
             "a command"
         }
         Err(_) => "refused",
@@ -267,7 +267,7 @@ fn node_file(data: &[u8]) -> &'static str {
     let sealed = NodeFile::seal(data);
     match NodeFile::decode(&sealed) {
         Ok(file) => {
-            assert_eq!(NodeFile::decode(&file.encode()).ok().as_ref(), Some(&file), "it reads back as another");
+            assert_eq!(NodeFile::decode(&file.encode()).ok().as_ref(), Some(&file), "the file changed in a round trip");
             "a node file"
         }
         Err(_) => "refused",

@@ -19,7 +19,8 @@ use tokio::signal::unix::{SignalKind, signal};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The allocator's settings. A background thread of the allocator returns the memory of a burst to the system within a
-/// second or so, because a node that has become idle frees nothing itself.
+/// second or so, because jemalloc otherwise returns memory only during allocator calls, which an idle node does not
+/// make.
 #[allow(unsafe_code)]
 mod allocator {
     use std::ffi::{CStr, c_char};
@@ -37,8 +38,8 @@ mod allocator {
     pub static MALLOC_CONF: Settings = Settings(SETTINGS.as_ptr());
 }
 
-/// Open files that a node should be allowed: enough for 3 TB of journals and thousands of connections. With fewer, the
-/// node starts with a warning.
+/// The recommended limit on open files: enough for 3 TB of journals and thousands of connections. With a lower limit,
+/// the node starts with a warning.
 const FILES_MIN: u64 = 65_536;
 
 fn main() -> ExitCode {

@@ -53,7 +53,7 @@ pub(crate) async fn reload_certificates(tls: Arc<Reloading<rustls::ServerConfig>
     loop {
         tokio::time::sleep(every).await;
         let tls = tls.clone();
-        // A failure is a panic, which ends the process by itself.
+        // The task can fail only by panicking, and the panic hook then ends the process.
         let _ = tokio::task::spawn_blocking(move || export_expiry(&tls)).await;
     }
 }

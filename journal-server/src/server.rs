@@ -190,7 +190,7 @@ impl Server {
             let listener =
                 listener.map_err(|error| failure(ExitReason::Start, format!("cannot listen on {address}: {error}")))?;
             // This listener has its own connection count, because probes must be answered however many connections
-            // clients have. It authenticates no caller, so the rules cannot limit its pages.
+            // clients have. It does not authenticate callers, so the access rules do not apply to its pages.
             let pages = Pages { gate: None, ..front.pages };
             let front = Front { routes: None, tls: None, clients: Arc::default(), pages, ..front };
             tasks.spawn(front.accept(listener, fatal_error.clone(), stop.clone(), tasks.clone()));
@@ -250,7 +250,8 @@ impl Server {
         self.groups.borrow().clone()
     }
 
-    /// Graceful shutdown: transfers leaderships, answers the pending requests that it can, writes the clean-stop marks.
+    /// Graceful shutdown: transfers leaderships, answers pending requests where possible, and marks each log as cleanly
+    /// stopped.
     pub async fn shutdown(self) -> ExitReason {
         if let Some(failure) = self.fatal_error.failure() {
             self.stop.cancel();
@@ -418,7 +419,8 @@ impl journal_log::SyncWatch for Disk {
     }
 
     fn batch_begins(&self) -> Box<dyn Send + Sync> {
-        // Dropped without `done`, because only the duration of syncs is recorded.
+        // The timer lets the health check detect a write batch that hangs. It is dropped without `done`, because only
+        // the duration of syncs is recorded.
         Box::new(self.sync_begins())
     }
 }

@@ -73,7 +73,7 @@ pub struct Journal {
     /// Sixteen hex digits.
     pub lineage: String,
     pub generation: u64,
-    /// Names of nodes.
+    /// The leader's name. `voters` and `learners` also hold node names.
     pub leader: Option<String>,
     pub term: u64,
     pub start: u64,
@@ -88,7 +88,7 @@ pub struct Journal {
     pub checkpoints: Vec<Checkpoint>,
     /// The clients that follow the journal.
     pub readers: Vec<Reader>,
-    /// What must happen before more of the journal is trimmed; empty if nothing must.
+    /// What the next trim is waiting for, such as "a second checkpoint"; empty if it is not waiting.
     pub trim_waits_for: String,
 }
 
@@ -101,7 +101,7 @@ pub struct Checkpoint {
     pub since_ms: u64,
     /// Its size on the disk of the journal's leader.
     pub disk_bytes: u64,
-    /// The largest size that was announced.
+    /// The size limit that the checkpoint's writer announced.
     pub bytes_max: u64,
     /// Bytes of the journal after the checkpoint. `None` while the checkpoint is being written.
     pub tail_bytes: Option<u64>,
@@ -141,7 +141,7 @@ pub struct Peer {
     pub fenced: bool,
 }
 
-/// Each address's answer, or the error in its place.
+/// The status of the node at each address, or why the node did not answer.
 pub type Answers = BTreeMap<String, Result<NodeStatus, String>>;
 
 impl View {
@@ -149,7 +149,7 @@ impl View {
         View::ask(admin).await.map(View::of)
     }
 
-    /// Asks all nodes that are configured, and those that any of them knows.
+    /// Asks the configured nodes for their status, and then all other members that their answers list.
     pub async fn ask(admin: &Admin) -> anyhow::Result<Answers> {
         let answers = admin.status_of_all().await;
         // No node answered: report one of the errors.
@@ -157,7 +157,7 @@ impl View {
             let error = answers.into_values().find_map(Result::err);
             return Err(error.map_or_else(|| anyhow::anyhow!("no endpoints"), Into::into));
         }
-        // The view names the node, so the reason is enough.
+        // Drop the prefix "no node answers", because the view shows each error next to its node.
         let reason = |error| match error {
             Error::Unavailable(why) => why,
             error => error.to_string(),
@@ -181,9 +181,9 @@ impl View {
         view
     }
 
-    /// Finds a node by name, address or id, or by a unique prefix of its id. If a new node has taken over a
-    /// member's place, name and address refer to the member. A name that several members have refers to none
-    /// of them, because an operator could remove the wrong one.
+    /// Finds a node by name, address or id, or by a unique prefix of its id. If a member and a node outside the cluster
+    /// share a name or an address, the member is returned. If several members have the same name, that name matches no
+    /// node, because an operator could otherwise remove the wrong member.
     pub fn node(&self, query: &str) -> Option<&Node> {
         let matches = |node: &&Node| node.name == query || node.address == query || node.id.as_deref() == Some(query);
         let exact: Vec<&Node> = self.nodes.iter().filter(matches).collect();
@@ -397,8 +397,8 @@ fn policy(info: &proto::journal::JournalInfo, id: u64) -> String {
     }
 }
 
-/// Whether leaders refuse ordinary entries for lack of disk space, by the same rule as the leaders use: a majority must
-/// have space, and once one node is short of space, nodes that do not answer do not count.
+/// Whether leaders refuse ordinary entries for lack of disk space, by the same rule as the leaders use: at least one
+/// voter reports a shortage, and the voters that report enough space are not a majority.
 fn is_out_of_space(nodes: &[Node]) -> bool {
     let voters: Vec<_> = nodes.iter().filter(|node| node.role == "voter").map(|node| node.disk.as_ref()).collect();
     let has_space = |disk: &&Disk| disk.space_level == "ok";

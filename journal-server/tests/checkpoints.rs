@@ -148,7 +148,7 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     assert_eq!(rows, expected.collect::<Vec<_>>(), "{shown}");
 }
 
-/// Such a checkpoint would block all later ones, because each must cover more than the one before.
+/// A checkpoint beyond the tail would block all later checkpoints, because each must cover more than the one before.
 #[tokio::test]
 async fn a_checkpoint_of_entries_that_are_not_there_is_refused() {
     let node = Node::start().await;
@@ -190,13 +190,15 @@ async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
     assert_eq!(entry.payload, "a");
 }
 
-/// An accepted loss cuts the log between the two checkpoints. The command that trimmed the journal is lost, too.
+/// `journal repair --accept-loss` cuts the log between the two checkpoints. The command that trimmed the journal is
+/// lost, too.
 #[tokio::test]
 async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
     const DAMAGED: [u8; 3000] = [9; 3000];
     let mut lost = Node::start().await;
     let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;
-    // More positions than a restored journal has before its first entry.
+    // Use more positions than the 64 that a restore leaves before the first entry, so that the restored journal begins
+    // above position 1.
     for ticket in journal.appender().await.unwrap().append(vec![Entry::new(vec![1]); 100]).await {
         ticket.await.unwrap();
     }
@@ -226,7 +228,7 @@ async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
     let new = journal.describe().await.unwrap();
     let positions: Vec<Position> = new.checkpoints.iter().map(|it| it.registered.unwrap().position).collect();
     assert_eq!(positions, [old.checkpoints[0].registered.unwrap().position]);
-    assert!(new.start > Position(1), "adapters would take the journal for a complete one");
+    assert!(new.start > Position(1), "adapters would assume that nothing was trimmed");
 }
 
 /// A journal that was trimmed and restored once begins above position 1.

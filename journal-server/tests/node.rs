@@ -135,7 +135,8 @@ fn a_silent_connection_is_closed() {
     assert_eq!(silent.read(&mut [0]).unwrap(), 0);
 }
 
-/// Otherwise the operator of a node that is cut off finds the reason only in the logs of other machines, if at all.
+/// A node must log its own TLS problems. Otherwise its operator finds the reason only in the logs of other machines, if
+/// at all.
 #[test]
 fn refused_connections_and_expired_certificates_are_in_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -158,7 +159,7 @@ fn refused_connections_and_expired_certificates_are_in_the_log() {
     let line = next_line_with("TLS connection refused", &mut log);
     assert!(line.contains("127.0.0.1"), "{line}");
 
-    // No client connects any more.
+    // The node must notice an expired certificate even though no client connects.
     write(SystemTime::now() - Duration::from_secs(3600));
     let line = next_line_with("keeping the old ones", &mut log);
     assert!(line.contains("and not now"), "{line}");

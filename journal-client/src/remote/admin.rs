@@ -32,9 +32,9 @@ pub struct JournalInfo {
     pub id: JournalId,
     pub name: String,
     pub policy: TrimPolicy,
-    /// Bytes on each node's disk; 0 means no limit but the disk.
+    /// Disk space that the journal may use on each node, in bytes; 0 means no quota.
     pub quota_bytes: u64,
-    /// The same in every journal that was restored from this one, and in no other.
+    /// A random number that this journal shares only with the journals that were restored from it.
     pub lineage: Lineage,
     /// Raised by every restore.
     pub generation: u64,
@@ -47,7 +47,7 @@ pub struct JournalInfo {
 pub struct NewJournal {
     pub name: JournalName,
     pub policy: TrimPolicy,
-    /// Bytes on each node's disk; 0 means no limit but the disk.
+    /// Disk space that the journal may use on each node, in bytes; 0 means no quota.
     pub quota_bytes: u64,
     /// For a restore, the lineage of the journal that this one continues. `None`: a random lineage is generated.
     pub lineage: Option<Lineage>,
@@ -92,7 +92,7 @@ pub enum Change {
     },
 }
 
-/// A membership change that the catalogue has recorded. The cluster carries it out by itself.
+/// A membership change that the catalogue has recorded. The cluster executes it without further calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordedChange {
     /// The node that is added, removed or changed.
@@ -116,8 +116,7 @@ impl Admin {
 
     // ---- the catalogue ---------------------------------------------------------------------
 
-    /// Creates a journal. The second value says whether it is new: a journal of that name and policy may
-    /// exist already.
+    /// Creates a journal. The second value is `false` if a journal with that name and policy already existed.
     pub async fn create(
         &self,
         name: &JournalName,
@@ -149,7 +148,7 @@ impl Admin {
         Ok((journal_info(reply.journal)?, reply.created))
     }
 
-    /// Deletes a journal and everything in it, for good.
+    /// Deletes a journal and all its entries permanently.
     pub async fn delete(&self, name: &JournalName) -> Result<(), Error> {
         let name = name.as_str();
         self.ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
@@ -159,7 +158,7 @@ impl Admin {
         Ok(())
     }
 
-    /// All journals, by name.
+    /// All journals, sorted by name.
     pub async fn list(&self) -> Result<Vec<JournalInfo>, Error> {
         let reply = self
             .ask_catalogue(Repeat::Always, |mut catalogue| async move { catalogue.list(wire::ListRequest {}).await })
@@ -227,7 +226,7 @@ impl Admin {
         }
     }
 
-    /// The status of all nodes by address: those configured, and those that any of them knows.
+    /// The status of all nodes by address: the nodes that this client knows, and all members that their answers list.
     pub async fn status_of_all(&self) -> BTreeMap<String, Result<NodeStatus, Error>> {
         let mut all = BTreeMap::new();
         let mut to_ask = self.nodes.addresses();
@@ -262,7 +261,8 @@ impl Admin {
     }
 
     /// Describes the remaining steps of a change; `None` once it is complete. A node's answer counts only if the node
-    /// has applied the record of the change and would learn of its completion.
+    /// has applied the catalogue entry that records the change, and still follows the catalogue (as a member or as its
+    /// leader).
     pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
@@ -318,7 +318,7 @@ impl Admin {
         self.ask(only, repeat, |address| Ok(call(self.nodes.cluster(address)?))).await
     }
 
-    /// Calls one given node, or one node after another, following their leader hints.
+    /// Calls the node `only`. If `only` is `None`, calls one node after another and follows their leader hints.
     async fn ask<T, F>(
         &self,
         only: Option<&str>,
@@ -381,15 +381,15 @@ fn to_node(to: Option<NodeId>) -> u64 {
     to.map_or(0, |node| node.0)
 }
 
-/// The remaining steps of the change recorded at `position`, according to these nodes. `None` if none of the nodes is
-/// in a position to know.
+/// The remaining steps of the change recorded at `position`, according to these nodes. Returns `Some(None)` if the
+/// change is complete, and `None` if no node's answer counts (see [`Admin::remaining`]).
 fn remaining_of(position: u64, answers: &[&NodeStatus]) -> Option<Option<String>> {
     let informed = |status: &NodeStatus| {
         let system = status.group(JournalId::SYSTEM);
         status.follows_changes() && system.is_some_and(|system| system.applied > position)
     };
     // A node that reports the same position is still working on this change. A later position means that this change is
-    // over, because a later change either begins after it has ended or replaces it.
+    // over, because the next change begins only after this one has ended or was replaced.
     let is_over = |status: &NodeStatus| status.change_position == 0 || status.change_position > position;
     let informed_nodes: Vec<_> = answers.iter().filter(|status| informed(status)).collect();
     let first = informed_nodes.first()?;

@@ -57,7 +57,7 @@ async fn drive_shared(driven: Driven, leader: Arc<Leader>) {
             Ok(Some(stream)) => {
                 let opened = Instant::now();
                 stream.run().await;
-                // Limits the rate of streams that open and end at once.
+                // Back off if the stream ended right after it was opened, to avoid a busy reconnect loop.
                 if opened.elapsed() < Pause::LONGEST {
                     tokio::time::sleep(pause.take()).await;
                 } else {
@@ -99,7 +99,7 @@ async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> R
     }
 }
 
-/// Runs `work`, and meanwhile answers the entries that reach their deadline.
+/// Runs `work`, and meanwhile rejects with `why` the entries that reach their deadline.
 async fn expiring<T>(queue: &Queue, leader: &Leader, why: &Refusal, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     loop {
@@ -114,8 +114,8 @@ async fn expiring<T>(queue: &Queue, leader: &Leader, why: &Refusal, work: impl F
     }
 }
 
-/// A queue and its driver task. Dropping it answers all waiting entries, because the task may end at any
-/// time: its runtime may be shut down, even before the task first ran.
+/// The driver task's handle to its queue. Dropping the handle fails all unanswered entries. This is needed because a
+/// runtime shutdown can drop the task at any time, even before its first poll.
 struct Driven(Arc<Queue>);
 
 impl Drop for Driven {
@@ -161,7 +161,7 @@ impl Drop for OwnAppender {
     }
 }
 
-/// Fails over from leader to leader as long as every entry was either committed or rejected unread during a leadership
+/// Fails over from leader to leader as long as every entry was either committed or rejected because of a leadership
 /// transfer. Any other outcome ends the appender, because the order of entries could not be kept.
 async fn drive_own(driven: Driven, leader: Arc<Leader>, first: AppendStream, term: Arc<AtomicU64>) {
     let queue = &driven.0;

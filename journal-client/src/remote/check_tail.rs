@@ -34,8 +34,8 @@ struct Caller {
     answer: oneshot::Sender<Result<Tail, Error>>,
 }
 
-/// Held by the task that sends requests. If the task ends early (its runtime may be shut down, even before
-/// the task first ran), dropping this fails the waiting callers, and the next caller starts a new task.
+/// Held by the task that sends requests. A runtime shutdown can drop that task at any time, even before its first poll.
+/// The guard then fails the waiting callers, and lets the next caller start a new task.
 struct TaskGuard {
     check: Arc<CheckTail>,
     over: bool,

@@ -1,7 +1,7 @@
 //! Tracks the leader of a journal, and the newest term and highest tail that this client has seen.
 //!
 //! Leader hints are followed until they fail. A node that failed as leader of a term is not tried again in
-//! that term, unless more than half of the nodes still name it, or no other node is named.
+//! that term, unless a majority of the nodes still report it as the leader, or no node reports another leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -46,10 +46,11 @@ struct State {
     refreshed: Option<Instant>,
 }
 
-/// Interval at which a running client refreshes the member list, which streams do not carry.
+/// Interval at which a running client refreshes the member list. A separate call is needed, because append and tail
+/// streams do not carry the list.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 
-/// How long a new leader may take to commit its first entry. One that takes longer counts as failed.
+/// How long a new leader may take to commit its first entry before this client looks for another leader.
 const UNREADY_MAX: Duration = Duration::from_millis(500);
 
 /// Limit on remembered failed nodes, because hints may name any address.
@@ -126,9 +127,10 @@ impl Leader {
         Position(self.highest_tail.load(Ordering::Relaxed))
     }
 
-    /// Refreshes the member list from the serving node every [`ASK_EVERY`]. Members can change while a stream lasts for
-    /// weeks, and once the leader is gone it is too late to ask. If `serving` is `None`, all nodes are asked, because a
-    /// partitioned node does not report the partition, while other nodes may know a higher tail or a newer term.
+    /// Refreshes the member list from the serving node every [`ASK_EVERY`]. A stream can last for weeks while members are replaced. Without the refresh, the client might know no running node when the leader fails.
+    ///
+    /// A reader whose node is silent passes `None`, and then all nodes are asked. The silent node may be partitioned,
+    /// in which case only the other nodes know a higher tail or a newer term.
     pub fn keep_learning(self: &Arc<Self>, serving: Option<&str>) {
         {
             let mut state = self.state.lock();
@@ -149,7 +151,7 @@ impl Leader {
 
     // ---- finding the leader -----------------------------------------------------------------
 
-    /// The leader's address: the known one or, if there is none, the one that the nodes name.
+    /// The leader's address: the cached address if there is one, otherwise the result of asking the nodes.
     pub async fn find(&self) -> Result<String, Error> {
         if let Some(address) = self.known() {
             return Ok(address);
@@ -190,8 +192,8 @@ impl Leader {
         match named {
             Some(hint) if state.address.is_none() => {
                 state.address = Some(hint);
-                // The hinted leader may be missing from our member list, so refresh the list as soon as that leader
-                // serves.
+                // The hinted leader may be missing from our member list, so refresh the list after the first answer
+                // from that leader.
                 state.refreshed = None;
                 true
             }
@@ -216,8 +218,9 @@ impl Leader {
         }
     }
 
-    /// Asks all nodes at once and returns the first leader they name that has not failed. A leader that has failed is
-    /// tried again if a majority of the nodes name it, or if no node names another leader.
+    /// Asks all nodes in parallel who the leader is, and returns the first address that is not marked as failed. An
+    /// address that is marked as failed is returned only if a majority of the nodes name it, or if no node names
+    /// another leader.
     async fn search(&self) -> Result<String, Error> {
         let addresses = self.nodes.addresses();
         let majority = addresses.len() / 2 + 1;
@@ -318,7 +321,7 @@ impl Leader {
         }
     }
 
-    /// One attempt of such a call. Returns the answer and the address it came from.
+    /// Makes one attempt of a call that only the leader answers. Returns the answer and the address it came from.
     pub async fn ask_once<T, F>(
         &self,
         call: &(impl Fn(JournalClient<Stamped>) -> F + Send),

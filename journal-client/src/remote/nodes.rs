@@ -1,5 +1,5 @@
 //! The nodes of a cluster as a client knows them, and its connections. Each node gets one connection for appends and
-//! single calls and another for tail streams, so that neither kind of traffic delays the other.
+//! unary calls, and another for tail streams, so that neither kind of traffic delays the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,10 +47,10 @@ enum Use {
     Reading,
 }
 
-/// A connection to a node that sends the expected cluster id with every call.
+/// A channel that adds the expected cluster id to the metadata of every call.
 pub(crate) type Stamped = InterceptedService<Channel, Stamp>;
 
-/// The cluster id, once it is known.
+/// Adds the cluster id to a request. Holds `None` until the client knows the id.
 #[derive(Debug, Clone)]
 pub(crate) struct Stamp(Option<MetadataValue<Ascii>>);
 
@@ -116,12 +116,12 @@ impl Nodes {
         }
     }
 
-    /// Appends and single calls about journals.
+    /// A client on the connection for appends and unary calls.
     pub fn writing(&self, address: &str) -> Result<JournalClient<Stamped>, Error> {
         Ok(limits(JournalClient::new(self.channel(address, Use::Writing)?)))
     }
 
-    /// Tail streams.
+    /// A client on the connection for tail streams.
     pub fn reading(&self, address: &str) -> Result<JournalClient<Stamped>, Error> {
         Ok(limits(JournalClient::new(self.channel(address, Use::Reading)?)))
     }
@@ -155,7 +155,7 @@ fn limits(client: JournalClient<Stamped>) -> JournalClient<Stamped> {
     client.max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Backoff between attempts. It starts short, because a leader is usually back at once.
+/// Backoff between attempts. It starts short, because a new leader is usually available within milliseconds.
 pub(crate) struct Pause(Duration);
 
 impl Pause {

@@ -10,7 +10,7 @@
 //! message. A single caller never waits, many callers share the cost of one message, and no timer is involved.
 //!
 //! Invariants: `returned`, then `sent`, then `waiting` hold the entries in the order of the calls; every
-//! entry is answered exactly once; `sent_bytes` is the cost of `sent`.
+//! entry is answered exactly once; `sent_bytes` is the total size of `sent`, including the overhead of each entry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,11 +30,11 @@ const SMALL_MESSAGES: usize = 2;
 /// A message of at least this size is sent at once.
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
-/// Who owns the entries, which decides what happens to those that a leader rejected unread.
+/// Who owns the entries, which decides whether rejected entries are sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// One caller's entries, in order. Only a suffix that the leader rejected because leadership moved is
-    /// sent again; the first entry that fails in any other way ends the appender.
+    /// One caller's entries, in order. Entries are sent again only if the leader rejected them, and all entries after
+    /// them, because leadership moved. The first entry that fails in any other way ends the appender.
     Own,
     /// Entries of many callers, without an order among them. Entries rejected for a reason that concerns the
     /// node and not the entry are sent again. Entries whose caller no longer waits are dropped, unless they
@@ -72,8 +72,10 @@ pub(super) struct Queue {
 
 struct State {
     phase: Phase,
-    /// Number of the current stream. It keeps the leftover request side of an old stream from taking entries.
+    /// Number of the current stream. The connection may still poll the [`Requests`] of an older stream, which must not
+    /// get entries.
     stream: u64,
+    /// Entries that a leader rejected and that will be sent again on the next stream.
     returned: VecDeque<Pending>,
     returned_why: Option<Refusal>,
     sent: VecDeque<Pending>,
@@ -91,6 +93,7 @@ struct State {
     /// Whether the first entry that this stream rejected was urgent.
     rejects_urgent: Option<bool>,
     last_position: Position,
+    /// Wakes the connection task that polls [`Requests`] for the next message.
     taker: Option<Waker>,
 }
 
@@ -386,7 +389,7 @@ impl Queue {
         }
     }
 
-    /// Since when the oldest unsent entry has been waiting.
+    /// The time at which the oldest unsent entry was queued.
     pub fn oldest(&self) -> Option<Instant> {
         let state = self.state.lock();
         state.returned.front().or(state.waiting.first()).map(|pending| pending.since)
@@ -401,7 +404,7 @@ impl Queue {
             if first.since + timeout > now {
                 break;
             }
-            let first = state.waiting.pop_front().expect("it was just looked at");
+            let first = state.waiting.pop_front().expect("the queue is not empty");
             answers.push((first, AppendError::Rejected(why.clone())));
         }
         drop(state);
@@ -447,7 +450,7 @@ pub(super) enum Wanted {
 /// Entries that are not known to be committed, each with the error for its caller.
 type Answers = Vec<(Pending, AppendError)>;
 
-/// Entries that were not sent yet, and their cost.
+/// Entries that were not sent yet, and their total size in bytes, including the overhead of each entry.
 #[derive(Default)]
 struct Waiting {
     entries: VecDeque<Pending>,
@@ -511,7 +514,7 @@ impl State {
         let may_take = self.phase != Phase::Idle && !self.is_held();
         while may_take && let Some(first) = self.waiting.first() {
             if queue.kind == Kind::Shared && first.answer.is_closed() {
-                let first = self.waiting.pop_front().expect("it was just looked at");
+                let first = self.waiting.pop_front().expect("the queue is not empty");
                 answers.push((first, AppendError::Unknown(String::new())));
                 continue;
             }
@@ -521,7 +524,7 @@ impl State {
                 if !entries.is_empty() {
                     break;
                 }
-                let first = self.waiting.pop_front().expect("it was just looked at");
+                let first = self.waiting.pop_front().expect("the queue is not empty");
                 let why = too_large(first.entry.payload.len(), entry_bytes_max);
                 answers.push((first, AppendError::Rejected(why)));
                 if queue.kind == Kind::Own {
@@ -537,7 +540,7 @@ impl State {
             if !fits_message || !fits_stream {
                 break;
             }
-            let first = self.waiting.pop_front().expect("it was just looked at");
+            let first = self.waiting.pop_front().expect("the queue is not empty");
             entries.push(wire::Entry {
                 payload: first.entry.payload.clone(),
                 crc: first.entry.crc,

@@ -81,7 +81,8 @@ impl RunReader {
         Ok(Run { from: Position(run.from), to: self.next, entries, watermark: self.watermark, term: self.term })
     }
 
-    /// A lower bound of the tail: entries that were read are below it, whatever the node reports.
+    /// A lower bound of the tail. If the run has entries, the tail is at least the end of the run, even if the node
+    /// reports a lower watermark.
     fn next_if(&self, entries: &[TailEntry]) -> Position {
         if entries.is_empty() { Position::NONE } else { self.next }
     }

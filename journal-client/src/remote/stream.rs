@@ -1,7 +1,7 @@
 //! One append stream: opened at one leader, and driven until it ends.
 //!
-//! The connection takes requests from the queue by itself. This module reads the answers, and leaves a leader
-//! when a newer term is known.
+//! The HTTP/2 connection pulls requests directly from the queue. This module reads the answers, and abandons the stream
+//! when the client learns of a newer term.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,7 +89,8 @@ impl AppendStream {
         match &end {
             End::Refused(refusal) => {
                 metrics.rejected.increment(unanswered);
-                // Any other refusal concerns the entry, so the node is still the leader.
+                // Forget the leader only after a refusal that concerns the node. After a refusal that concerns the
+                // entry, the node is still the leader.
                 if refusal.reason.is_of_the_node() {
                     self.leader.refused(&self.address, refusal);
                 }

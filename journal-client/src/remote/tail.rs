@@ -29,7 +29,7 @@ pub enum TailFrom {
     Leader,
     /// The node that answers first.
     Nearest,
-    /// This node while it serves, otherwise any other.
+    /// The node at this address. If it fails, any other node.
     Node(String),
 }
 
@@ -94,7 +94,8 @@ struct Source {
     address: String,
     replies: Streaming<wire::TailReply>,
     last_reply: Instant,
-    /// The highest tail that was known when the node's current silence last reached the stall timeout, or `NONE`.
+    /// The highest tail that the client knew when the stall timeout last expired. `NONE` if the timeout has not expired
+    /// since the node's last reply.
     known_in_silence: Position,
     /// If the reader prefers the leader: the newest term when this node was chosen.
     term: Option<u64>,
@@ -302,10 +303,10 @@ impl Source {
                 }
                 () = tokio::time::sleep_until(self.last_reply + *stall_timeout) => {
                     if self.known_in_silence > reader.next {
-                        // A run counts only when it has arrived completely. It may be large and the network
-                        // slow, so the next node gets more time.
+                        // The node may not be stalled at all: a large run on a slow network looks like silence until it
+                        // has arrived completely. So the next node gets more time.
                         *stall_timeout = (*stall_timeout * 2).min(STALLED_MAX);
-                        let why = format!("silent at {}, below a tail", reader.next);
+                        let why = format!("no reply at position {}, although the tail is higher", reader.next);
                         return Event::Lost(why);
                     }
                     self.known_in_silence = leader.highest_tail();

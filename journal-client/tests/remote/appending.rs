@@ -70,8 +70,8 @@ async fn a_silent_leader_is_left_within_three_seconds() {
     assert_unknown(&sent);
     world.elect(Some(2));
     journal.append(entry("after")).await.unwrap();
-    // The gap consists of the keep-alive interval (0.5 s), the keep-alive timeout (1 s), and one attempt at a node that
-    // does not answer (1 s).
+    // The outage consists of the keep-alive interval (0.5 s), the keep-alive timeout (1 s), and one attempt at a node
+    // that does not answer (1 s).
     let gap = begun.elapsed();
     assert!(gap < Duration::from_millis(2900), "{gap:?}");
     assert_eq!(world.texts(), ["before", "after"]);
@@ -108,7 +108,7 @@ async fn a_candidate_without_votes_does_not_replace_the_leader() {
     let journal = world.journal_with(with_leader_timeout(Duration::from_secs(1)));
     for n in 0..3 {
         journal.append(entry(n.to_string())).await.unwrap();
-        // Both nodes are asked for the leader and both answers count, because the leader has just failed.
+        // Cutting the connection marks the leader as failed, so the next search also waits for the candidate's answer.
         world.cut(0);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -201,7 +201,7 @@ async fn a_client_that_only_reads_detects_a_cut_off_node() {
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
 }
 
-/// A run counts only when it has arrived completely.
+/// A slow run looks like silence until it has arrived completely, so the stall timeout must grow.
 #[tokio::test(start_paused = true)]
 async fn a_run_that_is_slow_from_every_node_arrives() {
     let world = World::new(3);

@@ -1,4 +1,4 @@
-//! Single calls: the linearizable tail, trims, names, and the operator's calls.
+//! Unary calls: the linearizable tail, trims, names, and the operator's calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +83,7 @@ async fn an_old_leader_that_restarts_unready_is_left() {
     assert_eq!(journal.check_tail().await.unwrap().term, 2);
 }
 
-/// The node's journal has the same id, and its term is newer.
+/// The foreign node has a journal with the same id and a newer term, so only its cluster id reveals the mistake.
 #[tokio::test]
 async fn a_node_of_another_cluster_at_the_leaders_address_is_ignored() {
     for unchecked in [false, true] {

@@ -1,8 +1,8 @@
 //! The node's configuration: read once, from flags, environment and a file, and checked as a whole.
 //!
 //! One table (`settings::SETTINGS`) defines the flags, the variables, the file's keys and the help text, and values
-//! from all sources go through the same parsers. Every problem is reported at once, with what to change. Nothing
-//! outside this module reads the environment.
+//! from all sources go through the same parsers. All problems are reported together, each with advice on how to fix it.
+//! Nothing outside this module reads the environment.
 
 mod settings;
 mod values;
@@ -30,7 +30,7 @@ pub const TICK: Duration = Duration::from_millis(200);
 /// All settings of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
-    /// The node's name, for people. Its only function is to identify the node in `--initial-cluster`.
+    /// The node's display name. It also selects this node's entry in `--initial-cluster`.
     pub name: String,
     pub data_dir: PathBuf,
     pub listen: Vec<SocketAddr>,
@@ -92,7 +92,7 @@ pub struct Log {
     pub json: bool,
 }
 
-/// Sizes. All of them bound memory or a file.
+/// Size limits in bytes. Each bounds either memory use or the size of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     pub entry_bytes: u64,
@@ -111,7 +111,8 @@ impl Limits {
     }
 }
 
-/// Amounts of free space below which something is refused: low > urgent > reserve > floor.
+/// The amounts of free disk space at which the space level changes, and more kinds of writes are refused: low > urgent
+/// > reserve > floor.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SpaceThresholds {
     pub low: SpaceThreshold,
@@ -126,7 +127,7 @@ pub struct SlowDisk {
     pub degraded: Duration,
     /// From this latency on, the node transfers its leaderships.
     pub slow: Duration,
-    /// From this latency on, the node exits, unless the disks of its peers are no better.
+    /// From this latency on, the node exits, provided that a majority with healthy disks remains without it.
     pub failed: Duration,
 }
 
@@ -151,7 +152,7 @@ pub struct Raft {
 pub enum LoadError {
     /// The command line asked for help or the version, or cannot be read at all.
     Usage(clap::Error),
-    /// Every problem found, each saying what to change.
+    /// All problems that were found, each with advice on how to fix it.
     Invalid(Vec<String>),
 }
 
@@ -329,7 +330,8 @@ fn build_start(given: &GivenValues, problems: &mut Vec<String>, name: &str) -> S
     Start::Form(InitialCluster { members, token: token.unwrap_or_default() })
 }
 
-/// The given address, else this node's own address in the list, else the first listen address.
+/// The address to advertise: `--advertise` if it is set, otherwise this node's address in `--initial-cluster`,
+/// otherwise the first listen address.
 fn build_advertise(
     given: &GivenValues,
     problems: &mut Vec<String>,

@@ -171,8 +171,8 @@ impl GivenValues {
 
         let mut given = GivenValues { values: BTreeMap::new(), problems: Vec::new() };
         for setting in SETTINGS {
-            // Variables are looked up by name and never listed, because a Kubernetes service called `journal` puts
-            // JOURNAL_PORT and the like into every pod of its namespace.
+            // Unknown JOURNAL_* variables are ignored instead of reported, because a Kubernetes service called
+            // `journal` puts JOURNAL_PORT and similar variables into every pod of its namespace.
             let variable = environment.get(&setting.variable()).filter(|text| !text.is_empty());
             if let Some(text) = flags.get_one::<String>(setting.name) {
                 given.set(setting, text.clone(), format!("flag --{}", setting.name));
@@ -239,7 +239,7 @@ impl GivenValues {
         }
     }
 
-    /// The first value wins, because the layers come in the order of their precedence.
+    /// Stores the value unless the setting already has one, because the sources are read in order of precedence.
     fn set(&mut self, setting: &Setting, text: String, place: String) {
         self.values.entry(setting.name).or_insert(GivenValue { text, place });
     }

@@ -1,18 +1,19 @@
-//! Forming a cluster (bootstrap) and joining one: the decisions. Pure; `crate::node::forming` sends and receives the
-//! messages.
+//! The decision logic for forming a cluster (bootstrap) and for joining one. It does no I/O; `crate::node::forming`
+//! sends and receives the messages.
 //!
-//! Every node of the list starts with an empty directory. The first node of the list (by name) asks all others for
-//! their identity. When all have answered, agree on the list and belong to no cluster, it draws a cluster id, writes it
-//! durably to its node file with the members' node ids, and offers it to the others until each has accepted it. Another
-//! node accepts the first offer that it gets from the first node of its own list, syncs it before it answers, and
-//! belongs to a cluster from then on.
+//! "The list" below is the value of `--initial-cluster`. Every node of the list starts with an empty directory. The
+//! first node of the list (by name) asks all others for their identity. When all have answered, agree on the list and
+//! belong to no cluster, the first node generates a cluster id. It writes the id and the members' node ids durably to
+//! its node file, and offers them to the others until each has accepted. Each of the others accepts only one offer, and
+//! only from the first node of its own list. It syncs the offer to disk before it answers, and belongs to the cluster
+//! from then on.
 //!
 //! A node that belongs to a cluster reports that when asked, and then no new cluster is formed with it. This is how a
 //! wiped node that comes back with its old flags finds out that it is no longer a member. It waits to be added.
 //!
-//! Every node initialises `system` with exactly the members of the offer. A majority of *those node ids* is needed for
-//! anything to happen, and a node id accepts only one offer. So one list can never form two clusters, whichever nodes
-//! are wiped in between.
+//! Every node initialises the catalogue's Raft group (`system`) with exactly the members of the offer. That group can
+//! elect a leader only with a majority of *those node ids*, and each node id accepts only one offer. So one list can
+//! never form two clusters, whichever nodes are wiped in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +52,7 @@ pub struct ProbeAnswer {
     pub list_hash: u64,
 }
 
-/// An offer to belong to a cluster, as it arrives.
+/// An invitation to become a member of a cluster, as received from another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offer {
     pub from: NodeId,
@@ -67,7 +68,7 @@ pub struct Offer {
 pub enum Step {
     /// Nothing can be done now, for this reason. Ask again later.
     Wait(String),
-    /// Draw a cluster id, and sync it with these members as [`Origin::Forming`].
+    /// Generate a cluster id, and write it and these members durably to the node file, with [`Origin::Forming`].
     Record(Vec<Member>),
     /// Offer the recorded cluster to these members.
     Offer(Vec<Member>),
@@ -481,7 +482,7 @@ mod tests {
             world.settle();
             let node = &world.nodes[wiped];
             assert_eq!(node.file.cluster, None);
-            let Step::Wait(why) = node.forming.next(&node.file) else { panic!("{wiped} does something") };
+            let Step::Wait(why) = node.forming.next(&node.file) else { panic!("{wiped} does not wait") };
             assert!(why.contains("belongs to cluster") && why.contains("journal members replace"), "{why}");
         }
     }
@@ -507,7 +508,7 @@ mod tests {
         ];
         for (answer, expected) in table {
             let mut forming = Forming::new("a", &list);
-            let Step::Wait(why) = forming.next(&file) else { panic!("it forms alone") };
+            let Step::Wait(why) = forming.next(&file) else { panic!("the node forms a cluster without the others") };
             assert!(why.contains("b (b:1) has not answered yet"), "{why}");
             forming.on_answer("b", Ok(well(2, "b")));
             forming.on_answer("c", answer);
@@ -551,7 +552,7 @@ mod tests {
         let mut file = NodeFile::new(NodeId(2));
         assert!(take(&mut file, "b", None, &good).unwrap_err().contains("not started with initial-cluster"));
         take(&mut file, "b", Some(&list), &good).unwrap();
-        take(&mut file, "b", Some(&list), &good).expect("the same offer again is taken again");
+        take(&mut file, "b", Some(&list), &good).expect("a repeated offer is accepted");
         let other = Offer { cluster: ClusterId(6), ..good };
         assert!(take(&mut file, "b", Some(&list), &other).unwrap_err().contains("belongs to cluster"));
         let join = Offer { join: true, ..other };

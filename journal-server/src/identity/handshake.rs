@@ -17,8 +17,9 @@ const FROM: &str = "journal-from";
 const TO: &str = "journal-to";
 const LEVEL: &str = "journal-level";
 
-/// The lowest feature level that a calling node must know. It exists because messages between nodes may change their
-/// meaning from one release to the next. A newer node uses the level in force when it calls this node.
+/// The lowest feature level that a calling node must know, because messages between nodes may change their meaning from
+/// one release to the next. There is no upper limit, because a newer node uses only features of the cluster's current
+/// level.
 const LEVEL_MIN: u32 = 1;
 
 /// The metadata of a call from one node to another.

@@ -88,7 +88,7 @@ impl DirLock {
     }
 }
 
-/// The node file, and the one handle to change it.
+/// The contents of the node file. All changes to the file go through this handle.
 #[derive(Debug, Clone)]
 pub struct Identity(Arc<Inner>);
 
@@ -155,7 +155,7 @@ impl Identity {
         self.0.file.borrow().cluster.as_ref().map(|cluster| cluster.id)
     }
 
-    /// Waits until the node belongs to a cluster. Then `system` can be opened.
+    /// Waits until the node belongs to a cluster. Only then can the catalogue's group (`system`) be opened.
     pub async fn in_cluster(&self) -> Cluster {
         let mut changes = self.0.file.subscribe();
         let file = changes.wait_for(|file| file.cluster.is_some()).await.expect("self holds the sender");

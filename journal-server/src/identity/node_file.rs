@@ -23,9 +23,9 @@
 //! name, synced, and renamed over the old file, and then the directory is synced. A crash leaves either the old or the
 //! new file.
 //!
-//! Both copies are always written together, because an older copy must never be used in place of a newer one: it may
-//! lack a group, whose loss would then go unnoticed. So one intact copy is enough, and the node restores the other at
-//! startup.
+//! Both copies are always written together, because an outdated copy might not list a group, and the loss of that
+//! group's directory would then go unnoticed. Since the copies are identical, one intact copy is enough, and the node
+//! restores the other at startup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,8 +41,8 @@ use journal_log::disk::Fs;
 pub struct NodeFile {
     pub node_id: NodeId,
     pub cluster: Option<Cluster>,
-    /// The groups whose directories must be there, with the members last known to be committed, because repair has to
-    /// find peers before a group runs.
+    /// The Raft groups whose directories must exist, each with its last known committed members. The members are stored
+    /// here because the repair of a damaged log must find peers before the group can start.
     pub groups: BTreeMap<JournalId, Vec<Member>>,
 }
 
@@ -53,8 +53,8 @@ pub struct Cluster {
     pub origin: Origin,
     /// Hash of the list and token that formed the cluster; 0 for a node that joined.
     pub list_hash: u64,
-    /// The members that formed the cluster: only these nodes initialise `system`, each with exactly this set. For a
-    /// node that joined: the nodes to ask.
+    /// The members that formed the cluster: only these nodes initialise `system`, each with exactly this set. On a node
+    /// that joined later, these are the nodes to contact.
     pub members: Vec<Member>,
 }
 
@@ -158,7 +158,8 @@ impl NodeFile {
             return Err(NodeFileError::NotOurs);
         }
         let (version, length, crc) = (header.u32()?, header.u32()?, header.u32()?);
-        // A newer version may have another length. Its checksum still covers the bytes that this version knows of.
+        // Verify the checksum before the version, to distinguish a newer format from damage. A newer format may have a
+        // different body, but keeps this header and checksum.
         let Some(body) = header.0.get(..length as usize) else {
             return Err(NodeFileError::Damaged("its length is wrong"));
         };
@@ -395,7 +396,7 @@ mod tests {
             prop_assert!(cut.is_err() || cut.unwrap() == file);
         }
 
-        /// The checksum is valid here, because a faulty program may have written the file.
+        /// Also tries each body with a valid checksum, because a faulty program may have written the file.
         #[test]
         fn no_bytes_whatever_make_the_decoder_fail(body in any::<Vec<u8>>()) {
             let _ = NodeFile::decode(&NodeFile::seal(&body));

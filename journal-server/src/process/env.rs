@@ -72,8 +72,8 @@ impl Env {
     }
 }
 
-/// The latency of a simulated disk: it is sampled before a write batch is executed, and again before its completion is
-/// reported. Not used with threads, because real disks have a latency of their own.
+/// The latency of a simulated disk. A delay is drawn before a write batch is executed, and again before its completion
+/// is reported. Not used with threads, because real disks have a latency of their own.
 #[derive(Clone)]
 pub struct Pace(Arc<dyn Fn() -> Duration + Send + Sync>);
 
@@ -100,7 +100,7 @@ impl Debug for Pace {
     }
 }
 
-/// The time of day that entries are stamped with. It may be set, also backward, so no decision may depend on it.
+/// The time of day that entries are stamped with. The clock may jump, even backward, so no decision may depend on it.
 #[derive(Clone)]
 pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
 

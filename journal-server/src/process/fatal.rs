@@ -4,9 +4,10 @@
 //! wins; the server then drops every socket and the process exits with the failure's code. [`FatalError::fail`] may be
 //! called from any thread and never blocks.
 //!
-//! A panic is fatal, too, because a task that panicked may leave its state inconsistent. Only the handling of one
-//! client's call or connection is [`contained`], because it owns nothing that others need, and because one input that
-//! panics would otherwise crash one node after another, for as long as its client retries.
+//! A panic is fatal, too, because a task that panicked may leave its state inconsistent. The exception is a panic in
+//! the handler of one client's call or connection, which ends only that handler (see [`contained`]). This is safe
+//! because the handler owns no shared state. It is needed because an input that causes a panic would otherwise crash
+//! one node after another, for as long as the client retries.
 
 use std::cell::Cell;
 use std::io;
@@ -44,8 +45,8 @@ pub enum ExitReason {
 }
 
 impl ExitReason {
-    /// The exit code of a process that cannot open its data directory. A shortage may be temporary, so another start is
-    /// worth trying. Missing or damaged data stays so until an operator repairs it.
+    /// The exit code of a process that cannot open its data directory. A shortage of resources may be temporary, so its
+    /// code allows a restart. Missing or damaged data gets a different code, because an operator must repair it.
     pub fn of(error: &anyhow::Error) -> ExitReason {
         use std::io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
         use std::io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
@@ -99,7 +100,7 @@ impl FatalError {
             end_soon(exit);
         }
         self.0.set.cancel();
-        // Log last, because nothing above may wait for the reader of the log.
+        // Log last, because writing the log may block, and that must not delay the steps above.
         tracing::error!(code = exit as u8, why, "this node stops for good");
     }
 
@@ -147,7 +148,7 @@ fn scoped<T>(contained: bool, run: impl FnOnce() -> T) -> T {
     run()
 }
 
-/// Runs a future that owns nothing that others need. A panic ends only this future; the answer is then `None`.
+/// Runs a future that owns no shared state. A panic ends only this future, and the result is then `None`.
 pub async fn contained<F: Future>(future: F) -> Option<F::Output> {
     let mut future = std::pin::pin!(future);
     std::future::poll_fn(|cx| {
@@ -160,7 +161,7 @@ pub async fn contained<F: Future>(future: F) -> Option<F::Output> {
     .await
 }
 
-/// Runs a part of a [`contained`] future that others depend on. A panic in it ends the process.
+/// Inside a [`contained`] future, runs work that other tasks depend on. A panic in that work ends the process.
 pub async fn essential<F: Future>(future: F) -> F::Output {
     let mut future = std::pin::pin!(future);
     std::future::poll_fn(|cx| essentially(|| future.as_mut().poll(cx))).await

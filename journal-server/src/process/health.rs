@@ -1,7 +1,7 @@
 //! Health checks: the state of each part of the node, gathered for `/livez`, `/readyz` and the operator's tool.
 //!
-//! Live means that a restart would not help. Ready means that clients may be sent here. A degraded part reports its
-//! trouble, but affects neither liveness nor readiness.
+//! Live means that the process does not need a restart. Ready means that clients may be sent here. A degraded part
+//! reports its trouble, but affects neither liveness nor readiness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use proto::Trouble;
 
-/// The registry. A part enters it with [`Health::check`], and leaves it by dropping the [`Check`].
+/// The registry of health checks. A part of the node registers with [`Health::check`], and unregisters by dropping the
+/// [`Check`].
 #[derive(Debug, Clone, Default)]
 pub struct Health(Arc<Mutex<BTreeMap<String, State>>>);
 
@@ -114,12 +115,12 @@ impl Check {
         self.set(State::Ok);
     }
 
-    /// The part works, but an operator should know this.
+    /// Reports that the part works, but needs an operator's attention.
     pub fn degraded(&self, trouble: Trouble, reason: impl Into<String>) {
         self.set(State::Degraded(trouble, reason.into()));
     }
 
-    /// Clients should go elsewhere.
+    /// Reports that clients should use another node.
     pub fn not_ready(&self, trouble: Trouble, reason: impl Into<String>) {
         self.set(State::NotReady(trouble, reason.into()));
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use tokio::time::Instant;
 
-/// All are 0 if nothing was measured.
+/// A summary of latencies. All fields are 0 if nothing was measured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Latencies {
     pub p50: Duration,
@@ -14,7 +14,7 @@ pub struct Latencies {
     pub max: Duration,
 }
 
-/// Two windows of half a minute. When the newer one is full, the older one is dropped.
+/// Two windows of half a minute. When the current window ends, it replaces the previous one.
 #[derive(Debug)]
 pub struct RecentLatencies {
     turned: Option<Instant>,

@@ -182,7 +182,7 @@ fn describe() {
     metrics::gauge!("journal_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
 }
 
-/// Writes a metric that no recorder keeps.
+/// Writes one metric directly, for values that are read at scrape time and bypass the recorder.
 fn line(text: &mut String, name: &str, value: impl std::fmt::Display) {
     let described = METRICS.iter().find(|(known, ..)| *known == name);
     let (kind, help) = described.map_or(("untyped", ""), |(_, kind, help)| match kind {

@@ -1,7 +1,7 @@
 //! The fuzz targets on a stable compiler: seeded mutations of their corpus, and every input that was ever found to
 //! break one. `chaos/fuzz/` has the same targets for libFuzzer; `docs/TESTING.md` explains how to run both.
 
-// A test that cannot continue reports that by failing.
+// In tests, a panic from `unwrap` is the intended way to fail.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ fn number(name: &str, otherwise: u64) -> u64 {
 }
 
 fn tell(what: &str) {
-    // The test harness catches what `println` prints, and a closed pipe is no reason to fail.
+    // Write to stdout directly, because the test harness captures `println`. Ignore a closed pipe.
     let _ = writeln!(std::io::stdout(), "{what}");
 }
 
@@ -76,8 +76,8 @@ fn try_one(target: Target, input: &[u8]) -> &'static str {
             let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
             std::fs::write(&path, input).unwrap();
             panic!(
-                "an input of {} bytes breaks it; once more:\n    FUZZ_TARGET={} FUZZ_INPUT={} cargo test -p \
-                 journal-server --test fuzz\nkeep it in chaos/fuzz/found/{}/ once it is mended",
+                "an input of {} bytes breaks the target; to reproduce:\n    FUZZ_TARGET={} FUZZ_INPUT={} cargo test -p \
+                 journal-server --test fuzz\nkeep it in chaos/fuzz/found/{}/ once it is fixed",
                 input.len(),
                 target.name,
                 path.display(),

@@ -49,7 +49,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A journal at the far end of the queue, and the tickets of all callers.
+/// The queue under test, a model of the server's journal, and the tickets of all callers.
 struct World {
     queue: Arc<Queue>,
     stream: Option<u64>,

@@ -87,7 +87,7 @@ pub struct Script {
     pub hold_checks: bool,
     /// Answers CheckTail with this tail.
     pub false_tail: Option<u64>,
-    /// Replies to the next readers, one each, before normal behaviour.
+    /// Behaviour for the next tail streams, one item per stream.
     pub tails: VecDeque<OnTail>,
     /// How long each run takes to arrive.
     pub run_takes: Option<Duration>,

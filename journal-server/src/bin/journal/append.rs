@@ -1,9 +1,9 @@
 //! `journal append`: appends entries from arguments, lines or a file, in order.
 //!
-//! A rejected entry and all after it are certainly not in the journal, so they are sent again until the retry time is
-//! over, if the reason may be temporary. An unknown outcome ends the command at once, because only the user knows
-//! whether a duplicate is worse than a missing entry. With `--resend`, the user accepts duplicates, so such entries are
-//! sent again.
+//! A rejected entry and all after it are certainly not in the journal. If the reason may be temporary, they are sent
+//! again until the retry time is over. An unknown outcome ends the command at once, because only the user knows whether
+//! a duplicate is worse than a missing entry. With `--resend`, the user accepts duplicates, so such entries are sent
+//! again.
 
 use std::io::{BufRead, BufReader, StdinLock, Write};
 use std::path::PathBuf;
@@ -41,11 +41,11 @@ pub struct Args {
     /// Print only errors
     #[arg(short, long)]
     quiet: bool,
-    /// Seconds to keep retrying while there is no leader or no disk space [default: 10, or without end with --resend]
+    /// Seconds to keep retrying while there is no leader or no disk space [default: 10, or unlimited with --resend]
     #[arg(long, value_name = "SECONDS")]
     retry_for: Option<u64>,
-    /// Send entries again whose outcome is unknown, so that each is in the journal at least once. Each begins with an
-    /// id and a tab, by which readers can drop repetitions
+    /// Resend entries whose outcome is unknown (at-least-once delivery). Prefixes every entry with a unique id and a
+    /// tab, so that readers can drop duplicates
     #[arg(long)]
     resend: bool,
 }
@@ -65,7 +65,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let retry_for = args.retry_for.or((!args.resend).then_some(RETRY_FOR)).map(Duration::from_secs);
     let mut sender = Sender { journal, retry_for, resend: args.resend, stream: None, sent: 0 };
     let (start, mut number) = (rand10::random::<u64>(), 0u64);
-    // If the reader of the printed positions is gone, the entries are appended nevertheless.
+    // Keep appending even if standard output is closed, and report the error at the end.
     let mut print_error = None;
     while let Some(window) = source.next_window()? {
         let entries = window.into_iter().map(|mut payload| {

@@ -21,7 +21,7 @@ pub struct DataDir {
 pub struct GroupDir {
     pub ids: Ids,
     pub dir: PathBuf,
-    /// Whether the node file lists it, so that it must exist.
+    /// Whether the node file lists the group. The directory of a listed group must exist.
     pub listed: bool,
 }
 

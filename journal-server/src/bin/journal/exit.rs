@@ -28,7 +28,7 @@ const NO_ANSWER: u8 = 3;
 #[error("{0}")]
 pub struct Damage(pub String);
 
-/// An invalid argument that only the cluster's state could reveal.
+/// An invalid argument that is detected after the command line was parsed, such as the name of an unknown node.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Usage(pub String);

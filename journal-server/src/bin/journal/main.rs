@@ -54,7 +54,7 @@ struct Cli {
 enum Command {
     /// Show members, leaders, lag, disks and sync times
     Status(status::Args),
-    /// The same, updated live
+    /// Show the cluster's status, updated live
     Top(top::Args),
 
     /// Create a journal
@@ -83,7 +83,7 @@ enum Command {
     Verify(verify::Args),
     /// Show the frames of a data directory, a log or a segment
     Dump(dump::Args),
-    /// Give up damaged entries of a stopped node that no peer can restore
+    /// Delete a stopped node's damaged entries, if no peer can restore them
     Repair(repair::Args),
     /// Copy the journals of a stopped node of a lost cluster into a new cluster
     Restore(restore::Args),

@@ -1,6 +1,6 @@
 //! `journal members`: lists and changes the members of the cluster.
 //!
-//! The cluster records a change and carries it out by itself, whether or not this command keeps watching.
+//! The cluster records a change and then executes it, whether or not this command waits for it.
 
 use std::io::Write;
 use std::time::Duration;
@@ -26,7 +26,7 @@ To grow a cluster, start the new node with --join, then
   journal members promote n4 --wait
 To replace a node whose disk is lost, start the new node with --join, then
   journal members replace n2 10.0.0.5:7400 --wait
-or start the old one again with an empty data directory, and give its own address")]
+Or restart the old node with an empty data directory, and pass its old address to `replace`")]
 pub enum Command {
     /// List the members
     #[command(after_help = "Example:\n  journal members list --json")]
@@ -82,7 +82,7 @@ pub enum Command {
 
 #[derive(clap::Args)]
 pub struct Wait {
-    /// Wait until the cluster has carried out the change
+    /// Wait until the change is complete
     #[arg(long)]
     wait: bool,
     /// Stop waiting after this many seconds; the change continues
@@ -93,7 +93,7 @@ pub struct Wait {
 pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()> {
     let admin = connection.admin()?;
     let mut promoted = None;
-    // The answer names the node as the operator did.
+    // The output refers to the node by the same name, address or id that the operator typed.
     let named = match &command {
         Command::List { .. } => String::new(),
         Command::Add { address, .. } => address.clone(),

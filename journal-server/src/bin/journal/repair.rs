@@ -152,7 +152,7 @@ fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
     let GroupDir { ids, dir, .. } = &loss.group;
     let what = || format!("repairing {}", dir.display());
     let options = Options { create: false, read_all: true, ..Options::default() };
-    // Recorded first, because a recorded loss that did not happen is better than an unrecorded one that did.
+    // Write the record before cutting the log, so that a crash in between cannot leave a loss without a record.
     record(data, loss).context("cannot write the record; nothing was changed")?;
     let mut opened = journal_log::open(Arc::new(RealFs), dir, *ids, options).with_context(what)?;
     loop {

@@ -2,8 +2,8 @@
 //!
 //! Every entry keeps its position, because other programs have stored positions: readers store their progress, and
 //! adapters store which entries are theirs. So the new journal begins shortly before the first entry. Where the old
-//! journal holds no entry, the new one gets an empty entry. The command changes the old directory no more than starting
-//! its node would.
+//! journal holds no entry, the new one gets an empty entry. The only change to the old directory is the log recovery
+//! that a start of its node would also perform.
 //!
 //! A journal that was trimmed up to its checkpoints is of no use without them, so they are copied, too. A
 //! checkpoint beyond the end of the log is skipped (ADR 17).
@@ -26,9 +26,9 @@ use crate::exit::{Damage, Usage};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-Use this command when a majority of the nodes is permanently lost, because the others cannot continue without it. Stop
-them, choose the one with the highest last positions (`journal verify` shows them), and start a new cluster of empty
-nodes. Entries that only the lost nodes had are lost. Do not use the journals before they are restored.
+Use this command when a majority of the nodes is permanently lost, so that the cluster has no quorum. Stop the
+surviving nodes, choose the one with the highest last positions (`journal verify` shows them), and start a new cluster
+of empty nodes. Entries that only the lost nodes had are lost. Do not use the journals before they are restored.
 
 Examples:
   journal restore /var/lib/journal                # all journals of the node
@@ -74,8 +74,8 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
             let outcome = async {
                 let (new, last) = restore(&cluster, &name, record, parent, &open(group)?).await?;
                 let copied = restore_checkpoints(&cluster.journal_with_id(new), &catalogue, *id, last, &groups).await?;
-                // A journal with the trim policy `free` begins above position 1 without a checkpoint if it was trimmed
-                // and then restored.
+                // Only a `checkpointed` journal needs a checkpoint to begin above position 1. A `free` journal begins
+                // there if it was trimmed and then restored.
                 let began_with_checkpoint = record.first > 1 && record.policy == state::TrimPolicy::Checkpointed;
                 ensure!(
                     copied > 0 || (record.covered == 0 && !began_with_checkpoint),
@@ -136,7 +136,8 @@ async fn restore(
     log: &Log,
 ) -> anyhow::Result<(JournalId, u64)> {
     let state = state_of(log, GroupState::Journal(state::Journal::default()))?;
-    // An accepted loss may have cut off the command of a trim whose entries are deleted already.
+    // The log may begin above the state's `start`, because `journal repair --accept-loss` may have cut off a trim
+    // command after the trimmed entries were deleted.
     let start = state.start().max(log.first_position());
     let policy = match record.policy {
         state::TrimPolicy::Free => TrimPolicy::Free,

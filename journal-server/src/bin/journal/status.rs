@@ -12,8 +12,8 @@ use journal_server::view::{Journal, Node, View};
 #[derive(clap::Args)]
 #[command(after_help = "\
 Times are milliseconds of the last minute: median, 99th percentile, longest. LAG is how far the slowest
-follower is behind its leader, in positions. GEN counts the restores of a journal. TAIL of a checkpoint is what
-the journal has after it, and what is replayed after it is loaded.
+follower is behind its leader, in positions. GEN counts the restores of a journal. TAIL of a checkpoint is the
+size of the entries after it, which a reader must replay after loading the checkpoint.
 
 Examples:
   journal status

@@ -15,7 +15,7 @@ use journal_server::view::View;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-q or Ctrl-C quits. Charts show the last minute, each scaled to its own highest value.
+q or Ctrl-C quits. Charts show the last 30 updates, each scaled to its own highest value.
 
 Examples:
   journal top

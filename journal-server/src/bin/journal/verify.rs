@@ -17,7 +17,7 @@ use crate::format::{bytes, count, plural};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
-The node must be stopped. Nothing is changed; what the next start repairs by itself is reported as a note.
+The node must be stopped. Nothing is changed; problems that the next start repairs are reported as notes.
 
 Exit codes:
   0  sound: the node can run without help
@@ -69,12 +69,13 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// The first advice about unreadable entries. The other nodes are not asked here, because this one is stopped.
+/// Advice that is printed with unreadable entries. It is conditional, because this command works offline and does not
+/// ask the other nodes what they have.
 pub const START_IS_ENOUGH: &str =
     "if another node has these entries, starting this node is enough: it fetches them from there";
 
-/// Checks one log. A log that is missing although it is listed, or that cannot be read at all, is damaged
-/// too.
+/// Checks one log. A log also counts as damaged if the node file lists it and it is missing, or if it cannot be read at
+/// all.
 pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verification> {
     let done = progress.done.clone();
     let display = progress.clone();

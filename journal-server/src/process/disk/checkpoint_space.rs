@@ -1,15 +1,15 @@
 //! Disk space that ordinary entries must leave free for checkpoints.
 //!
-//! Pure. A journal of adapters is trimmed up to its checkpoints, so a disk that has no space for the next one stays
-//! full for ever. Therefore ordinary entries are refused earlier, which leaves space for the next checkpoints. For each
-//! journal, that is the size of its newest checkpoint, minus the part of the next one that is already written. If the
-//! next checkpoint is much larger and still runs out of space, the older checkpoint is deleted, so that the next
-//! attempt can use its space, too.
+//! This module does no I/O. The journal of etcd adapters is trimmed only up to a checkpoint, so a disk without space
+//! for the next checkpoint stays full for ever. Therefore ordinary entries are refused early enough to leave that
+//! space. For each journal, the space kept free is the size of its newest checkpoint, minus the part of the next
+//! checkpoint that is already written. If the next checkpoint is much larger and still runs out of space, the older
+//! checkpoint is deleted, so that the next attempt can use its space, too.
 //!
-//! Two rules keep this from doing harm on a disk that is too small for it:
+//! Two rules limit the harm on a disk that is too small for the checkpoints:
 //!
-//! - A journal without a registered checkpoint keeps nothing free. Its first one may never fit, and the attempts would
-//!   only stop writes earlier than a full disk does.
+//! - A journal without a registered checkpoint reserves no space. Its first checkpoint may never fit, and
+//!   reserving space for it would only stop writes earlier.
 //! - No more than half of the disk is kept free, so that journals without checkpoints can be used beside one whose
 //!   checkpoints are too large for this disk.
 

@@ -1,8 +1,9 @@
 //! The disk under a node: its free space, and its health by the latency of its syncs.
 //!
 //! [`Disk`] is the one handle for both. The leader asks it before it admits an entry, the follower before it accepts
-//! one, and the writers report every sync. Decisions are pure (`space_level`, `slow`); this file samples, publishes and
-//! counts. A slow disk is only reported here: the task that watches [`Disk::transfers`] moves the leaderships.
+//! one, and the writers report every sync. The decision logic is in `space_level` and `slow`. This file takes the
+//! samples, publishes the results and updates the metrics. A slow disk is only reported here: the task that watches
+//! [`Disk::transfers`] moves the leaderships.
 
 mod checkpoint_space;
 pub mod mounts;
@@ -157,8 +158,8 @@ impl Disk {
     }
 
     /// Keeps space free for the next checkpoints of these journals, by refusing ordinary entries that much earlier.
-    /// Call it periodically. An increase takes effect only at the second call, because when a checkpoint is registered,
-    /// the files of the checkpoint that it displaces remain for a moment.
+    /// Call it periodically. An increase takes effect only at the second call, because right after a checkpoint is
+    /// registered, the oldest checkpoint still occupies space that is about to be freed.
     pub fn keep_free_for(&self, journals: impl IntoIterator<Item = CheckpointSizes>) {
         let total_bytes = self.space().total_bytes;
         let usable_bytes = self.0.quota.unwrap_or(total_bytes).min(total_bytes).saturating_sub(self.0.thresholds.low());
@@ -180,7 +181,7 @@ impl Disk {
         self.0.transfers.subscribe()
     }
 
-    /// Sets whether the peers can do without this node. Only then may it exit because its disk hangs.
+    /// Sets whether a healthy majority remains without this node. A node whose disk hangs exits only in that case.
     pub fn set_peers_well(&self, well: bool) {
         self.0.peers_well.store(well, Ordering::Relaxed);
     }
@@ -230,7 +231,8 @@ impl Disk {
         }
     }
 
-    /// Checks the syncs, for ever, or until the disk hangs and the other nodes can do without this one.
+    /// Monitors the latency of syncs. Returns only after raising a fatal error, which happens if the disk hangs and a
+    /// healthy majority remains without this node.
     pub async fn watch_health(self, check: Check, fatal_error: FatalError) {
         let mut ticks = tokio::time::interval(LOOK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -9,8 +9,8 @@
 //! This file only decides. `Disk::watch_health` logs and exits, and the task in `node/` that exchanges health reports
 //! with the peers transfers the leaderships.
 //!
-//! Pure: the inputs are the latency of each sync, the age of the oldest sync under way, and the disk health that the
-//! peers report. Shared storage slows every node at once, so a node exits only while a majority without it is healthy.
+//! The inputs are the latency of each sync, the age of the oldest sync under way, and the disk health that the peers
+//! report. Shared storage slows every node at once, so a node exits only while a majority without it is healthy.
 
 use std::fmt;
 use std::time::Duration;
@@ -55,7 +55,7 @@ pub struct DiskAction {
     pub health: DiskHealth,
     /// Transfer the leaderships now. Set at most once in [`TRANSFER_PAUSE`].
     pub transfer: bool,
-    /// Exit, because the disk hangs and the other nodes can do without this one.
+    /// Exit, because the disk hangs and a healthy majority remains without this node.
     pub exit: bool,
 }
 
@@ -91,7 +91,7 @@ impl LatencyMonitor {
         }
     }
 
-    /// The verdict at `now`, while the oldest sync under way has been waiting for `waiting`.
+    /// Rates the disk at `now` and decides what to do. `waiting` is the age of the oldest unfinished sync.
     pub fn evaluate(&mut self, now: Instant, waiting: Duration, peers_well: bool) -> DiskAction {
         let recent = |at: Option<Instant>| at.is_some_and(|at| now.saturating_duration_since(at) < MEMORY);
         let health = if waiting >= self.limits.failed {

@@ -1,8 +1,8 @@
 //! Space levels: how much disk space is left, as a level that decides what is still admitted (disk pressure).
 //!
-//! Pure. `low > urgent > reserve > floor` are amounts of free space; the level is the lowest threshold that the free
-//! space is under. The level gets worse at once, but better only with a margin (hysteresis), so that creating or
-//! deleting one file does not make it flap.
+//! This module does no I/O. `low > urgent > reserve > floor` are amounts of free space; the level is the lowest
+//! threshold that the free space is under. The level gets worse at once, but better only with a margin (hysteresis), so
+//! that creating or deleting one file does not make it flap.
 
 use std::fmt;
 
@@ -19,8 +19,8 @@ pub enum SpaceLevel {
     Low = 1,
     /// Below `urgent`: a leader refuses urgent entries too.
     Urgent = 2,
-    /// Below `reserve`: a follower accepts only entries that free space, and a limited amount of entries that precede
-    /// them.
+    /// Below `reserve`: a follower accepts only entries that free space, and a limited amount of ordinary entries (see
+    /// [`ReserveUse`]).
     Reserve = 3,
     /// Below `floor`: the node writes only the data that it needs to vote.
     Floor = 4,
@@ -49,9 +49,9 @@ impl fmt::Display for SpaceLevel {
 
 /// Bytes of ordinary entries that a follower has accepted since its disk fell below `reserve`.
 ///
-/// An entry that frees space cannot overtake the entries that were sent before it, and those come in requests of their
-/// own. So the follower accepts a limited amount of them. Without the limit they would use up the reserve down to
-/// `floor`, where nothing is accepted.
+/// Raft replicates entries in order, so a follower receives an entry that frees space (a trim) only after it has
+/// accepted the ordinary entries before it. The follower therefore accepts a limited amount of ordinary entries.
+/// Without the limit, they would use up the reserve down to `floor`, where nothing is accepted.
 #[derive(Debug, Default)]
 pub struct ReserveUse {
     taken_bytes: u64,
@@ -115,13 +115,13 @@ impl SpaceThresholds {
         Ok(SpaceThresholds { bytes })
     }
 
-    /// The first threshold.
+    /// The `low` threshold, which is the highest.
     pub fn low(&self) -> u64 {
         self.bytes[0]
     }
 
-    /// The level at this much free space, if the level was `before`. `kept_free`, the space for checkpoints, is added
-    /// to the first threshold only, because only ordinary entries must leave it free.
+    /// The new level, given the free space and the previous level `before`. `kept_free`, the space for checkpoints, is
+    /// added to the `low` threshold only, because only ordinary entries must leave it free.
     pub fn evaluate(&self, free_bytes: u64, kept_free: u64, before: SpaceLevel) -> SpaceLevel {
         let mut thresholds = *self;
         thresholds.bytes[0] = thresholds.bytes[0].saturating_add(kept_free);
@@ -129,7 +129,7 @@ impl SpaceThresholds {
         if level >= before {
             level
         } else {
-            // Never worse than it was, and better only past the margins.
+            // The level improves only as far as the free space exceeds the thresholds plus their margins.
             thresholds.level(free_bytes, true).min(before)
         }
     }

@@ -1,9 +1,10 @@
 //! Rate limit for urgent entries while ordinary entries are refused for lack of disk space (a token bucket).
 //!
-//! Pure. Urgent entries are those needed to recover from a full disk: deletes, compactions, checkpoints, and the status
-//! reports of the adapters that propose them. They are few and small. A client that marks everything as urgent must not
-//! fill the reserve, so urgent entries are paid from an allowance that grows with time. While ordinary entries are
-//! admitted, too, nothing is paid, because urgency then has no effect.
+//! This module does no I/O. Urgent entries are those needed to recover from a full disk: deletes, compactions,
+//! checkpoints, and the status reports of the adapters that propose them. They are few and small. A client that marks
+//! everything as urgent must not fill the reserve, so the size of each urgent entry is deducted from an allowance that
+//! is refilled at a fixed rate. The limit does not apply while ordinary entries are admitted, because urgency then has
+//! no effect.
 
 use std::time::Duration;
 
@@ -32,8 +33,8 @@ impl UrgentRateLimit {
         UrgentRateLimit { bytes: BYTES_MAX, at: now }
     }
 
-    /// Pays for an entry, or returns how long the entry has to wait. An entry larger than the whole allowance takes all
-    /// of it.
+    /// Deducts the entry's size from the allowance, or returns how long the entry has to wait. An entry larger than the
+    /// whole allowance takes all of it.
     pub fn pay(&mut self, entry_bytes: usize, now: Instant) -> Result<(), Duration> {
         self.grow(now);
         let cost = (entry_bytes as u64 + ENTRY_OVERHEAD).min(BYTES_MAX);
@@ -85,7 +86,7 @@ mod tests {
             let written = flood(entry_bytes, 60);
             assert!(written <= bound, "{written} bytes of {entry_bytes} each");
         }
-        // The limit is not much stricter than that, either.
+        // A flood still gets at least the configured rate.
         assert!(flood(256 << 10, 60) > 60 * BYTES_PER_SECOND);
     }
 

@@ -1,5 +1,5 @@
-//! The limit set by the disk: a write and an fdatasync, one after the other, into files that were written
-//! before, like segments.
+//! Measures the latency that the disk itself imposes: a write followed by an fdatasync, in a loop. The files are
+//! preallocated and zeroed, like segments.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,4 +1,4 @@
-//! The journal as a target: one append per entry, through the client library.
+//! Lets the load generator write to a journal: one append per entry, through the client library.
 
 use std::sync::Arc;
 use std::time::Instant;

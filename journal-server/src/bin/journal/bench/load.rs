@@ -44,8 +44,8 @@ pub struct Plan {
 
 /// How long to wait for answers after the end. Entries without an answer by then count as unknown.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit on entries in flight in an open loop. A target that falls further behind does not keep up at all; more
-/// entries wait here, and their latency counts from when they were due.
+/// Limit on entries in flight in an open loop. Above the limit, entries wait in the generator, and their latency still
+/// counts from when they were due.
 const IN_FLIGHT_MAX: usize = 100_000;
 /// The shortest sleep of the pacer. Entries that become due meanwhile are sent together, and their latency counts from
 /// when they were due. Waking up for each of tens of thousands of entries per second would take a good part of a core
@@ -305,7 +305,8 @@ mod tests {
         let stall = Duration::from_millis(300);
         let target = Stalls { from: Instant::now(), stall };
         let load = open(Arc::new(target), 1_000, &plan(0, 600)).await;
-        // Half of the entries were due during the stall, so the median is higher than that of a fast target.
+        // Half of the entries were due during the stall. The earliest of them waited for almost all of it, and the
+        // median entry hardly waited.
         assert!(load.latency.p99_us > 250_000.0, "{load:?}");
         assert!(load.latency.p50_us < 200_000.0, "{load:?}");
     }

@@ -1,5 +1,5 @@
-//! `journal bench`: measures this disk, this network and this cluster in one run, so that each number can be
-//! compared with what limits it.
+//! `journal bench`: measures this disk, this network and this cluster in one run, so that the journal's latency can be
+//! compared with the raw latency of the disk and the network.
 
 mod cpu;
 mod disk;
@@ -38,7 +38,8 @@ Examples:
   journal bench --only closed --appenders 256 --sizes 256 --duration 30
   journal bench --rates 1000,20000 --server-pids 4711,4712,4713")]
 pub struct Args {
-    /// Journal to write to; created if it does not exist, and then deleted at the end
+    /// Journal to write to. A missing journal is created, and deleted at the end. An existing journal is trimmed
+    /// completely after each load
     #[arg(long, default_value = "bench")]
     journal: JournalName,
     /// Concurrent appenders of the closed loops
@@ -182,8 +183,8 @@ async fn drive_journal(
     Ok(new.then(|| TemporaryJournal { admin, name: args.journal.clone() }))
 }
 
-/// The processes of the nodes. If one of them is not visible, none is counted, because a partial sum would
-/// mislead.
+/// The process ids of the nodes. Empty unless all of them are visible on this machine, because the CPU time of only
+/// some nodes would mislead.
 async fn servers_here(admin: &Admin, printer: &Printer) -> Vec<u32> {
     let nodes = admin.status_of_all().await.into_iter().filter(|(_, answer)| answer.is_ok());
     servers::at(nodes.map(|(address, _)| address)).unwrap_or_else(|address| {

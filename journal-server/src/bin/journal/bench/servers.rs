@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{ToSocketAddrs, UdpSocket};
 
-/// The processes that listen at these addresses, or the first address without a visible one.
+/// The ids of the processes that listen at these addresses. The error is the first address for which no process is
+/// visible.
 pub fn at(addresses: impl IntoIterator<Item = String>) -> Result<Vec<u32>, String> {
     let listeners = listeners();
     let mut pids = BTreeSet::new();
@@ -39,8 +40,8 @@ fn listeners() -> BTreeMap<u16, Vec<u32>> {
     listeners
 }
 
-/// Parses a line of the kernel's socket table: the socket's name among a process's files, and its port.
-/// `None` if it does not listen.
+/// Parses a line of the kernel's socket table: returns the socket's name as it appears in `/proc/PID/fd`, and its port.
+/// `None` if the socket is not listening.
 fn listening_socket(line: &str) -> Option<(String, u16)> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let (_, port) = fields.get(1)?.rsplit_once(':')?;
