@@ -59,8 +59,8 @@ pub enum TlsError {
     #[error("{ca} cannot be trusted: {why}")]
     Authority { ca: PathBuf, why: String },
     #[error(
-        "{cert} is a certificate of version 1, which has no names: make one of version 3, with openssl by \
-         `-extfile` and a file that says subjectAltName=DNS:NAME,IP:ADDRESS and \
+        "{cert} is a certificate of version 1, which has no subject alternative names: create a version 3 \
+         certificate, for example with openssl and an `-extfile` that contains subjectAltName=DNS:NAME,IP:ADDRESS and \
          extendedKeyUsage=serverAuth,clientAuth"
     )]
     Version1 { cert: PathBuf },

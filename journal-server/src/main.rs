@@ -52,7 +52,7 @@ fn main() -> ExitCode {
         }
     };
     if let Err(error) = log_to_stderr(&config.log) {
-        eprintln!("journal-server: no thread for the log: {error}");
+        eprintln!("journal-server: cannot start the log thread: {error}");
         return code(ExitReason::Start);
     }
     fatal::exit_at_panics();

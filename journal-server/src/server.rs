@@ -101,7 +101,7 @@ impl Server {
             env.clone().blocking(move || Identity::open(env, &data_dir)).await.map_err(unusable)?
         };
         if config.start == Start::Resume && identity.cluster().is_none() {
-            let why = "this data directory belongs to no cluster: say --initial-cluster or --join";
+            let why = "this data directory belongs to no cluster: use --initial-cluster or --join";
             return Err(failure(ExitReason::Config, why));
         }
         let disk = Disk::open(env.fs.clone(), &config).map_err(unusable)?;

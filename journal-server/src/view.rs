@@ -426,7 +426,7 @@ fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
     }));
     let clusters: BTreeSet<_> = statuses.iter().map(|status| &status.cluster_id).filter(|id| !id.is_empty()).collect();
     if clusters.len() > 1 {
-        problems.push(format!("{}: the endpoints belong to {} of them", Trouble::SEVERAL_CLUSTERS, clusters.len()));
+        problems.push(format!("{}: the endpoints belong to {} clusters", Trouble::SEVERAL_CLUSTERS, clusters.len()));
     }
     problems
 }

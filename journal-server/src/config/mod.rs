@@ -295,7 +295,7 @@ fn build_start(given: &GivenValues, problems: &mut Vec<String>, name: &str) -> S
     }
     if join {
         problems.push(
-            "join: a node either forms a cluster (initial-cluster) or joins one that runs (join): drop one of the two"
+            "join: a node either forms a cluster (initial-cluster) or joins a running one (join): set only one of them"
                 .into(),
         );
     }
@@ -319,11 +319,11 @@ fn build_start(given: &GivenValues, problems: &mut Vec<String>, name: &str) -> S
     }
     match members.len() {
         count @ 8.. => problems.push(format!(
-            "initial-cluster: {count} nodes: start with 3 or 5 (7 at most), each vote costs every append"
+            "initial-cluster: {count} nodes: start with 3 or 5 (7 at most), because more voters slow down appends"
         )),
         count @ (2 | 4 | 6) => problems.push(format!(
-            "initial-cluster: {count} nodes: start with 3 or 5 (or 1, to try it out); an even number survives the \
-             loss of no more nodes than one fewer does"
+            "initial-cluster: {count} nodes: start with 3 or 5 (or 1, to try it out); an even number of nodes \
+             tolerates no more failures than the odd number below it"
         )),
         _ => {}
     }
@@ -356,7 +356,7 @@ fn build_advertise(
         (None, None) => match listen.first() {
             Some(first) if first.ip().is_unspecified() => {
                 problems.push(format!(
-                    "advertise: {first} listens everywhere and is no address to call: set advertise to the \
+                    "advertise: {first} is a wildcard address, which others cannot connect to: set advertise to the \
                      host:port at which other nodes and clients reach this one"
                 ));
                 String::new()
@@ -373,8 +373,8 @@ fn check_plaintext(config: &Config, allowed: bool, problems: &mut Vec<String>) {
     }
     for address in config.listen.iter().filter(|address| !address.ip().is_loopback()) {
         problems.push(format!(
-            "listen: {address} is not loopback and there is no TLS: set tls-ca, tls-cert and tls-key, or say \
-             allow-plaintext if the network itself is trusted with every entry"
+            "listen: {address} is not loopback and there is no TLS: set tls-ca, tls-cert and tls-key, or set \
+             allow-plaintext if you trust the network with all entries"
         ));
     }
 }
@@ -414,21 +414,21 @@ fn check_thresholds(thresholds: &SpaceThresholds, problems: &mut Vec<String>) {
 
 fn check_times(disk: &SlowDisk, raft: &Raft, reload: Duration, problems: &mut Vec<String>) {
     if !(disk.degraded < disk.slow && disk.slow < disk.failed) {
-        problems.push("disk-degraded < disk-slow < disk-failed is not so: order them".into());
+        problems.push("the limits must be in this order: disk-degraded < disk-slow < disk-failed".into());
     }
     if raft.heartbeat.is_zero() || !raft.heartbeat.as_micros().is_multiple_of(TICK.as_micros()) {
         let tick = TICK.as_millis();
-        problems.push(format!("heartbeat: a node looks at its clock every {tick}ms: write a multiple of that"));
+        problems.push(format!("heartbeat: it must be a multiple of {tick}ms, the resolution of the timers"));
     }
     if raft.election_min < 2 * raft.heartbeat {
         problems.push("election-min: it must be at least twice heartbeat".into());
     }
     if raft.election_max < raft.election_min + TICK {
         let tick = TICK.as_millis();
-        problems.push(format!("election-max: it must be {tick}ms above election-min, or elections collide for ever"));
+        problems.push(format!("election-max: it must be {tick}ms above election-min, or split votes repeat for ever"));
     }
     if reload.is_zero() {
-        problems.push("reload-interval: 0 would never rest: write 1s or more".into());
+        problems.push("reload-interval: 0 would cause a busy loop: write 1s or more".into());
     }
 }
 
@@ -543,11 +543,11 @@ mod tests {
             (&["--space-low", "1MiB"], "space-low (1MiB) must be above space-urgent"),
             (&["--space-low", "110%"], "space-low: `110%` (flag --space-low): write bytes"),
             (&["--disk-slow", "50ms"], "disk-degraded < disk-slow < disk-failed"),
-            (&["--heartbeat", "150ms"], "heartbeat: a node looks at its clock every 200ms"),
+            (&["--heartbeat", "150ms"], "heartbeat: it must be a multiple of 200ms"),
             (&["--heartbeat", "400ms"], "election-min: it must be at least twice heartbeat"),
             (&["--election-max", "600ms"], "election-max: it must be 200ms above election-min"),
-            (&["--heartbeat", "200500us"], "heartbeat: a node looks at its clock every 200ms"),
-            (&["--reload-interval", "0s"], "reload-interval: 0 would never rest"),
+            (&["--heartbeat", "200500us"], "heartbeat: it must be a multiple of 200ms"),
+            (&["--reload-interval", "0s"], "reload-interval: 0 would cause a busy loop"),
             (&["--heartbeat", "fast"], "heartbeat: `fast` (flag --heartbeat): write 100ms"),
             (&["--tls-ca", "x"], "tls-cert, tls-key: TLS needs tls-ca, tls-cert and tls-key together"),
             (&tls, "tls-peer-names: name the certificates"),

@@ -39,9 +39,9 @@ const TIMES: &str = "Times";
 
 pub const SETTINGS: &[Setting] = &[
     setting(NODE, "config", "FILE", "", "A TOML file whose keys are these flags without their dashes"),
-    setting(NODE, "name", "NAME", "", "What people call this node"),
-    setting(NODE, "data-dir", "DIR", "", "Where everything durable lives; must not be shared by two nodes"),
-    setting(NODE, "listen", "IP:PORT,...", "127.0.0.1:7400", "Where clients and nodes are served"),
+    setting(NODE, "name", "NAME", "", "Display name of this node"),
+    setting(NODE, "data-dir", "DIR", "", "Directory for all durable data; two nodes must not share it"),
+    setting(NODE, "listen", "IP:PORT,...", "127.0.0.1:7400", "Addresses to listen on for clients and other nodes"),
     setting(
         NODE,
         "advertise",
@@ -55,30 +55,27 @@ pub const SETTINGS: &[Setting] = &[
         "dial",
         "HOST:PORT=HOST:PORT,...",
         "",
-        "Calls the first address at the second: for proxies and \
-        address translation",
+        "Address overrides, for proxies and NAT: connects to the second address instead of the first",
     ),
     setting(
         NODE,
         "metrics-listen",
         "IP:PORT",
         "",
-        "A second listener, without TLS, for the page of the node, \
-        /metrics, /livez and /readyz only",
+        "A second listener, without TLS, only for the status page, /metrics, /livez and /readyz",
     ),
     setting(
         CLUSTER,
         "initial-cluster",
         "NAME=HOST:PORT,...",
         "",
-        "Forms a cluster of exactly these nodes; the same \
-        list on each",
+        "Forms a cluster of exactly these nodes; give each of them the same list",
     ),
-    setting(CLUSTER, "cluster-token", "TEXT", "", "Tells two clusters with the same list apart"),
-    setting(CLUSTER, "join", "", "", "Waits until a cluster that runs takes this node in (journal members add)"),
+    setting(CLUSTER, "cluster-token", "TEXT", "", "Distinguishes clusters that have the same --initial-cluster"),
+    setting(CLUSTER, "join", "", "", "Waits until this node is added to a running cluster (journal members add)"),
     setting(SECURITY, "tls-ca", "FILE", "", "Certificates of the authorities that sign clients and nodes (PEM)"),
-    setting(SECURITY, "tls-cert", "FILE", "", "This node's certificate chain (PEM), for serving and for calling"),
-    setting(SECURITY, "tls-key", "FILE", "", "Its private key (PEM)"),
+    setting(SECURITY, "tls-cert", "FILE", "", "This node's certificate chain (PEM), used as a server and as a client"),
+    setting(SECURITY, "tls-key", "FILE", "", "Private key of --tls-cert (PEM)"),
     setting(
         SECURITY,
         "tls-peer-names",
@@ -93,8 +90,7 @@ pub const SETTINGS: &[Setting] = &[
         "rules",
         "FILE",
         "",
-        "Who may append, read, trim and administer what [default: every caller that \
-        connects may do everything]",
+        "Access rules: who may append to, read, trim and administer which journals [default: no restrictions]",
     ),
     setting(
         LOGS,
@@ -107,24 +103,24 @@ pub const SETTINGS: &[Setting] = &[
     ),
     setting(LOGS, "log-format", "FORMAT", "text", "text or json"),
     setting(LIMITS, "entry-max", "SIZE", "4MiB", "The largest entry; 16MiB at most"),
-    setting(LIMITS, "inflight-max", "SIZE", "8MiB", "Entries without an answer, of one append stream"),
-    setting(LIMITS, "segment-size", "SIZE", "64MiB", "The size of a journal's files"),
-    setting(LIMITS, "ring-size", "SIZE", "16MiB", "Recent entries in memory, of each journal; of all, 16 times that"),
-    setting(DISK, "disk-quota", "SIZE", "0", "What the data directory may hold; 0: all that the file system has"),
+    setting(LIMITS, "inflight-max", "SIZE", "8MiB", "Limit on unanswered entries per append stream"),
+    setting(LIMITS, "segment-size", "SIZE", "64MiB", "Size of each segment file of a journal"),
+    setting(LIMITS, "ring-size", "SIZE", "16MiB", "Cache of recent entries per journal; all journals together use at most 16 times this size"),
+    setting(DISK, "disk-quota", "SIZE", "0", "Size limit of the data directory; 0 means the whole file system"),
     setting(DISK, "space-low", "SIZE|%", "1GiB", "Free space below which ordinary entries are refused"),
-    setting(DISK, "space-urgent", "SIZE|%", "768MiB", "... urgent entries too"),
-    setting(DISK, "space-reserve", "SIZE|%", "512MiB", "... what other nodes send, except what frees space"),
-    setting(DISK, "space-floor", "SIZE|%", "128MiB", "... everything"),
-    setting(DISK, "disk-degraded", "TIME", "100ms", "A write slower than this is worth a warning"),
-    setting(DISK, "disk-slow", "TIME", "1s", "... makes the node give leadership away"),
-    setting(DISK, "disk-failed", "TIME", "10s", "... makes it exit, while its peers are healthy"),
-    setting(DISK, "scrub-rate", "SIZE", "1MiB", "How much of the journals' old files is checked a second; 0: nothing"),
-    setting(DISK, "scrub-interval", "TIME", "24h", "From the begin of one check of all of them to the next"),
-    setting(TIMES, "heartbeat", "TIME", "200ms", "Between heartbeats of a leader; a multiple of 200ms"),
-    setting(TIMES, "election-min", "TIME", "500ms", "The shortest silence of a leader that starts an election"),
-    setting(TIMES, "election-max", "TIME", "1s", "The longest"),
+    setting(DISK, "space-urgent", "SIZE|%", "768MiB", "Free space below which urgent entries are refused, too"),
+    setting(DISK, "space-reserve", "SIZE|%", "512MiB", "Free space below which entries from the leader are refused, except those that free space"),
+    setting(DISK, "space-floor", "SIZE|%", "128MiB", "Free space below which all entries are refused"),
+    setting(DISK, "disk-degraded", "TIME", "100ms", "Write latency at which the node logs a warning"),
+    setting(DISK, "disk-slow", "TIME", "1s", "Write latency at which the node transfers its leaderships"),
+    setting(DISK, "disk-failed", "TIME", "10s", "Write latency at which the node exits, if its peers are healthy"),
+    setting(DISK, "scrub-rate", "SIZE", "1MiB", "Bytes of old segments to check for damage per second; 0 turns it off"),
+    setting(DISK, "scrub-interval", "TIME", "24h", "Time between the starts of two checks of all old segments"),
+    setting(TIMES, "heartbeat", "TIME", "200ms", "Interval of a leader's heartbeats; a multiple of 200ms"),
+    setting(TIMES, "election-min", "TIME", "500ms", "Lower bound of the random election timeout"),
+    setting(TIMES, "election-max", "TIME", "1s", "Upper bound of the random election timeout"),
     setting(TIMES, "drain-timeout", "TIME", "10s", "How long a stop may take before connections are cut"),
-    setting(TIMES, "reload-interval", "TIME", "5s", "Between looks at the rule file and the certificates for changes"),
+    setting(TIMES, "reload-interval", "TIME", "5s", "Interval of checks for changed rules and certificates"),
 ];
 
 impl Setting {
@@ -235,7 +231,7 @@ impl GivenValues {
     fn miss(&self, problems: &mut Vec<String>, name: &'static str) {
         if matches!(name, "name" | "data-dir") {
             let variable = format!("JOURNAL_{}", name.to_uppercase().replace('-', "_"));
-            problems.push(format!("{name}: it is not set: say --{name}, {variable} or `{name}` in the file"));
+            problems.push(format!("{name}: it is not set: use --{name}, {variable} or `{name}` in the file"));
         }
     }
 

@@ -139,7 +139,7 @@ pub fn member(text: &str) -> Result<(String, String), String> {
 /// A name in which `*` stands for any text.
 pub fn pattern(text: &str) -> Result<String, String> {
     if text.trim_matches('*').is_empty() {
-        Err("name something: `*` alone would let any certificate in".into())
+        Err("give a name: `*` alone would match every certificate".into())
     } else {
         Ok(text.into())
     }

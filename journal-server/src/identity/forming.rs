@@ -140,14 +140,14 @@ impl Forming {
                 },
             };
             if !seen.insert(node_id) {
-                return Step::Wait(format!("{name} ({address}) is node {node_id}, like another of the list"));
+                return Step::Wait(format!("{name} ({address}) has id {node_id}, as does another listed node"));
             }
             members.push(Member { node_id, name: name.clone(), address: address.clone(), voter: true });
         }
         if first(&self.list) == self.name {
             Step::Record(members)
         } else {
-            Step::Wait(format!("all are there; {} is to form the cluster", first(&self.list)))
+            Step::Wait(format!("all nodes have answered; waiting for {} to form the cluster", first(&self.list)))
         }
     }
 
@@ -503,8 +503,8 @@ mod tests {
             (Ok(ProbeAnswer { cluster: Some(ClusterId(7)), ..well(3, "c") }), "belongs to cluster"),
             (Ok(well(3, "x")), "c:1 should be c, but calls itself x"),
             (Ok(ProbeAnswer { list_hash: hash ^ 1, ..well(3, "c") }), "another initial-cluster or cluster-token"),
-            (Ok(well(1, "c")), "is node 0000000000000001, like another"),
-            (Ok(well(2, "c")), "is node 0000000000000002, like another"),
+            (Ok(well(1, "c")), "has id 0000000000000001, as does another"),
+            (Ok(well(2, "c")), "has id 0000000000000002, as does another"),
         ];
         for (answer, expected) in table {
             let mut forming = Forming::new("a", &list);

@@ -58,7 +58,7 @@ impl Handshake {
                 Err(refuse(format!("node {here} belongs to cluster {ours}; {from} of cluster {cluster} called it")))
             }
             Some(_) if to != here => Err(refuse(format!(
-                "this is node {here}, not {to}: the data directory at this address is another one now; \
+                "this is node {here}, not {to}: the node at this address has a different data directory now; \
                  {to} has to be replaced"
             ))),
             Some(_) if from == here => Err(refuse(format!("node {here} called itself: two nodes share one address"))),

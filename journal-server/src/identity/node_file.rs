@@ -78,7 +78,7 @@ pub struct Member {
 /// Why bytes are not a node file.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeFileError {
-    #[error("it is no node file")]
+    #[error("it is not a node file")]
     NotOurs,
     #[error("it has version {0}, which a newer journal-server wrote; this one knows version {VERSION}")]
     Newer(u32),

@@ -90,11 +90,11 @@ const METRICS: &[(&str, Kind, &str)] = {
         // The state of the groups.
         ("journal_info", Gauge, "Always 1; the label `name` is what the journal is called"),
         ("journal_leads", Gauge, "1 if this node leads the journal and may serve it"),
-        ("journal_leader_changes_total", Counter, "Leaderships of the journal that began, as seen by this node"),
+        ("journal_leader_changes_total", Counter, "Leader changes of the journal that this node has seen"),
         ("journal_start_position", Gauge, "The first readable position"),
         ("journal_commit_position", Gauge, "One past the last committed position, as this node knows it"),
         ("journal_applied_position", Gauge, "One past the last applied position"),
-        ("journal_quota_bytes", Gauge, "What the journal may take on each node's disk; 0: no limit but the disk"),
+        ("journal_quota_bytes", Gauge, "Disk space that the journal may use on each node; 0 means no quota"),
         (
             "journal_peer_lag_positions",
             Gauge,
@@ -109,7 +109,7 @@ const METRICS: &[(&str, Kind, &str)] = {
         (
             "journal_checkpoint_tail_bytes",
             Gauge,
-            "Bytes of the journal after its newest checkpoint, on this disk; without one, all of them",
+            "Bytes of the journal after its newest checkpoint, on this disk; all its bytes if it has no checkpoint",
         ),
         (
             "journal_checkpoint_trim_waits",
@@ -121,9 +121,9 @@ const METRICS: &[(&str, Kind, &str)] = {
         ("journal_segment_write_seconds", Histogram, "One write of a journal's segment, without the sync"),
         ("journal_segment_batch_bytes", Histogram, "Bytes that one write put into a segment"),
         ("journal_segment_batch_entries", Histogram, "Entries that one write put into a segment"),
-        ("journal_segment_queue_age_seconds", Histogram, "How long the oldest entry of a write had waited for it"),
+        ("journal_segment_queue_age_seconds", Histogram, "How long the oldest entry of a write waited in the queue"),
         ("journal_segment_rotations_total", Counter, "Segments begun"),
-        ("journal_segment_disk_bytes", Gauge, "What the journal's segments take on this disk"),
+        ("journal_segment_disk_bytes", Gauge, "Disk space that the journal's segments use on this node"),
         (
             "journal_segment_torn_frames_cut_total",
             Counter,
@@ -134,18 +134,18 @@ const METRICS: &[(&str, Kind, &str)] = {
         ("journal_segment_damaged_segments", Gauge, "Segments with open holes"),
         ("journal_segment_scrubbed_bytes_total", Counter, "Bytes that the scrubber has read"),
         ("journal_segment_scrub_passes_total", Counter, "Times that the scrubber has read all of the journal"),
-        ("journal_segment_scrub_progress_ratio", Gauge, "How much of the scrubber's pass under way is done"),
+        ("journal_segment_scrub_progress_ratio", Gauge, "Completed share of the scrubber's current pass"),
         // The disk.
         ("journal_sync_seconds", Histogram, "How long the disk took for one sync, of any journal"),
         ("journal_disk_total_bytes", Gauge, "Size of the file system of the data directory"),
         ("journal_disk_free_bytes", Gauge, "Free bytes of that file system"),
-        ("journal_disk_used_bytes", Gauge, "What the journals of this node hold on disk"),
-        ("journal_disk_kept_free_bytes", Gauge, "Free bytes that ordinary entries leave to the next checkpoints"),
+        ("journal_disk_used_bytes", Gauge, "Disk space that all journals use on this node"),
+        ("journal_disk_kept_free_bytes", Gauge, "Free bytes that are reserved for the next checkpoints"),
         ("journal_disk_health", Gauge, "0 ok, 1 degraded, 2 slow, 3 failed"),
         (
             "journal_trouble",
             Gauge,
-            "Parts of this node that have the trouble of the label `trouble`: see operations/troubles.md",
+            "Number of this node's health checks that report the trouble in the label: see operations/troubles.md",
         ),
         ("journal_space_level", Gauge, "0 ok, 1 low, 2 urgent, 3 reserve, 4 floor: what is still admitted"),
         (
@@ -162,7 +162,7 @@ const METRICS: &[(&str, Kind, &str)] = {
         ("journal_tls_certificate_expiry_seconds", Gauge, "When this node's certificate ends, in Unix time"),
         ("journal_reload_failures_total", Counter, "Changed certificates or rules that could not be used"),
         ("journal_client_connections_total", Counter, "Connections that this node made to others, by outcome"),
-        ("journal_client_connect_seconds", Histogram, "How long it took to make one"),
+        ("journal_client_connect_seconds", Histogram, "Time to connect to another node"),
         // The process.
         ("journal_build_info", Gauge, "Always 1; the version is a label"),
         ("process_cpu_seconds_total", Counter, "User and system time of the process"),

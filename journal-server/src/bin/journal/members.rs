@@ -171,7 +171,7 @@ pub async fn find(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
     }
     let names: Vec<_> = view.nodes.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
-    Err(Usage(format!("there is no node `{query}`, or more than one: then give its id; known nodes: {names}")).into())
+    Err(Usage(format!("there is no node `{query}`, or several match (then use the id); known nodes: {names}")).into())
 }
 
 async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
@@ -225,7 +225,7 @@ async fn watch(admin: &Admin, change: &RecordedChange, timeout: Duration) -> any
         if begun.elapsed() > timeout {
             match error {
                 Some(why) => bail!("no progress report after {} s: {why}", timeout.as_secs()),
-                None => bail!("still in progress after {} s, and continues: {printed}", timeout.as_secs()),
+                None => bail!("stopped waiting after {} s; the change continues: {printed}", timeout.as_secs()),
             }
         }
         sleep(Duration::from_millis(200)).await;

@@ -41,7 +41,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     };
     let view = View::take(&admin).await?;
     let address_of = |query: &str| {
-        let missing = || Usage(format!("there is no node `{query}`, or more than one: then give its id"));
+        let missing = || Usage(format!("there is no node `{query}`, or several match (then use the id)"));
         let node = view.node(query).ok_or_else(missing)?;
         anyhow::Ok(node.address.clone())
     };

@@ -248,7 +248,7 @@ impl Disk {
                 let trouble = Trouble::DISK_SLOW;
                 match verdict.health {
                     DiskHealth::Ok => {
-                        tracing::info!("the disk is well again");
+                        tracing::info!("the disk is healthy again");
                         check.ok();
                     }
                     DiskHealth::Failed => {
@@ -313,12 +313,12 @@ impl Disk {
                 "the disk is filling up"
             )
         } else {
-            tracing::info!(%space_level, free_bytes, kept_for_checkpoints = kept_free, "space returns")
+            tracing::info!(%space_level, free_bytes, kept_for_checkpoints = kept_free, "free disk space increased")
         }
         let refused = match space_level {
             SpaceLevel::Ok | SpaceLevel::Low => "ordinary entries are refused",
             SpaceLevel::Urgent => "all entries are refused",
-            SpaceLevel::Reserve => "all entries are refused, also from the leader",
+            SpaceLevel::Reserve => "all entries are refused, even those from the leader",
             SpaceLevel::Floor => "nothing is written",
         };
         let for_checkpoint = match kept_free {

@@ -23,9 +23,9 @@ fn trouble(kind: &str) -> Option<&'static str> {
         "overlay" | "aufs" => Some("a container's own layer is lost with the container; mount a volume of the host"),
         "tmpfs" | "ramfs" => Some("it is memory: everything is lost at a power cut"),
         "nfs" | "nfs4" | "cifs" | "smb3" | "9p" | "virtiofs" | "ceph" | "glusterfs" => {
-            Some("what a sync promises over a network is up to the server; use a local disk")
+            Some("whether a sync is durable depends on the file server; use a local disk")
         }
-        _ if kind.starts_with("fuse") => Some("what a sync promises is up to a program; use ext4 or xfs"),
+        _ if kind.starts_with("fuse") => Some("whether a sync is durable depends on the FUSE driver; use ext4 or xfs"),
         _ => None,
     }
 }
