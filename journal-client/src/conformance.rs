@@ -18,16 +18,16 @@ use crate::error::{AppendError, Error, Reason, TailError};
 use crate::journal::{Entry, Journal, Run, TailEntry, TailStream};
 
 /// Upper bound for any operation on a working journal, chosen for a busy machine.
-const AT_MOST: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a clause watches for something that must not happen.
-const A_WHILE: Duration = Duration::from_millis(200);
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
 /// Runs clauses, one after the other, and returns their number.
 macro_rules! run {
     ($fresh:ident: $($clause:ident)*) => {{
         $(
             tracing::info!(clause = stringify!($clause), "conformance");
-            let done = tokio::time::timeout(2 * AT_MOST, $clause($fresh().await)).await;
+            let done = tokio::time::timeout(2 * TIMEOUT, $clause($fresh().await)).await;
             assert!(done.is_ok(), "{} timed out", stringify!($clause));
         )*
         [$(stringify!($clause)),*].len()
@@ -150,13 +150,13 @@ pub async fn an_appender_keeps_the_order_of_its_calls(journal: Arc<dyn Journal>)
     for size in [1, 3, 1, 50, 2, 100, 1] {
         let entries = (number..number + size).map(|n| Entry::new(format!("entry {n}"))).collect();
         number += size;
-        let batch = within(appender.append(entries)).await;
+        let batch = with_timeout(appender.append(entries)).await;
         assert_eq!(batch.len(), size, "a ticket for each entry");
         tickets.extend(batch);
     }
     let mut last = Position::NONE;
     for ticket in tickets {
-        let position = within(ticket).await.expect("the entry is acknowledged");
+        let position = with_timeout(ticket).await.expect("the entry is acknowledged");
         assert!(position > last, "{position} after {last}");
         last = position;
     }
@@ -174,10 +174,10 @@ pub async fn appenders_do_not_disturb_each_other(journal: Arc<dyn Journal>) {
         let mut tickets = Vec::new();
         for number in 0..50 {
             let entry = Entry::new(format!("{writer} {number}"));
-            tickets.extend(within(appender.append(vec![entry])).await);
+            tickets.extend(with_timeout(appender.append(vec![entry])).await);
         }
         for ticket in tickets {
-            within(ticket).await.expect("the entry is acknowledged");
+            with_timeout(ticket).await.expect("the entry is acknowledged");
         }
     });
     join_all(writers).await;
@@ -196,7 +196,7 @@ pub async fn a_dropped_ticket_changes_nothing(journal: Arc<dyn Journal>) {
     let appender = journal.appender().await.expect("an appender");
     drop(appender.append(vec![Entry::new("unwatched")]).await);
     let ticket = appender.append(vec![Entry::new("watched")]).await.pop().expect("a ticket");
-    within(ticket).await.expect("the entry is acknowledged");
+    with_timeout(ticket).await.expect("the entry is acknowledged");
     let read = Reading::open(&journal, start).await.take(2).await;
     assert_eq!(read[0].1, "unwatched");
     assert_eq!(read[1].1, "watched");
@@ -205,10 +205,10 @@ pub async fn a_dropped_ticket_changes_nothing(journal: Arc<dyn Journal>) {
 pub async fn a_dropped_appender_still_answers(journal: Arc<dyn Journal>) {
     let appender = journal.appender().await.expect("an appender");
     let entries = (0..100).map(|n| Entry::new(format!("entry {n}"))).collect();
-    let tickets = within(appender.append(entries)).await;
+    let tickets = with_timeout(appender.append(entries)).await;
     drop(appender);
     for ticket in tickets {
-        within(ticket).await.expect("the entry is acknowledged");
+        with_timeout(ticket).await.expect("the entry is acknowledged");
     }
 }
 
@@ -217,7 +217,7 @@ pub async fn a_dropped_appender_still_answers(journal: Arc<dyn Journal>) {
 pub async fn the_tail_is_above_everything_acknowledged(journal: Arc<dyn Journal>) {
     for number in 0..20 {
         let position = append(&journal, format!("entry {number}")).await;
-        let tail = within(journal.check_tail()).await.expect("check_tail");
+        let tail = with_timeout(journal.check_tail()).await.expect("check_tail");
         assert!(tail.tail > position, "{tail:?} after {position} was acknowledged");
         assert!(tail.term > 0);
     }
@@ -230,7 +230,7 @@ pub async fn concurrent_checks_see_what_was_acknowledged_before_them(journal: Ar
             for number in 0..10 {
                 let position = append(journal, format!("{caller} {number}")).await;
                 let checks = join_all((0..4).map(|_| journal.check_tail()));
-                for tail in within(checks).await {
+                for tail in with_timeout(checks).await {
                     let tail = tail.expect("check_tail");
                     assert!(tail.tail > position, "{tail:?} after {position}");
                 }
@@ -241,13 +241,13 @@ pub async fn concurrent_checks_see_what_was_acknowledged_before_them(journal: Ar
 }
 
 pub async fn start_and_tail_never_go_back(journal: Arc<dyn Journal>) {
-    let mut last = within(journal.check_tail()).await.expect("check_tail");
+    let mut last = with_timeout(journal.check_tail()).await.expect("check_tail");
     for number in 0..12 {
         let position = append(&journal, format!("entry {number}")).await;
         if number % 3 == 0 {
-            within(journal.trim(position)).await.expect("trim");
+            with_timeout(journal.trim(position)).await.expect("trim");
         }
-        let now = within(journal.check_tail()).await.expect("check_tail");
+        let now = with_timeout(journal.check_tail()).await.expect("check_tail");
         assert!(now.start >= last.start && now.tail >= last.tail, "{now:?} after {last:?}");
         assert!(now.term >= last.term && now.start <= now.tail, "{now:?} after {last:?}");
         last = now;
@@ -291,7 +291,7 @@ pub async fn a_live_reader_gets_new_entries(journal: Arc<dyn Journal>) {
 }
 
 pub async fn a_reader_above_the_tail_waits(journal: Arc<dyn Journal>) {
-    let tail = within(journal.check_tail()).await.expect("check_tail").tail;
+    let tail = with_timeout(journal.check_tail()).await.expect("check_tail").tail;
     let from = Position(tail.0 + 3);
     let mut reading = Reading::open(&journal, from).await;
     reading.expect_nothing_for_a_while().await;
@@ -320,7 +320,7 @@ pub async fn watermarks_rise_and_cover_what_was_read(journal: Arc<dyn Journal>) 
             }
         }
     }
-    let tail = within(journal.check_tail()).await.expect("check_tail").tail;
+    let tail = with_timeout(journal.check_tail()).await.expect("check_tail").tail;
     assert!(highest <= tail, "a watermark of {highest} above the tail, {tail}");
 }
 
@@ -360,9 +360,9 @@ pub async fn trim_removes_only_the_entries_below(journal: Arc<dyn Journal>) {
         written.push((append(&journal, payload.clone()).await, payload));
     }
     let before = written[4].0;
-    let start = within(journal.trim(before)).await.expect("trim");
+    let start = with_timeout(journal.trim(before)).await.expect("trim");
     assert!(start >= before, "trimmed below {before}, and start is {start}");
-    let tail = within(journal.check_tail()).await.expect("check_tail");
+    let tail = with_timeout(journal.check_tail()).await.expect("check_tail");
     assert!(tail.start >= before && tail.tail > written[9].0, "{tail:?}");
     let read = Reading::open(&journal, start).await.take(6).await;
     assert_eq!(read, written[4..], "entries above a trim are kept");
@@ -373,17 +373,17 @@ pub async fn a_repeated_or_lower_trim_changes_nothing(journal: Arc<dyn Journal>)
     for number in 0..6 {
         positions.push(append(&journal, format!("entry {number}")).await);
     }
-    let high = within(journal.trim(positions[3])).await.expect("trim");
-    let low = within(journal.trim(positions[1])).await.expect("a trim below start does nothing");
+    let high = with_timeout(journal.trim(positions[3])).await.expect("trim");
+    let low = with_timeout(journal.trim(positions[1])).await.expect("a trim below start does nothing");
     assert!(low >= high, "start went from {high} to {low}");
-    let again = within(journal.trim(positions[3])).await.expect("a trim may be repeated");
+    let again = with_timeout(journal.trim(positions[3])).await.expect("a trim may be repeated");
     assert!(again >= high);
 }
 
 pub async fn a_trim_above_the_tail_is_refused(journal: Arc<dyn Journal>) {
     let position = append(&journal, "an entry").await;
-    let tail = within(journal.check_tail()).await.expect("check_tail").tail;
-    let refused = within(journal.trim(Position(tail.0 + 10))).await;
+    let tail = with_timeout(journal.check_tail()).await.expect("check_tail").tail;
+    let refused = with_timeout(journal.trim(Position(tail.0 + 10))).await;
     assert!(matches!(&refused, Err(Error::Refused(refusal)) if refusal.reason == Reason::Invalid), "{refused:?}");
     let read = Reading::open(&journal, position).await.take(1).await;
     assert_eq!(read[0].1, "an entry", "a refused trim did something");
@@ -391,8 +391,8 @@ pub async fn a_trim_above_the_tail_is_refused(journal: Arc<dyn Journal>) {
 
 pub async fn a_journal_can_be_trimmed_completely(journal: Arc<dyn Journal>) {
     append(&journal, "an entry").await;
-    let tail = within(journal.check_tail()).await.expect("check_tail").tail;
-    let start = within(journal.trim(tail)).await.expect("trim");
+    let tail = with_timeout(journal.check_tail()).await.expect("check_tail").tail;
+    let start = with_timeout(journal.trim(tail)).await.expect("trim");
     let mut reading = Reading::open(&journal, start).await;
     let position = append(&journal, "another").await;
     assert!(position >= start);
@@ -403,17 +403,17 @@ pub async fn a_reader_below_start_gets_a_gap(journal: Arc<dyn Journal>) {
     let first = append(&journal, "an entry").await;
     append(&journal, "another").await;
     let third = append(&journal, "a third").await;
-    let start = within(journal.trim(third)).await.expect("trim");
-    let mut runs = match within(journal.tail(first)).await {
+    let start = with_timeout(journal.trim(third)).await.expect("trim");
+    let mut runs = match with_timeout(journal.tail(first)).await {
         Ok(runs) => runs,
         Err(error) => panic!("a gap must be reported in the stream: {error}"),
     };
-    let gap = within(runs.next()).await;
+    let gap = with_timeout(runs.next()).await;
     let Some(Err(TailError::Gap { start: reported })) = gap else {
         panic!("read below start: {gap:?}");
     };
     assert!(reported >= start && reported > first, "the gap names {reported}, start is {start}");
-    assert!(within(runs.next()).await.is_none(), "the stream continued after a gap");
+    assert!(with_timeout(runs.next()).await.is_none(), "the stream continued after a gap");
     // The position that the gap names is readable.
     let fourth = append(&journal, "a fourth").await;
     let read = Reading::open(&journal, reported).await.take_until(fourth).await;
@@ -422,11 +422,11 @@ pub async fn a_reader_below_start_gets_a_gap(journal: Arc<dyn Journal>) {
 
 pub async fn no_journal_begins_at_position_zero(journal: Arc<dyn Journal>) {
     append(&journal, "an entry").await;
-    let mut runs = match within(journal.tail(Position::NONE)).await {
+    let mut runs = match with_timeout(journal.tail(Position::NONE)).await {
         Ok(runs) => runs,
         Err(error) => panic!("a gap must be reported in the stream: {error}"),
     };
-    let gap = within(runs.next()).await;
+    let gap = with_timeout(runs.next()).await;
     assert_eq!(gap, Some(Err(TailError::Gap { start: start_of(&journal).await })));
 }
 
@@ -435,7 +435,7 @@ pub async fn no_journal_begins_at_position_zero(journal: Arc<dyn Journal>) {
 pub async fn an_entry_that_is_too_large_is_rejected(journal: Arc<dyn Journal>) {
     let max = limit_of(&journal).await;
     let start = start_of(&journal).await;
-    let refused = within(journal.append(Entry::new(vec![1; max + 1]))).await;
+    let refused = with_timeout(journal.append(Entry::new(vec![1; max + 1]))).await;
     assert_rejected(&refused, Reason::TooLarge);
     let position = append(&journal, vec![2; max]).await;
     let read = Reading::open(&journal, start).await.take(1).await;
@@ -444,7 +444,7 @@ pub async fn an_entry_that_is_too_large_is_rejected(journal: Arc<dyn Journal>) {
 
 pub async fn a_wrong_checksum_is_rejected(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
-    let refused = within(journal.append(wrong_checksum())).await;
+    let refused = with_timeout(journal.append(wrong_checksum())).await;
     assert_rejected(&refused, Reason::BadChecksum);
     let position = append(&journal, "good").await;
     let read = Reading::open(&journal, start).await.take(1).await;
@@ -455,19 +455,19 @@ pub async fn an_appender_ends_at_its_first_rejection(journal: Arc<dyn Journal>) 
     let start = start_of(&journal).await;
     let appender = journal.appender().await.expect("an appender");
     let entries = vec![Entry::new("before"), wrong_checksum(), Entry::new("after")];
-    let mut tickets = within(appender.append(entries)).await.into_iter();
+    let mut tickets = with_timeout(appender.append(entries)).await.into_iter();
     let mut next = || tickets.next().expect("three tickets");
-    let before = within(next()).await.expect("the entry before the bad one is appended");
-    assert_rejected(&within(next()).await, Reason::BadChecksum);
-    let after = within(next()).await;
+    let before = with_timeout(next()).await.expect("the entry before the bad one is appended");
+    assert_rejected(&with_timeout(next()).await, Reason::BadChecksum);
+    let after = with_timeout(next()).await;
     assert!(after.is_err() || after.as_ref().is_ok_and(|at| *at > before), "{after:?}");
 
-    let late = within(appender.append(vec![Entry::new("late")])).await.pop().expect("a ticket");
-    assert_rejected(&within(late).await, Reason::StreamEnded);
+    let late = with_timeout(appender.append(vec![Entry::new("late")])).await.pop().expect("a ticket");
+    assert_rejected(&with_timeout(late).await, Reason::StreamEnded);
 
     let again = journal.appender().await.expect("another appender");
-    let ticket = within(again.append(vec![Entry::new("again")])).await.pop().expect("a ticket");
-    let again = within(ticket).await.expect("another appender takes entries");
+    let ticket = with_timeout(again.append(vec![Entry::new("again")])).await.pop().expect("a ticket");
+    let again = with_timeout(ticket).await.expect("another appender takes entries");
     let read = Reading::open(&journal, start).await.take_until(again).await;
     let read: Vec<_> = read.iter().map(|(_, payload)| &payload[..]).collect();
     assert_eq!(read.first(), Some(&&b"before"[..]));
@@ -480,7 +480,7 @@ pub async fn one_bad_entry_does_not_affect_other_callers(journal: Arc<dyn Journa
         let journal = &journal;
         async move {
             if number % 20 == 7 {
-                assert_rejected(&within(journal.append(wrong_checksum())).await, Reason::BadChecksum);
+                assert_rejected(&with_timeout(journal.append(wrong_checksum())).await, Reason::BadChecksum);
                 return None;
             }
             Some(append(journal, format!("entry {number}")).await)
@@ -492,45 +492,45 @@ pub async fn one_bad_entry_does_not_affect_other_callers(journal: Arc<dyn Journa
 
 pub async fn urgent_entries_are_appended(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
-    let position = within(journal.append(Entry::urgent("now"))).await.expect("acknowledged");
+    let position = with_timeout(journal.append(Entry::urgent("now"))).await.expect("acknowledged");
     let read = Reading::open(&journal, start).await.take(1).await;
     assert_eq!(read, [(position, Bytes::from("now"))]);
 }
 
 pub async fn a_description_matches_the_journal(journal: Arc<dyn Journal>) {
     append(&journal, "an entry").await;
-    let description = within(journal.describe()).await.expect("describe");
-    let tail = within(journal.check_tail()).await.expect("check_tail");
+    let description = with_timeout(journal.describe()).await.expect("describe");
+    let tail = with_timeout(journal.check_tail()).await.expect("check_tail");
     assert!(!description.name.is_empty() && !description.cluster_id.is_empty());
     assert!(description.entry_bytes_max >= 4096);
     // The description may be stale, but it must describe this journal.
     assert!(description.start <= description.tail && description.tail <= tail.tail);
-    let again = within(journal.describe()).await.expect("describe");
+    let again = with_timeout(journal.describe()).await.expect("describe");
     assert_eq!((again.id, again.name), (description.id, description.name));
 }
 
 // ---- helpers -----------------------------------------------------------------------------
 
-async fn within<T>(future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(AT_MOST, future).await {
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    match tokio::time::timeout(TIMEOUT, future).await {
         Ok(value) => value,
-        Err(_) => panic!("no answer in {AT_MOST:?}"),
+        Err(_) => panic!("no answer in {TIMEOUT:?}"),
     }
 }
 
 async fn append(journal: &Arc<dyn Journal>, payload: impl Into<Bytes>) -> Position {
-    match within(journal.append(Entry::new(payload))).await {
+    match with_timeout(journal.append(Entry::new(payload))).await {
         Ok(position) => position,
         Err(error) => panic!("append failed: {error}"),
     }
 }
 
 async fn start_of(journal: &Arc<dyn Journal>) -> Position {
-    within(journal.check_tail()).await.expect("check_tail").start
+    with_timeout(journal.check_tail()).await.expect("check_tail").start
 }
 
 async fn limit_of(journal: &Arc<dyn Journal>) -> usize {
-    let max = within(journal.describe()).await.expect("describe").entry_bytes_max;
+    let max = with_timeout(journal.describe()).await.expect("describe").entry_bytes_max;
     usize::try_from(max).expect("an entry fits memory")
 }
 
@@ -555,14 +555,14 @@ struct Reading {
 
 impl Reading {
     async fn open(journal: &Arc<dyn Journal>, from: Position) -> Self {
-        match within(journal.tail(from)).await {
+        match with_timeout(journal.tail(from)).await {
             Ok(runs) => Reading { runs, next: from, read: Vec::new() },
             Err(error) => panic!("a tail from {from}: {error}"),
         }
     }
 
     async fn next_run(&mut self) -> Run {
-        match within(self.runs.next()).await {
+        match with_timeout(self.runs.next()).await {
             Some(Ok(run)) => {
                 self.check(&run);
                 run
@@ -591,7 +591,7 @@ impl Reading {
     }
 
     async fn expect_nothing_for_a_while(&mut self) {
-        let until = tokio::time::Instant::now() + A_WHILE;
+        let until = tokio::time::Instant::now() + QUIET_PERIOD;
         while let Ok(run) = tokio::time::timeout_at(until, self.runs.next()).await {
             let Some(Ok(run)) = run else { panic!("the stream ended: {run:?}") };
             self.check(&run);
@@ -689,5 +689,5 @@ async fn eventually<F: Future<Output = bool>>(condition: impl Fn() -> F) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(AT_MOST, holds).await.expect("the condition never holds");
+    tokio::time::timeout(TIMEOUT, holds).await.expect("the condition never holds");
 }

@@ -68,7 +68,7 @@ impl Reason {
     /// Whether the refusal concerns only the node that was asked, or only this moment, so that the current or next
     /// leader will accept the same request. The client retries such requests by itself. It returns all other transient
     /// refusals (no disk space, too many urgent entries, a membership change in progress) to the caller at once.
-    pub fn is_of_the_node(self) -> bool {
+    pub fn is_node_specific(self) -> bool {
         matches!(
             self,
             Reason::NotLeader

@@ -213,8 +213,8 @@ impl State {
 
     fn trim(&mut self, before: Position) {
         self.start = self.start.max(before);
-        let given_up = self.entries.partition_point(|entry| entry.position < self.start);
-        self.entries.drain(..given_up);
+        let trimmed = self.entries.partition_point(|entry| entry.position < self.start);
+        self.entries.drain(..trimmed);
     }
 
     fn push(&mut self, entry: Entry) -> Position {

@@ -61,14 +61,14 @@ pub fn error_of_status(status: &Status) -> Error {
         Some(refusal) => Error::Refused(refusal),
         None => match status.code() {
             Code::Unimplemented => Error::Protocol(format!("the node does not know this call: {}", status.message())),
-            Code::Unavailable => Error::Unavailable(in_words(status)),
-            code => Error::Unavailable(format!("{}: {}", code.description(), in_words(status))),
+            Code::Unavailable => Error::Unavailable(message_with_cause(status)),
+            code => Error::Unavailable(format!("{}: {}", code.description(), message_with_cause(status))),
         },
     }
 }
 
 /// The status message with its root cause, because "transport error" alone explains nothing.
-fn in_words(status: &Status) -> String {
+fn message_with_cause(status: &Status) -> String {
     let first = std::error::Error::source(status);
     let root = std::iter::successors(first, |error| error.source()).last().map(ToString::to_string);
     match root.filter(|root| root != status.message()) {

@@ -25,7 +25,7 @@ pub use crate::channel::Channel;
 use crate::tls::{CertificateStatus, Reloading, ShowsCertificate, Tls, TlsError};
 
 /// TCP user timeout: a connection whose peer acknowledges nothing for this long is closed.
-const SILENT_MAX: Duration = Duration::from_secs(15);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A connection: bytes in, bytes out.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -102,9 +102,9 @@ impl Connector for TcpConnector {
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, SILENT_MAX / 3)?;
-    sockopt::set_tcp_keepintvl(stream, SILENT_MAX / 3)?;
-    Ok(sockopt::set_tcp_user_timeout(stream, SILENT_MAX.as_millis() as u32)?)
+    sockopt::set_tcp_keepidle(stream, TCP_USER_TIMEOUT / 3)?;
+    sockopt::set_tcp_keepintvl(stream, TCP_USER_TIMEOUT / 3)?;
+    Ok(sockopt::set_tcp_user_timeout(stream, TCP_USER_TIMEOUT.as_millis() as u32)?)
 }
 
 /// HTTP/2 settings of a connection.
@@ -207,7 +207,7 @@ fn refuse_beyond_loopback(address: &str, resolved: &[SocketAddr]) -> io::Result<
 
 /// When a host name resolves to several addresses: how long to wait for one address before also trying the next.
 /// Waiting for an error is not enough, because a machine that is down sends no answer.
-const NEXT_ADDRESS: Duration = Duration::from_millis(200);
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(200);
 
 /// Connects to the first address that accepts.
 async fn connect_to_any(address: &str, resolved: &[SocketAddr]) -> io::Result<TcpStream> {
@@ -225,7 +225,7 @@ async fn connect_to_any(address: &str, resolved: &[SocketAddr]) -> io::Result<Tc
                 Ok(stream) => return Ok(stream),
                 Err(error) => last = io::Error::new(error.kind(), format!("{address}: {error}")),
             },
-            () = tokio::time::sleep(NEXT_ADDRESS) => {}
+            () = tokio::time::sleep(NEXT_ADDRESS_DELAY) => {}
         }
     }
 }

@@ -38,7 +38,7 @@ pub fn run(name: &str, data: &[u8]) -> &'static str {
 }
 
 /// Decodes the bytes as a message, and checks that the message encodes and decodes to itself.
-fn reads_the_same_again<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<M> {
+fn round_trip<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<M> {
     let message = M::decode(bytes).ok()?;
     let again = M::decode(message.encode_to_vec().as_slice());
     assert!(again.as_ref() == Ok(&message), "the message changed in a round trip");
@@ -49,7 +49,7 @@ macro_rules! every_message {
     ($($module:ident :: { $($message:ident),* $(,)? }),* $(,)?) => {
         [$($((
             concat!(stringify!($module), "::", stringify!($message)),
-            (|bytes| reads_the_same_again::<$module::$message>(bytes).map(DecodedMessage::from_message)) as Read,
+            (|bytes| round_trip::<$module::$message>(bytes).map(DecodedMessage::from_message)) as Read,
         ),)*)*]
     };
 }
@@ -211,7 +211,7 @@ fn messages() -> Vec<Vec<u8>> {
 /// Decodes the bytes both as a control command and as a saved version of the replicated state.
 fn state(data: &[u8]) -> &'static str {
     raft::fuzz::version(data);
-    let _ = reads_the_same_again::<state::Version>(data);
+    let _ = round_trip::<state::Version>(data);
     match crate::state::decode_command(data) {
         Ok(command) => {
             let again = crate::state::decode_command(&crate::state::encode_command(&command));

@@ -55,8 +55,8 @@ fn main() -> ExitCode {
         eprintln!("journal-server: cannot start the log thread: {error}");
         return code(ExitReason::Start);
     }
-    fatal::exit_at_panics();
-    open_many_files();
+    fatal::exit_on_panic();
+    raise_open_file_limit();
     // One thread, because a node handles a few batches a millisecond, and handing them from thread to thread would cost
     // more than handling them. Disks have threads of their own.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -78,7 +78,7 @@ fn main() -> ExitCode {
 
 /// Raises the limit of open files, because every segment and every connection needs a file descriptor. The usual soft
 /// limit is 1024.
-fn open_many_files() {
+fn raise_open_file_limit() {
     match rlimit::increase_nofile_limit(u64::MAX) {
         Ok(files) if files >= FILES_MIN => {}
         Ok(files) => tracing::warn!(

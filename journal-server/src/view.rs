@@ -168,15 +168,15 @@ impl View {
     pub fn of(answers: Answers) -> View {
         let statuses: Vec<&NodeStatus> = answers.values().flatten().collect();
         let names = names(&statuses);
-        let believed = about_members(&statuses);
+        let member_reports = member_list_sources(&statuses);
         let mut view = View {
             cluster_id: statuses.iter().map(|status| status.cluster_id.clone()).max().unwrap_or_default(),
-            level: believed.iter().map(|status| status.level).max().unwrap_or_default(),
-            change: believed.iter().map(|status| status.change.clone()).find(|change| !change.is_empty()),
+            level: member_reports.iter().map(|status| status.level).max().unwrap_or_default(),
+            change: member_reports.iter().map(|status| status.change.clone()).find(|change| !change.is_empty()),
             ..View::default()
         };
         view.journals = journals(&statuses, &names);
-        view.nodes = nodes(&answers, &believed, &view.journals);
+        view.nodes = nodes(&answers, &member_reports, &view.journals);
         view.problems = problems(&view, &statuses);
         view
     }
@@ -210,7 +210,7 @@ impl Node {
 
 /// The reports from which the member list is taken: the report of the catalogue's leader of the newest term, or all
 /// reports if the catalogue has no leader.
-fn about_members<'a>(statuses: &[&'a NodeStatus]) -> Vec<&'a NodeStatus> {
+fn member_list_sources<'a>(statuses: &[&'a NodeStatus]) -> Vec<&'a NodeStatus> {
     let term_led =
         |status: &NodeStatus| status.group(JournalId::SYSTEM).filter(|system| system.leads()).map(|system| system.term);
     let leader = statuses.iter().filter(|status| term_led(status).is_some()).max_by_key(|status| term_led(status));
@@ -230,10 +230,10 @@ fn name_of(names: &BTreeMap<u64, String>, id: u64) -> String {
     names.get(&id).cloned().unwrap_or_else(|| NodeId(id).to_string())
 }
 
-fn nodes(answers: &Answers, believed: &[&NodeStatus], journals: &[Journal]) -> Vec<Node> {
+fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]) -> Vec<Node> {
     // Members by id, so that an old address of a member is not shown as a second node.
     let members: BTreeMap<u64, _> =
-        believed.iter().flat_map(|status| &status.members).map(|member| (member.node_id, member)).collect();
+        member_reports.iter().flat_map(|status| &status.members).map(|member| (member.node_id, member)).collect();
     let mut nodes = Vec::new();
     for (address, answer) in answers {
         let member = match answer {

@@ -59,7 +59,7 @@ impl Drop for Node {
 
 /// A log collector that dies or restarts must not end the nodes.
 #[test]
-fn a_node_runs_on_when_its_log_is_not_read() {
+fn a_closed_log_pipe_does_not_crash_the_node() {
     let mut node = Node::start("true");
     drop(node.log.take());
     // The node logs into the closed pipe that it received the signal, and then shuts down gracefully.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use journal_client::{Cluster, Entry, Journal, Settings, TcpConnector, TrimPolicy};
 
 /// Space thresholds that suit the small quotas of these tests.
-const MARKS: [&str; 6] = [
+const SPACE_FLAGS: [&str; 6] = [
     "--segment-size=1MiB",
     "--entry-max=256KiB",
     "--space-low=10MiB",
@@ -37,7 +37,7 @@ impl Nodes {
         let members: Vec<_> = addresses.iter().enumerate().map(|(at, address)| format!("n{at}={address}")).collect();
         let start = |(at, quota): (usize, &&str)| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
-            command.args(MARKS).args(["--log-level=error", &format!("--disk-quota={quota}")]);
+            command.args(SPACE_FLAGS).args(["--log-level=error", &format!("--disk-quota={quota}")]);
             command.args([format!("--name=n{at}"), format!("--listen={}", addresses[at])]);
             command.arg(format!("--data-dir={}", dir.path().join(at.to_string()).display()));
             command.arg(format!("--initial-cluster={}", members.join(","))).spawn().unwrap()

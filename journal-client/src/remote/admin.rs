@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::Settings;
-use super::nodes::{Nodes, Pause, Stamped};
+use super::nodes::{Backoff, ClusterChannel, Nodes};
 use crate::checkpoint::Registered;
 use crate::error::Error;
 use crate::journal::TrimPolicy;
@@ -298,7 +298,7 @@ impl Admin {
     async fn ask_catalogue<T, F>(
         &self,
         repeat: Repeat,
-        call: impl Fn(CatalogueClient<Stamped>) -> F + Send + Sync,
+        call: impl Fn(CatalogueClient<ClusterChannel>) -> F + Send + Sync,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
@@ -310,7 +310,7 @@ impl Admin {
         &self,
         only: Option<&str>,
         repeat: Repeat,
-        call: impl Fn(ClusterClient<Stamped>) -> F + Send + Sync,
+        call: impl Fn(ClusterClient<ClusterChannel>) -> F + Send + Sync,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
@@ -329,7 +329,7 @@ impl Admin {
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
         let deadline = Instant::now() + self.settings.leader_timeout;
-        let mut pause = Pause::new();
+        let mut backoff = Backoff::new();
         let mut hint = only.map(str::to_owned);
         let mut round_robin = self.nodes.addresses().into_iter().cycle();
         loop {
@@ -347,7 +347,7 @@ impl Admin {
             let retry = match &error {
                 Error::Refused(refusal) => {
                     hint = refusal.leader.clone().filter(|leader| *leader != address);
-                    refusal.reason.is_of_the_node()
+                    refusal.reason.is_node_specific()
                 }
                 Error::Unavailable(_) => nothing_happened || repeat == Repeat::Always,
                 Error::Unconfirmed(_) | Error::Protocol(_) | Error::Shorter { .. } => false,
@@ -355,7 +355,7 @@ impl Admin {
             // Only the first hint in a row is followed without a pause, because stale nodes may point at each
             // other in a circle.
             let follow_now = hint.is_some() && hinted.is_none();
-            let wait = if follow_now { Default::default() } else { pause.take() };
+            let wait = if follow_now { Default::default() } else { backoff.next_delay() };
             if !retry || Instant::now() + wait >= deadline {
                 return Err(match error {
                     Error::Unavailable(why) if !nothing_happened && repeat == Repeat::IfNothingHappened => {

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 
 use super::leader::{Failure, Leader};
-use super::nodes::Pause;
+use super::nodes::Backoff;
 use super::queue::{End, Kind, Next, Queue, Wanted};
 use super::stream::{self, AppendStream};
 use crate::error::{AppendError, Error, Reason, Refusal};
@@ -34,7 +34,7 @@ impl SharedAppender {
     /// Must be called within a runtime.
     pub fn start(leader: Arc<Leader>, bounds: Bounds) -> Self {
         let queue = Queue::new(Kind::Shared, leader.id, bounds.message, bounds.unanswered);
-        tokio::spawn(drive_shared(Driven(queue.clone()), leader));
+        tokio::spawn(drive_shared(DriverGuard(queue.clone()), leader));
         SharedAppender { queue }
     }
 
@@ -49,19 +49,19 @@ impl Drop for SharedAppender {
     }
 }
 
-async fn drive_shared(driven: Driven, leader: Arc<Leader>) {
-    let queue = &driven.0;
-    let mut pause = Pause::new();
+async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
+    let queue = &guard.0;
+    let mut backoff = Backoff::new();
     while queue.wanted().await == Wanted::Stream {
         match open_for_waiting_entries(queue, &leader).await {
             Ok(Some(stream)) => {
                 let opened = Instant::now();
                 stream.run().await;
                 // Back off if the stream ended right after it was opened, to avoid a busy reconnect loop.
-                if opened.elapsed() < Pause::LONGEST {
-                    tokio::time::sleep(pause.take()).await;
+                if opened.elapsed() < Backoff::LONGEST {
+                    tokio::time::sleep(backoff.next_delay()).await;
                 } else {
-                    pause.reset();
+                    backoff.reset();
                 }
             }
             Ok(None) => {}
@@ -74,14 +74,14 @@ async fn drive_shared(driven: Driven, leader: Arc<Leader>) {
 /// permanent refusal is returned as the error, and applies to all waiting entries. Returns `None` once no entry is
 /// waiting.
 async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<Option<AppendStream>, Refusal> {
-    let mut pause = Pause::new();
+    let mut backoff = Backoff::new();
     let mut last = Refusal::new(Reason::NotLeader, "no node has answered yet");
     loop {
         let mut wait = std::time::Duration::ZERO;
         let attempt = async {
             let attempt = stream::open(queue, leader).await;
-            if attempt.as_ref().is_err_and(|failure| !failure.try_at_once && !failure.is_final()) {
-                wait = pause.take();
+            if attempt.as_ref().is_err_and(|failure| !failure.retry_at_once && !failure.is_final()) {
+                wait = backoff.next_delay();
             }
             attempt
         };
@@ -116,9 +116,9 @@ async fn expiring<T>(queue: &Queue, leader: &Leader, why: &Refusal, work: impl F
 
 /// The driver task's handle to its queue. Dropping the handle fails all unanswered entries. This is needed because a
 /// runtime shutdown can drop the task at any time, even before its first poll.
-struct Driven(Arc<Queue>);
+struct DriverGuard(Arc<Queue>);
 
-impl Drop for Driven {
+impl Drop for DriverGuard {
     fn drop(&mut self) {
         self.0.finish(End::Lost("the appender's runtime was shut down".into()));
         self.0.end(Refusal::new(Reason::StreamEnded, "the appender's runtime was shut down"));
@@ -139,7 +139,7 @@ impl OwnAppender {
         let queue = Queue::new(Kind::Own, leader.id, bounds.message, bounds.unanswered);
         let stream = open_before_deadline(&queue, &leader).await.map_err(|failure| failure.error)?;
         let term = Arc::new(AtomicU64::new(stream.term()));
-        tokio::spawn(drive_own(Driven(queue.clone()), leader, stream, term.clone()));
+        tokio::spawn(drive_own(DriverGuard(queue.clone()), leader, stream, term.clone()));
         Ok(OwnAppender { queue, term })
     }
 }
@@ -163,8 +163,8 @@ impl Drop for OwnAppender {
 
 /// Fails over from leader to leader as long as every entry was either committed or rejected because of a leadership
 /// transfer. Any other outcome ends the appender, because the order of entries could not be kept.
-async fn drive_own(driven: Driven, leader: Arc<Leader>, first: AppendStream, term: Arc<AtomicU64>) {
-    let queue = &driven.0;
+async fn drive_own(guard: DriverGuard, leader: Arc<Leader>, first: AppendStream, term: Arc<AtomicU64>) {
+    let queue = &guard.0;
     let mut stream = first;
     while stream.run().await == Next::Another && queue.wanted().await == Wanted::Stream {
         match open_before_deadline(queue, &leader).await {
@@ -179,13 +179,13 @@ async fn drive_own(driven: Driven, leader: Arc<Leader>, first: AppendStream, ter
 
 async fn open_before_deadline(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<AppendStream, Failure> {
     let deadline = Instant::now() + leader.leader_timeout;
-    let mut pause = Pause::new();
+    let mut backoff = Backoff::new();
     loop {
         let failure = match stream::open(queue, leader).await {
             Ok(stream) => return Ok(stream),
             Err(failure) => failure,
         };
-        let wait = if failure.try_at_once { Default::default() } else { pause.take() };
+        let wait = if failure.retry_at_once { Default::default() } else { backoff.next_delay() };
         if failure.is_final() || Instant::now() + wait >= deadline {
             return Err(failure);
         }

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::leader::Leader;
-use super::nodes::Pause;
+use super::nodes::Backoff;
 use crate::error::Error;
 use crate::journal::Tail;
 
@@ -38,12 +38,12 @@ struct Caller {
 /// The guard then fails the waiting callers, and lets the next caller start a new task.
 struct TaskGuard {
     check: Arc<CheckTail>,
-    over: bool,
+    finished: bool,
 }
 
 impl Drop for TaskGuard {
     fn drop(&mut self) {
-        if !self.over {
+        if !self.finished {
             *self.check.callers.lock() = Callers::default();
         }
     }
@@ -63,7 +63,7 @@ impl CheckTail {
         };
         if must_ask {
             // A separate task, because the caller that began the round may be cancelled while others wait.
-            let asking = TaskGuard { check: self.clone(), over: false };
+            let asking = TaskGuard { check: self.clone(), finished: false };
             tokio::spawn(self.clone().rounds(asking));
         }
         let answer = answered.await;
@@ -73,14 +73,14 @@ impl CheckTail {
     /// Sends requests until no caller waits.
     async fn rounds(self: Arc<Self>, mut asking: TaskGuard) {
         let mut callers = Vec::new();
-        let mut pause = Pause::new();
+        let mut backoff = Backoff::new();
         loop {
             {
                 let mut state = self.callers.lock();
                 callers.append(&mut state.waiting);
                 callers.retain(|caller: &Caller| !caller.answer.is_closed());
                 if callers.is_empty() {
-                    (state.asking, asking.over) = (false, true);
+                    (state.asking, asking.finished) = (false, true);
                     return;
                 }
             }
@@ -91,12 +91,12 @@ impl CheckTail {
                     for caller in callers.drain(..) {
                         let _ = caller.answer.send(answer.clone());
                     }
-                    pause.reset();
+                    backoff.reset();
                     continue;
                 }
                 Err(failure) => failure,
             };
-            let wait = if failure.try_at_once { Default::default() } else { pause.take() };
+            let wait = if failure.retry_at_once { Default::default() } else { backoff.next_delay() };
             let now = Instant::now();
             let expired =
                 |caller: &Caller| failure.is_final() || now + wait >= caller.since + self.leader.leader_timeout;
@@ -118,7 +118,7 @@ impl CheckTail {
             self.leader.ask_once(&|mut client| async move { client.check_tail(request).await }).await?;
         self.leader.leads(&address, reply.term);
         self.leader.saw_tail(Position(reply.tail));
-        self.leader.keep_learning(Some(&address));
+        self.leader.refresh_members_if_due(Some(&address));
         Ok(Tail { start: Position(reply.start), tail: Position(reply.tail), term: reply.term })
     }
 }

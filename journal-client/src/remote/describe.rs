@@ -36,7 +36,7 @@ pub(super) async fn first_to_describe(
     while let Some((address, reply)) = replies.next().await {
         match reply {
             Ok(reply) => {
-                nodes.learn(&reply.nodes);
+                nodes.update_members(&reply.nodes);
                 return Ok((address, reply));
             }
             Err(Error::Refused(refusal)) if refusal.reason == Reason::NoSuchJournal => {

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 use tonic::{Response, Status};
 
-use super::nodes::{Nodes, Pause, Stamped};
+use super::nodes::{Backoff, ClusterChannel, Nodes};
 use crate::error::{Error, Reason, Refusal};
 use crate::metrics::Metrics;
 use crate::refusal::error_of_status;
@@ -48,7 +48,7 @@ struct State {
 
 /// Interval at which a running client refreshes the member list. A separate call is needed, because append and tail
 /// streams do not carry the list.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a new leader may take to commit its first entry before this client looks for another leader.
 const UNREADY_MAX: Duration = Duration::from_millis(500);
@@ -127,14 +127,15 @@ impl Leader {
         Position(self.highest_tail.load(Ordering::Relaxed))
     }
 
-    /// Refreshes the member list from the serving node every [`ASK_EVERY`]. A stream can last for weeks while members are replaced. Without the refresh, the client might know no running node when the leader fails.
+    /// Refreshes the member list from the serving node every [`MEMBERS_REFRESH_INTERVAL`]. A stream can last for weeks
+    /// while members are replaced. Without the refresh, the client might know no running node when the leader fails.
     ///
     /// A reader whose node is silent passes `None`, and then all nodes are asked. The silent node may be partitioned,
     /// in which case only the other nodes know a higher tail or a newer term.
-    pub fn keep_learning(self: &Arc<Self>, serving: Option<&str>) {
+    pub fn refresh_members_if_due(self: &Arc<Self>, serving: Option<&str>) {
         {
             let mut state = self.state.lock();
-            if state.refreshed.is_some_and(|at| at.elapsed() < ASK_EVERY) {
+            if state.refreshed.is_some_and(|at| at.elapsed() < MEMBERS_REFRESH_INTERVAL) {
                 return;
             }
             state.refreshed = Some(Instant::now());
@@ -283,7 +284,7 @@ impl Leader {
         }
         // Ignore the member list of a node in an older term, because the list may be stale.
         if reply.term >= self.newest_term() {
-            self.nodes.learn(&reply.nodes);
+            self.nodes.update_members(&reply.nodes);
         }
         Ok(reply)
     }
@@ -301,18 +302,18 @@ impl Leader {
 
     /// Sends an idempotent call that only the leader answers. Retries at the current leader until the call succeeds or
     /// the deadline passes.
-    pub async fn ask<T, F>(&self, call: impl Fn(JournalClient<Stamped>) -> F + Send) -> Result<T, Error>
+    pub async fn ask<T, F>(&self, call: impl Fn(JournalClient<ClusterChannel>) -> F + Send) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
         let deadline = Instant::now() + self.leader_timeout;
-        let mut pause = Pause::new();
+        let mut backoff = Backoff::new();
         loop {
             let failure = match self.ask_once(&call).await {
                 Ok((_, answer)) => return Ok(answer),
                 Err(failure) => failure,
             };
-            let wait = if failure.try_at_once { Duration::ZERO } else { pause.take() };
+            let wait = if failure.retry_at_once { Duration::ZERO } else { backoff.next_delay() };
             if failure.is_final() || Instant::now() + wait >= deadline {
                 return Err(failure.error);
             }
@@ -324,7 +325,7 @@ impl Leader {
     /// Makes one attempt of a call that only the leader answers. Returns the answer and the address it came from.
     pub async fn ask_once<T, F>(
         &self,
-        call: &(impl Fn(JournalClient<Stamped>) -> F + Send),
+        call: &(impl Fn(JournalClient<ClusterChannel>) -> F + Send),
     ) -> Result<(String, T), Failure>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
@@ -339,15 +340,15 @@ impl Leader {
 
     /// Updates what is known about the leader after a failed call to it, and decides whether to retry at once.
     pub fn classify(&self, address: &str, error: Error) -> Failure {
-        let try_at_once = match &error {
-            Error::Refused(refusal) if refusal.reason.is_of_the_node() => self.refused(address, refusal),
+        let retry_at_once = match &error {
+            Error::Refused(refusal) if refusal.reason.is_node_specific() => self.refused(address, refusal),
             Error::Refused(_) => false,
             Error::Unavailable(_) | Error::Unconfirmed(_) | Error::Protocol(_) | Error::Shorter { .. } => {
                 self.failed(address);
                 false
             }
         };
-        Failure { error, try_at_once }
+        Failure { error, retry_at_once }
     }
 }
 
@@ -356,18 +357,18 @@ impl Leader {
 pub(crate) struct Failure {
     pub error: Error,
     /// Another leader was named, so the next attempt need not wait.
-    pub try_at_once: bool,
+    pub retry_at_once: bool,
 }
 
 impl Failure {
     fn later(error: Error) -> Self {
-        Failure { error, try_at_once: false }
+        Failure { error, retry_at_once: false }
     }
 
     /// Whether another attempt would get the same answer.
     pub fn is_final(&self) -> bool {
         match &self.error {
-            Error::Refused(refusal) => !refusal.reason.is_of_the_node(),
+            Error::Refused(refusal) => !refusal.reason.is_node_specific(),
             Error::Protocol(_) | Error::Shorter { .. } => true,
             Error::Unavailable(_) | Error::Unconfirmed(_) => false,
         }

@@ -29,7 +29,7 @@ use appender::{Bounds, OwnAppender, SharedAppender};
 use check_tail::CheckTail;
 use describe::first_to_describe;
 use leader::Leader;
-use nodes::{Nodes, Pause};
+use nodes::{Backoff, Nodes};
 pub use run::RunReader;
 pub use tail::TailFrom;
 
@@ -94,7 +94,7 @@ impl Cluster {
     pub async fn journal(&self, name: &JournalName) -> Result<RemoteJournal, Error> {
         let which = Which::Name(name.as_str().to_owned());
         let deadline = tokio::time::Instant::now() + self.settings.leader_timeout;
-        let mut pause = Pause::new();
+        let mut backoff = Backoff::new();
         loop {
             let first = first_to_describe(&self.nodes, which.clone(), self.settings.attempt_timeout, None);
             let error = match first.await {
@@ -104,9 +104,9 @@ impl Cluster {
                 }
                 Err(error) => error,
             };
-            let wait = pause.take();
-            let passes = matches!(error, Error::Unavailable(_));
-            if !passes || tokio::time::Instant::now() + wait >= deadline {
+            let wait = backoff.next_delay();
+            let is_transient = matches!(error, Error::Unavailable(_));
+            if !is_transient || tokio::time::Instant::now() + wait >= deadline {
                 return Err(error);
             }
             tokio::time::sleep(wait).await;

@@ -23,7 +23,7 @@ use crate::transport::{Channel, ChannelOptions, Connector, InvalidAddress, chann
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// Limit on remembered addresses beyond the configured ones.
-const LEARNT_MAX: usize = 64;
+const DISCOVERED_MAX: usize = 64;
 
 pub(crate) struct Nodes {
     connector: Arc<dyn Connector>,
@@ -37,7 +37,7 @@ pub(crate) struct Nodes {
 struct State {
     /// The cluster id from the first answer. Everything the client knows about journals belongs to this cluster.
     cluster: Option<MetadataValue<Ascii>>,
-    learnt: BTreeSet<String>,
+    discovered: BTreeSet<String>,
     channels: BTreeMap<(String, Use), Channel>,
 }
 
@@ -48,13 +48,13 @@ enum Use {
 }
 
 /// A channel that adds the expected cluster id to the metadata of every call.
-pub(crate) type Stamped = InterceptedService<Channel, Stamp>;
+pub(crate) type ClusterChannel = InterceptedService<Channel, ClusterIdInterceptor>;
 
 /// Adds the cluster id to a request. Holds `None` until the client knows the id.
 #[derive(Debug, Clone)]
-pub(crate) struct Stamp(Option<MetadataValue<Ascii>>);
+pub(crate) struct ClusterIdInterceptor(Option<MetadataValue<Ascii>>);
 
-impl Interceptor for Stamp {
+impl Interceptor for ClusterIdInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(cluster) = &self.0 {
             request.metadata_mut().insert(CLUSTER_METADATA, cluster.clone());
@@ -79,7 +79,7 @@ impl Nodes {
     /// All known addresses, configured ones first in their order.
     pub fn addresses(&self) -> Vec<String> {
         let state = self.state.lock();
-        let more = state.learnt.iter().filter(|address| !self.configured.contains(address));
+        let more = state.discovered.iter().filter(|address| !self.configured.contains(address));
         self.configured.iter().chain(more).cloned().collect()
     }
 
@@ -98,72 +98,72 @@ impl Nodes {
 
     /// Replaces the member list with the one that a node sent, and closes channels to nodes that are no
     /// longer members.
-    pub fn learn(&self, nodes: &[wire::NodeAddress]) {
+    pub fn update_members(&self, nodes: &[wire::NodeAddress]) {
         if nodes.is_empty() {
             return;
         }
         let mut state = self.state.lock();
-        let learnt: BTreeSet<String> = nodes
+        let discovered: BTreeSet<String> = nodes
             .iter()
             .map(|node| node.address.clone())
             .filter(|address| check_address(address).is_ok())
-            .take(LEARNT_MAX)
+            .take(DISCOVERED_MAX)
             .collect();
-        if learnt != state.learnt {
-            state.learnt = learnt;
-            let State { learnt, channels, .. } = &mut *state;
-            channels.retain(|(address, _), _| learnt.contains(address) || self.configured.contains(address));
+        if discovered != state.discovered {
+            state.discovered = discovered;
+            let State { discovered, channels, .. } = &mut *state;
+            channels.retain(|(address, _), _| discovered.contains(address) || self.configured.contains(address));
         }
     }
 
     /// A client on the connection for appends and unary calls.
-    pub fn writing(&self, address: &str) -> Result<JournalClient<Stamped>, Error> {
+    pub fn writing(&self, address: &str) -> Result<JournalClient<ClusterChannel>, Error> {
         Ok(limits(JournalClient::new(self.channel(address, Use::Writing)?)))
     }
 
     /// A client on the connection for tail streams.
-    pub fn reading(&self, address: &str) -> Result<JournalClient<Stamped>, Error> {
+    pub fn reading(&self, address: &str) -> Result<JournalClient<ClusterChannel>, Error> {
         Ok(limits(JournalClient::new(self.channel(address, Use::Reading)?)))
     }
 
-    pub fn catalogue(&self, address: &str) -> Result<CatalogueClient<Stamped>, Error> {
+    pub fn catalogue(&self, address: &str) -> Result<CatalogueClient<ClusterChannel>, Error> {
         Ok(CatalogueClient::new(self.channel(address, Use::Writing)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    pub fn cluster(&self, address: &str) -> Result<ClusterClient<Stamped>, Error> {
+    pub fn cluster(&self, address: &str) -> Result<ClusterClient<ClusterChannel>, Error> {
         Ok(ClusterClient::new(self.channel(address, Use::Writing)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    fn channel(&self, address: &str, purpose: Use) -> Result<Stamped, Error> {
+    fn channel(&self, address: &str, purpose: Use) -> Result<ClusterChannel, Error> {
         let mut state = self.state.lock();
-        let stamp = Stamp(state.cluster.clone());
+        let interceptor = ClusterIdInterceptor(state.cluster.clone());
         if let Some(channel) = state.channels.get(&(address.to_owned(), purpose)) {
-            return Ok(InterceptedService::new(channel.clone(), stamp));
+            return Ok(InterceptedService::new(channel.clone(), interceptor));
         }
         let channel = channel(address, self.connector.clone(), &self.options)
             .map_err(|error| Error::Refused(Refusal::new(Reason::Invalid, error.to_string())))?;
         // Hints may name any address, so the map is bounded.
-        if state.channels.len() >= 4 * LEARNT_MAX {
+        if state.channels.len() >= 4 * DISCOVERED_MAX {
             state.channels.clear();
         }
         state.channels.insert((address.to_owned(), purpose), channel.clone());
-        Ok(InterceptedService::new(channel, stamp))
+        Ok(InterceptedService::new(channel, interceptor))
     }
 }
 
-fn limits(client: JournalClient<Stamped>) -> JournalClient<Stamped> {
+fn limits(client: JournalClient<ClusterChannel>) -> JournalClient<ClusterChannel> {
     client.max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// Backoff between attempts. It starts short, because a new leader is usually available within milliseconds.
-pub(crate) struct Pause(Duration);
+pub(crate) struct Backoff(Duration);
 
-impl Pause {
+impl Backoff {
     const FIRST: Duration = Duration::from_millis(5);
     pub const LONGEST: Duration = Duration::from_millis(160);
 
     pub fn new() -> Self {
-        Pause(Self::FIRST)
+        Backoff(Self::FIRST)
     }
 
     pub fn reset(&mut self) {
@@ -171,7 +171,7 @@ impl Pause {
     }
 
     /// The next pause. Each is twice as long as the one before, up to `LONGEST`.
-    pub fn take(&mut self) -> Duration {
+    pub fn next_delay(&mut self) -> Duration {
         let now = self.0;
         self.0 = (now * 2).min(Self::LONGEST);
         now

@@ -94,7 +94,7 @@ struct State {
     rejects_urgent: Option<bool>,
     last_position: Position,
     /// Wakes the connection task that polls [`Requests`] for the next message.
-    taker: Option<Waker>,
+    request_waker: Option<Waker>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,7 +150,7 @@ impl Queue {
                 broken: false,
                 rejects_urgent: None,
                 last_position: Position::NONE,
-                taker: None,
+                request_waker: None,
             }),
             wanted: Notify::new(),
         })
@@ -187,10 +187,10 @@ impl Queue {
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
-        let taker = state.taker.take();
+        let request_waker = state.request_waker.take();
         drop(state);
         self.wanted.notify_one();
-        wake(taker);
+        wake(request_waker);
     }
 
     /// Takes bytes from the budget until their entries are answered. A batch larger than the whole budget
@@ -212,12 +212,12 @@ impl Queue {
         }
         pending.for_each(|pending| state.waiting.push_back(pending));
         let idle = state.phase == Phase::Idle;
-        let taker = if state.is_held() { None } else { state.taker.take() };
+        let request_waker = if state.is_held() { None } else { state.request_waker.take() };
         drop(state);
         if idle {
             self.wanted.notify_one();
         }
-        wake(taker);
+        wake(request_waker);
     }
 
     // ---- the stream's side -----------------------------------------------------------------
@@ -234,15 +234,15 @@ impl Queue {
     }
 
     /// Closes the request side of the current stream, unless the server has already opened the stream.
-    pub fn give_up(&self) {
+    pub fn abandon_unopened(&self) {
         let mut state = self.state.lock();
         if state.phase != Phase::Idle {
             return;
         }
         state.stream += 1;
-        let taker = state.taker.take();
+        let request_waker = state.request_waker.take();
         drop(state);
-        wake(taker);
+        wake(request_waker);
     }
 
     /// Records that the server accepts entries on the current stream.
@@ -255,17 +255,17 @@ impl Queue {
             entry_bytes_max: usize::try_from(entry_bytes_max).unwrap_or(usize::MAX),
             inflight_bytes_max: usize::try_from(inflight_bytes_max).unwrap_or(usize::MAX),
         };
-        let taker = state.taker.take();
+        let request_waker = state.request_waker.take();
         drop(state);
-        wake(taker);
+        wake(request_waker);
     }
 
     /// Stops sending on the current stream.
     pub fn leave(&self) {
         let mut state = self.state.lock();
-        let taker = state.leave();
+        let request_waker = state.leave();
         drop(state);
-        wake(taker);
+        wake(request_waker);
     }
 
     /// The next message of stream `stream`, with all waiting entries that fit.
@@ -298,7 +298,7 @@ impl Queue {
         state.last_position = Position(last);
         // An entry after a rejected one was committed, so the rejected ones can no longer keep their order.
         state.broken |= !state.returned.is_empty();
-        let taker = if state.waiting.is_empty() { None } else { state.taker.take() };
+        let request_waker = if state.waiting.is_empty() { None } else { state.request_waker.take() };
         drop(state);
         let mut bytes = 0;
         for (pending, position) in entries.into_iter().zip(first..) {
@@ -307,7 +307,7 @@ impl Queue {
             let _ = pending.answer.send(Ok(Position(position)));
         }
         self.budget.add_permits(bytes);
-        wake(taker);
+        wake(request_waker);
         Ok(())
     }
 
@@ -317,10 +317,10 @@ impl Queue {
         let mut state = self.state.lock();
         let entries = if count == 0 { Vec::new() } else { state.answered(Some(count))? };
         let answers = state.reject(self.kind, entries, why);
-        let taker = state.leave();
+        let request_waker = state.leave();
         drop(state);
         self.answer(answers);
-        wake(taker);
+        wake(request_waker);
         Ok(())
     }
 
@@ -329,10 +329,10 @@ impl Queue {
         let mut state = self.state.lock();
         let entries = state.answered(Some(count))?;
         state.broken = true;
-        let taker = state.leave();
+        let request_waker = state.leave();
         drop(state);
         self.answer(unknown(entries, why));
-        wake(taker);
+        wake(request_waker);
         Ok(())
     }
 
@@ -352,7 +352,7 @@ impl Queue {
         };
         state.phase = Phase::Idle;
         state.stream += 1;
-        let taker = state.taker.take();
+        let request_waker = state.request_waker.take();
         let next = match self.kind {
             Kind::Shared => {
                 let returned = std::mem::take(&mut state.returned);
@@ -367,7 +367,7 @@ impl Queue {
         };
         drop(state);
         self.answer(answers);
-        wake(taker);
+        wake(request_waker);
         next
     }
 
@@ -558,7 +558,7 @@ impl State {
         if self.closed && self.phase != Phase::Idle && self.waiting.is_empty() {
             return Poll::Ready(None);
         }
-        self.taker = Some(cx.waker().clone());
+        self.request_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
@@ -585,7 +585,7 @@ impl State {
 
     /// Decides which rejected entries are sent again and which are answered.
     fn reject(&mut self, kind: Kind, entries: Vec<Pending>, why: Refusal) -> Answers {
-        if why.reason.is_of_the_node() {
+        if why.reason.is_node_specific() {
             let resend = match kind {
                 Kind::Own => why.reason == Reason::Moved,
                 Kind::Shared => true,
@@ -603,7 +603,7 @@ impl State {
         for pending in entries {
             let is_first = self.rejects_urgent.is_none();
             let first_is_urgent = *self.rejects_urgent.get_or_insert(pending.entry.urgent);
-            if is_first || concerns(why.reason, first_is_urgent, pending.entry.urgent) {
+            if is_first || applies_to_later_entry(why.reason, first_is_urgent, pending.entry.urgent) {
                 answers.push((pending, AppendError::Rejected(why.clone())));
             } else if kind == Kind::Shared {
                 self.returned.push_back(pending);
@@ -618,7 +618,7 @@ impl State {
         if let Phase::Open { .. } = self.phase {
             self.phase = Phase::Leaving;
         }
-        self.taker.take()
+        self.request_waker.take()
     }
 
     fn end(&mut self, why: Refusal) -> Answers {
@@ -657,9 +657,9 @@ impl futures::Stream for Requests {
     }
 }
 
-fn wake(taker: Option<Waker>) {
-    if let Some(taker) = taker {
-        taker.wake();
+fn wake(request_waker: Option<Waker>) {
+    if let Some(request_waker) = request_waker {
+        request_waker.wake();
     }
 }
 
@@ -673,7 +673,7 @@ fn unknown(entries: Vec<Pending>, why: String) -> Answers {
 
 /// Whether the reason for rejecting the first entry also applies to a later entry. The server rejects an entry together
 /// with all entries that follow it, even if they would be acceptable.
-fn concerns(reason: Reason, first_is_urgent: bool, is_urgent: bool) -> bool {
+fn applies_to_later_entry(reason: Reason, first_is_urgent: bool, is_urgent: bool) -> bool {
     match reason {
         Reason::TooLarge | Reason::BadChecksum => false,
         // Ordinary entries are refused before urgent ones.

@@ -76,14 +76,14 @@ impl RunReader {
             entries.push(TailEntry { position, payload: entry.payload, crc, time_ms, writer });
         }
         self.next = Position(run.to);
-        self.watermark = self.watermark.max(Position(run.watermark)).max(self.next_if(&entries));
+        self.watermark = self.watermark.max(Position(run.watermark)).max(self.tail_lower_bound(&entries));
         self.term = self.term.max(run.term);
         Ok(Run { from: Position(run.from), to: self.next, entries, watermark: self.watermark, term: self.term })
     }
 
     /// A lower bound of the tail. If the run has entries, the tail is at least the end of the run, even if the node
     /// reports a lower watermark.
-    fn next_if(&self, entries: &[TailEntry]) -> Position {
+    fn tail_lower_bound(&self, entries: &[TailEntry]) -> Position {
         if entries.is_empty() { Position::NONE } else { self.next }
     }
 }

@@ -19,7 +19,7 @@ use crate::refusal::error_of_status;
 /// How long the client still waits for answers on a stream that it has decided to leave. The answers are usually in
 /// flight already, because a leader that gives up leadership reports that on its streams before any other node knows
 /// the next leader.
-const LEAVING: Duration = Duration::from_millis(300);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// An append stream that the server has opened.
 pub(super) struct AppendStream {
@@ -36,7 +36,7 @@ struct OpeningGuard<'a>(&'a Queue);
 
 impl Drop for OpeningGuard<'_> {
     fn drop(&mut self) {
-        self.0.give_up();
+        self.0.abandon_unopened();
     }
 }
 
@@ -44,7 +44,7 @@ impl Drop for OpeningGuard<'_> {
 pub(super) async fn open(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<AppendStream, Failure> {
     let address = match leader.find().await {
         Ok(address) => address,
-        Err(error) => return Err(Failure { error, try_at_once: false }),
+        Err(error) => return Err(Failure { error, retry_at_once: false }),
     };
     let stream = queue.begin();
     let _begun = OpeningGuard(queue);
@@ -68,7 +68,7 @@ pub(super) async fn open(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<App
         // The node does not know yet that there is a newer leader.
         leader.failed(&address);
         let why = Refusal::new(Reason::NotLeader, format!("{address} is the leader of an old term"));
-        return Err(Failure { error: Error::Refused(why), try_at_once: false });
+        return Err(Failure { error: Error::Refused(why), retry_at_once: false });
     }
     leader.leads(&address, term);
     queue.open(opened.entry_bytes_max, opened.inflight_bytes_max);
@@ -91,7 +91,7 @@ impl AppendStream {
                 metrics.rejected.increment(unanswered);
                 // Forget the leader only after a refusal that concerns the node. After a refusal that concerns the
                 // entry, the node is still the leader.
-                if refusal.reason.is_of_the_node() {
+                if refusal.reason.is_node_specific() {
                     self.leader.refused(&self.address, refusal);
                 }
             }
@@ -139,7 +139,7 @@ impl AppendStream {
                 },
                 () = &mut newer => {
                     self.queue.leave();
-                    leave_timeout.set(tokio::time::sleep(LEAVING).fuse());
+                    leave_timeout.set(tokio::time::sleep(LEAVE_TIMEOUT).fuse());
                 }
                 () = &mut leave_timeout => {
                     return End::Lost(format!(
@@ -158,7 +158,7 @@ impl AppendStream {
         match reply.outcome {
             Some(Outcome::Committed(wire::Committed { first, last })) => {
                 self.leader.saw_tail(proto::Position(last.saturating_add(1)));
-                self.leader.keep_learning(Some(&self.address));
+                self.leader.refresh_members_if_due(Some(&self.address));
                 self.queue.committed(first, last)?;
                 // `committed` has checked that `first <= last`.
                 self.leader.metrics.committed.increment(last - first + 1);

@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use super::describe::first_to_describe;
 use super::leader::Leader;
-use super::nodes::Pause;
+use super::nodes::Backoff;
 use super::run::RunReader;
 use crate::error::{Error, Reason, TailError};
 use crate::journal::{Run, TailStream};
@@ -34,9 +34,9 @@ pub enum TailFrom {
 }
 
 /// The reader fails over if its node sends nothing for this long although the journal is known to have more entries.
-const STALLED: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Upper bound of the stall timeout, which doubles each time a node stalls.
-const STALLED_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// Opens a tail. Returns once a node serves it. Fails on a permanent refusal, or after `leader_timeout`.
 pub(super) async fn tail(leader: Arc<Leader>, prefer: TailFrom, from: Position) -> Result<TailStream, Error> {
@@ -47,9 +47,9 @@ pub(super) async fn tail(leader: Arc<Leader>, prefer: TailFrom, from: Position) 
         source: None,
         avoid: None,
         next_in_turn: 0,
-        pause: Pause::new(),
-        stall_timeout: STALLED,
-        sent_broken: None,
+        backoff: Backoff::new(),
+        stall_timeout: STALL_TIMEOUT,
+        invalid_run_from: None,
         ended: false,
     };
     let deadline = Instant::now() + tail.leader.leader_timeout;
@@ -58,7 +58,7 @@ pub(super) async fn tail(leader: Arc<Leader>, prefer: TailFrom, from: Position) 
             Ok(()) => break,
             Err(error) if is_final(&error) => return Err(error),
             Err(error) => {
-                let pause = tail.pause.take();
+                let pause = tail.backoff.next_delay();
                 if Instant::now() + pause >= deadline {
                     return Err(error);
                 }
@@ -81,11 +81,11 @@ struct RemoteTail {
     /// The node that failed last.
     avoid: Option<String>,
     next_in_turn: usize,
-    pause: Pause,
+    backoff: Backoff,
     /// How long a node may currently be silent.
     stall_timeout: Duration,
     /// The node that sent an invalid run for the next position.
-    sent_broken: Option<String>,
+    invalid_run_from: Option<String>,
     ended: bool,
 }
 
@@ -96,7 +96,7 @@ struct Source {
     last_reply: Instant,
     /// The highest tail that the client knew when the stall timeout last expired. `NONE` if the timeout has not expired
     /// since the node's last reply.
-    known_in_silence: Position,
+    tail_at_last_timeout: Position,
     /// If the reader prefers the leader: the newest term when this node was chosen.
     term: Option<u64>,
     /// A running search for the leader, so that the reader can switch to the leader once it is found.
@@ -129,7 +129,7 @@ impl RemoteTail {
                     if is_final(&error) {
                         return self.end(TailError::Failed(error));
                     }
-                    let pause = self.pause.take();
+                    let pause = self.backoff.next_delay();
                     self.leader.metrics.retries.increment(1);
                     tracing::debug!(%error, ?pause, "no node serves the tail");
                     tokio::time::sleep(pause).await;
@@ -140,10 +140,10 @@ impl RemoteTail {
                 Event::Run(run) => {
                     self.leader.saw_term(run.term);
                     self.leader.saw_tail(run.watermark);
-                    self.leader.keep_learning(Some(&source.address));
-                    self.pause.reset();
+                    self.leader.refresh_members_if_due(Some(&source.address));
+                    self.backoff.reset();
                     self.avoid = None;
-                    self.sent_broken = None;
+                    self.invalid_run_from = None;
                     return Some(Ok(run));
                 }
                 Event::End(error) => return self.end(error),
@@ -154,12 +154,12 @@ impl RemoteTail {
                     // nodes may be down now.
                     let address = source.address.clone();
                     let is_alone = self.leader.nodes.addresses().iter().all(|other| *other == address);
-                    if is_alone || self.sent_broken.as_ref().is_some_and(|first| *first != address) {
+                    if is_alone || self.invalid_run_from.as_ref().is_some_and(|first| *first != address) {
                         return self.end(broken);
                     }
-                    if self.sent_broken.is_none() {
+                    if self.invalid_run_from.is_none() {
                         tracing::error!(node = %address, "invalid tail response, trying another node: {broken}");
-                        self.sent_broken = Some(address.clone());
+                        self.invalid_run_from = Some(address.clone());
                     }
                     self.leave(address).await;
                 }
@@ -175,7 +175,7 @@ impl RemoteTail {
     async fn leave(&mut self, address: String) {
         self.avoid = Some(address);
         self.source = None;
-        tokio::time::sleep(self.pause.take()).await;
+        tokio::time::sleep(self.backoff.next_delay()).await;
     }
 
     fn end(&mut self, error: TailError) -> Option<Result<Run, TailError>> {
@@ -196,9 +196,9 @@ impl RemoteTail {
                 self.source = Some(Source {
                     replies,
                     last_reply: Instant::now(),
-                    known_in_silence: Position::NONE,
+                    tail_at_last_timeout: Position::NONE,
                     term: follows_leader.then_some(term),
-                    search: (follows_leader && elsewhere).then(|| search(self.leader.clone(), STALLED)),
+                    search: (follows_leader && elsewhere).then(|| search(self.leader.clone(), STALL_TIMEOUT)),
                     left: self.avoid.clone(),
                     address,
                 });
@@ -263,11 +263,11 @@ impl RemoteTail {
 fn search(leader: Arc<Leader>, delay: Duration) -> BoxFuture<'static, String> {
     async move {
         tokio::time::sleep(delay).await;
-        let mut pause = Pause::new();
+        let mut backoff = Backoff::new();
         loop {
             match leader.find().await {
                 Ok(address) => return address,
-                Err(_) => tokio::time::sleep(pause.take()).await,
+                Err(_) => tokio::time::sleep(backoff.next_delay()).await,
             }
         }
     }
@@ -282,17 +282,17 @@ impl Source {
             tokio::select! {
                 biased;
                 reply = self.replies.message() => {
-                    if self.known_in_silence == Position::NONE && self.last_reply.elapsed() < STALLED {
-                        *stall_timeout = STALLED;
+                    if self.tail_at_last_timeout == Position::NONE && self.last_reply.elapsed() < STALL_TIMEOUT {
+                        *stall_timeout = STALL_TIMEOUT;
                     }
                     self.last_reply = Instant::now();
-                    self.known_in_silence = Position::NONE;
+                    self.tail_at_last_timeout = Position::NONE;
                     self.left = None;
                     return self.on_reply(reply, reader);
                 }
                 Some(address) = found => {
                     let has_just_failed = self.left.as_ref() == Some(&address);
-                    self.search = has_just_failed.then(|| search(leader.clone(), STALLED));
+                    self.search = has_just_failed.then(|| search(leader.clone(), STALL_TIMEOUT));
                     if !has_just_failed && address != self.address {
                         return Event::NewLeader;
                     }
@@ -302,16 +302,16 @@ impl Source {
                     self.search = Some(search(leader.clone(), Duration::ZERO));
                 }
                 () = tokio::time::sleep_until(self.last_reply + *stall_timeout) => {
-                    if self.known_in_silence > reader.next {
+                    if self.tail_at_last_timeout > reader.next {
                         // The node may not be stalled at all: a large run on a slow network looks like silence until it
                         // has arrived completely. So the next node gets more time.
-                        *stall_timeout = (*stall_timeout * 2).min(STALLED_MAX);
+                        *stall_timeout = (*stall_timeout * 2).min(STALL_TIMEOUT_MAX);
                         let why = format!("no reply at position {}, although the tail is higher", reader.next);
                         return Event::Lost(why);
                     }
-                    self.known_in_silence = leader.highest_tail();
+                    self.tail_at_last_timeout = leader.highest_tail();
                     self.last_reply = Instant::now();
-                    leader.keep_learning(None);
+                    leader.refresh_members_if_due(None);
                 }
             }
         }

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_for_clients_only_is_refused_where_servers_call() {
+    fn servers_only_refuses_a_client_only_certificate() {
         let dir = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

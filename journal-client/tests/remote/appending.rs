@@ -7,7 +7,7 @@ use futures::future::join_all;
 use journal_client::{AppendError, Entry, Journal, Reason};
 use tokio::time::{Instant, timeout};
 
-use crate::world::{OnAppend, World, assert_rejected, assert_unknown, entry, quick, read, with_leader_timeout};
+use crate::world::{OnAppend, World, assert_rejected, assert_unknown, entry, read, test_settings, with_leader_timeout};
 
 #[tokio::test]
 async fn a_lost_answer_is_unknown_and_no_entry_is_sent_twice() {
@@ -196,7 +196,7 @@ async fn an_append_without_any_node_is_rejected() {
 #[tokio::test]
 async fn a_missing_journal_is_reported_at_once() {
     let world = World::new(3);
-    let journal = world.cluster(quick()).journal_with_id(proto::JournalId(404));
+    let journal = world.cluster(test_settings()).journal_with_id(proto::JournalId(404));
     let begun = Instant::now();
     assert_rejected(&journal.append(entry("where?")).await, Reason::NoSuchJournal);
     assert!(journal.appender().await.is_err());
@@ -206,7 +206,7 @@ async fn a_missing_journal_is_reported_at_once() {
 }
 
 #[tokio::test]
-async fn lack_of_room_rejects_ordinary_entries_only() {
+async fn a_full_disk_rejects_ordinary_entries_only() {
     let world = World::new(1);
     let journal = world.journal();
     journal.append(entry("before")).await.unwrap();
@@ -327,7 +327,7 @@ async fn messages_and_unanswered_bytes_are_bounded() {
 #[tokio::test]
 async fn callers_wait_while_too_many_bytes_are_unanswered() {
     let world = World::new(1);
-    let settings = journal_client::Settings { unanswered_bytes_max: 100_000, ..quick() };
+    let settings = journal_client::Settings { unanswered_bytes_max: 100_000, ..test_settings() };
     let journal = world.journal_with(settings);
     let appender = journal.appender().await.unwrap();
     world.on_append(0, [OnAppend::Delay(Duration::from_millis(300))]);

@@ -6,12 +6,12 @@ use std::time::Duration;
 use journal_client::{Cluster, Journal, RemoteJournal};
 use tokio::time::sleep;
 
-use crate::world::{JOURNAL, World, entry, quick};
+use crate::world::{JOURNAL, World, entry, test_settings};
 
 /// The journal, opened by a client that is configured with the first three nodes only.
 fn journal(world: &World) -> RemoteJournal {
     let configured = (0..3).map(|node| world.address(node));
-    Cluster::new(configured, Arc::new(world.clone()), quick()).unwrap().journal_with_id(JOURNAL)
+    Cluster::new(configured, Arc::new(world.clone()), test_settings()).unwrap().journal_with_id(JOURNAL)
 }
 
 #[tokio::test(start_paused = true)]

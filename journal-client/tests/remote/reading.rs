@@ -10,7 +10,7 @@ use proto::journal as wire;
 use proto::journal::tail_reply::Kind;
 use tokio::time::{Instant, timeout};
 
-use crate::world::{OnTail, World, entry, quick, read};
+use crate::world::{OnTail, World, entry, read, test_settings};
 
 async fn fill(world: &World, count: usize) {
     let journal = world.journal();
@@ -129,7 +129,7 @@ async fn invalid_runs_break_the_tail() {
 }
 
 #[tokio::test]
-async fn a_gap_above_no_position_is_a_protocol_violation() {
+async fn an_empty_gap_is_a_protocol_violation() {
     let world = World::new(1);
     let reply = wire::TailReply { kind: Some(Kind::Gap(wire::Gap { start: 2 })) };
     world.script(0, |script| script.tails.push_back(OnTail::Reply(reply)));
@@ -170,7 +170,7 @@ async fn a_tail_can_be_read_from_the_nearest_node() {
     let world = World::new(3);
     fill(&world, 2).await;
     world.kill(0);
-    let settings = Settings { tail_from: TailFrom::Nearest, ..quick() };
+    let settings = Settings { tail_from: TailFrom::Nearest, ..test_settings() };
     let mut next = Position(2);
     let mut tail = world.journal_with(settings).tail(next).await.unwrap();
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));

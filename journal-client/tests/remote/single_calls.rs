@@ -8,7 +8,7 @@ use journal_client::{Error, Journal, Reason, TrimPolicy};
 use proto::{JournalName, Position};
 use tokio::time::Instant;
 
-use crate::world::{JOURNAL, NAME, OnCall, World, entry, quick, read, with_leader_timeout};
+use crate::world::{JOURNAL, NAME, OnCall, World, entry, read, test_settings, with_leader_timeout};
 
 fn name(text: &str) -> JournalName {
     text.parse().unwrap()
@@ -139,7 +139,7 @@ async fn a_trim_finds_the_leader() {
 #[tokio::test]
 async fn names_are_resolved_and_created() {
     let world = World::new(3);
-    let cluster = world.cluster(quick());
+    let cluster = world.cluster(test_settings());
     let seven = cluster.journal(&name(NAME)).await.unwrap();
     assert_eq!(seven.id(), JOURNAL);
     assert_eq!(seven.describe().await.unwrap().policy, TrimPolicy::Checkpointed);
@@ -147,7 +147,7 @@ async fn names_are_resolved_and_created() {
     assert!(matches!(absent, Error::Refused(why) if why.reason == Reason::NoSuchJournal));
     let made = cluster.journal_or_create(&name("absent"), TrimPolicy::Free, 0).await.unwrap();
     made.append(entry("in")).await.unwrap();
-    assert!(world.look(|log| log.created.contains(&"absent".to_owned())));
+    assert!(world.with_log(|log| log.created.contains(&"absent".to_owned())));
     assert!(cluster.journal(&name("absent")).await.is_ok());
 }
 
@@ -157,7 +157,7 @@ async fn a_name_is_resolved_while_some_nodes_are_gone() {
     world.kill(0);
     world.freeze(1);
     let begun = Instant::now();
-    world.cluster(quick()).journal(&name(NAME)).await.unwrap();
+    world.cluster(test_settings()).journal(&name(NAME)).await.unwrap();
     assert!(begun.elapsed() < Duration::from_millis(800), "{:?}", begun.elapsed());
 }
 
@@ -166,7 +166,7 @@ async fn admin_calls_follow_leader_hints() {
     let world = World::new(3);
     world.kill(0);
     world.elect(Some(2));
-    let admin = world.cluster(quick()).admin();
+    let admin = world.cluster(test_settings()).admin();
     let (journal, new) = admin.create(&name("queue"), TrimPolicy::Free, 0).await.unwrap();
     assert!(new && journal.policy == TrimPolicy::Free && journal.name == "queue");
     let (_, new) = admin.create(&name("queue"), TrimPolicy::Free, 0).await.unwrap();
@@ -180,14 +180,14 @@ async fn admin_calls_follow_leader_hints() {
 #[tokio::test]
 async fn uncertain_calls_are_repeated_only_if_idempotent() {
     let world = World::new(1);
-    let admin = world.cluster(quick()).admin();
+    let admin = world.cluster(test_settings()).admin();
     world.script(0, |script| script.catalogue.push_back(OnCall::DoAndCut));
     let (_, new) = admin.create(&name("queue"), TrimPolicy::Free, 0).await.unwrap();
     assert!(!new, "the second attempt found what the first had made");
     world.script(0, |script| script.catalogue.push_back(OnCall::DoAndCut));
     let outcome = admin.delete(&name("queue")).await;
     assert!(matches!(outcome, Err(Error::Unconfirmed(_))), "{outcome:?}");
-    assert_eq!(world.look(|log| log.deleted.len()), 1);
+    assert_eq!(world.with_log(|log| log.deleted.len()), 1);
     // A call that certainly did not happen is repeated.
     world.kill(0);
     let revived = async {

@@ -85,7 +85,7 @@ async fn leadership_transfers_are_invisible_to_callers() {
         tokio::time::sleep(Duration::from_millis(40)).await;
         let (from, to) = (round % 3, (round + 1) % 3);
         world.on_append(from, [OnAppend::Move { commit: round, to }]);
-        world.until(|world| world.look(|log| log.leader == Some(to))).await;
+        world.until(|world| world.with_log(|log| log.leader == Some(to))).await;
     }
     done.store(true, Ordering::SeqCst);
     own.await.unwrap();
@@ -155,7 +155,7 @@ async fn a_transfer_with_megabytes_in_flight_keeps_the_order() {
             outcome.unwrap();
         }
     }
-    let firsts: Vec<u8> = world.look(|log| log.entries.values().map(|(p, _)| p[0]).collect());
+    let firsts: Vec<u8> = world.with_log(|log| log.entries.values().map(|(p, _)| p[0]).collect());
     let expected: Vec<u8> = (0..6).flat_map(|_| 0..100).collect();
     assert_eq!(firsts, expected);
 }

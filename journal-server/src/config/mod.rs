@@ -450,15 +450,15 @@ mod tests {
         Config::load(["journal-server"].iter().chain(args), environment)
     }
 
-    const LEAST: [&str; 4] = ["--name", "a", "--data-dir", "/data"];
+    const REQUIRED: [&str; 4] = ["--name", "a", "--data-dir", "/data"];
 
-    fn with_least<'a>(more: &[&'a str]) -> Vec<&'a str> {
-        LEAST.iter().copied().chain(more.iter().copied()).collect()
+    fn with_required<'a>(more: &[&'a str]) -> Vec<&'a str> {
+        REQUIRED.iter().copied().chain(more.iter().copied()).collect()
     }
 
     #[test]
     fn the_minimal_configuration_has_the_documented_defaults() {
-        let config = load(&LEAST).unwrap();
+        let config = load(&REQUIRED).unwrap();
         assert_eq!(config.listen, ["127.0.0.1:7400".parse().unwrap()]);
         assert_eq!(config.advertise, "127.0.0.1:7400");
         assert_eq!(config.start, Start::Resume);
@@ -478,7 +478,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("journal.toml");
         std::fs::write(&file, "heartbeat = \"400ms\"\nelection-min = \"800ms\"\nelection-max = \"900ms\"\n").unwrap();
-        let args = with_least(&["--config", file.to_str().unwrap(), "--election-max", "2s"]);
+        let args = with_required(&["--config", file.to_str().unwrap(), "--election-max", "2s"]);
         let variables = [("JOURNAL_ELECTION_MAX", "3s"), ("JOURNAL_ELECTION_MIN", "1s")];
         let config = load_with(&args, &variables).unwrap();
         assert_eq!(config.raft.election_max, Duration::from_secs(2), "the flag");
@@ -505,12 +505,12 @@ mod tests {
     #[test]
     fn variables_of_other_programs_and_empty_ones_are_ignored() {
         let variables = [("JOURNAL_SERVICE_HOST", "10.0.0.1"), ("JOURNAL_PORT", "tcp://x"), ("JOURNAL_JOIN", "")];
-        assert_eq!(load_with(&LEAST, &variables).unwrap().start, Start::Resume);
+        assert_eq!(load_with(&REQUIRED, &variables).unwrap().start, Start::Resume);
     }
 
     #[test]
     fn the_advertised_address_comes_from_the_initial_list() {
-        let args = with_least(&[
+        let args = with_required(&[
             "--initial-cluster",
             "c=h3:7400,a=h1:7400,b=h2:7400",
             "--listen",
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_setting_is_refused_with_what_to_change() {
+    fn an_invalid_setting_is_refused_with_advice() {
         let tls = ["--tls-ca", "ca", "--tls-cert", "c", "--tls-key", "k"];
         let table: &[(&[&str], &str)] = &[
             (&["--name", "a b"], "name: `a b` (flag --name): use 1 to 64 of a-z A-Z 0-9 - _ ."),
@@ -567,19 +567,19 @@ mod tests {
             (&["--config", "/nowhere/journal.toml"], "config: cannot read /nowhere/journal.toml"),
         ];
         for (args, expected) in table {
-            let error = load(&with_least_unless_named(args)).expect_err(expected).to_string();
+            let error = load(&with_required_unless_named(args)).expect_err(expected).to_string();
             assert!(error.contains(expected), "{args:?} gave: {error}");
         }
     }
 
-    fn with_least_unless_named<'a>(args: &[&'a str]) -> Vec<&'a str> {
+    fn with_required_unless_named<'a>(args: &[&'a str]) -> Vec<&'a str> {
         let named = args.contains(&"--name");
-        let least = if named { &LEAST[2..] } else { &LEAST[..] };
-        least.iter().chain(args).copied().collect()
+        let required = if named { &REQUIRED[2..] } else { &REQUIRED[..] };
+        required.iter().chain(args).copied().collect()
     }
 
     #[test]
-    fn what_is_missing_is_named_and_all_problems_come_at_once() {
+    fn missing_and_invalid_settings_are_reported_together() {
         let error = load(&["--heartbeat", "x", "--ring-size", "y"]).unwrap_err().to_string();
         for part in ["4 problem(s)", "name: it is not set", "data-dir: it is not set", "heartbeat:", "ring-size:"] {
             assert!(error.contains(part), "{part} is not in: {error}");
@@ -588,14 +588,14 @@ mod tests {
 
     #[test]
     fn a_problem_names_the_variable_or_the_file_it_came_from() {
-        let error = load_with(&LEAST, &[("JOURNAL_ENTRY_MAX", "x")]).unwrap_err().to_string();
+        let error = load_with(&REQUIRED, &[("JOURNAL_ENTRY_MAX", "x")]).unwrap_err().to_string();
         assert!(error.contains("entry-max: `x` (JOURNAL_ENTRY_MAX)"), "{error}");
 
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("j.toml");
         let check = |text: &str, expected: &str| {
             std::fs::write(&file, text).unwrap();
-            let error = load(&with_least(&["--config", file.to_str().unwrap()])).unwrap_err().to_string();
+            let error = load(&with_required(&["--config", file.to_str().unwrap()])).unwrap_err().to_string();
             assert!(error.contains(expected), "{text} gave: {error}");
         };
         check("entry-max = \"x\"", &format!("entry-max: `x` ({})", file.display()));
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_flags_and_help_are_left_to_the_command_line() {
+    fn unknown_flags_and_help_are_usage_errors() {
         assert!(matches!(load(&["--colour", "red"]), Err(LoadError::Usage(_))));
         let Err(LoadError::Usage(help)) = load(&["--help"]) else { panic!("no help") };
         let help = help.to_string();

@@ -105,11 +105,23 @@ pub const SETTINGS: &[Setting] = &[
     setting(LIMITS, "entry-max", "SIZE", "4MiB", "The largest entry; 16MiB at most"),
     setting(LIMITS, "inflight-max", "SIZE", "8MiB", "Limit on unanswered entries per append stream"),
     setting(LIMITS, "segment-size", "SIZE", "64MiB", "Size of each segment file of a journal"),
-    setting(LIMITS, "ring-size", "SIZE", "16MiB", "Cache of recent entries per journal; all journals together use at most 16 times this size"),
+    setting(
+        LIMITS,
+        "ring-size",
+        "SIZE",
+        "16MiB",
+        "Cache of recent entries per journal; all journals together use at most 16 times this size",
+    ),
     setting(DISK, "disk-quota", "SIZE", "0", "Size limit of the data directory; 0 means the whole file system"),
     setting(DISK, "space-low", "SIZE|%", "1GiB", "Free space below which ordinary entries are refused"),
     setting(DISK, "space-urgent", "SIZE|%", "768MiB", "Free space below which urgent entries are refused, too"),
-    setting(DISK, "space-reserve", "SIZE|%", "512MiB", "Free space below which entries from the leader are refused, except those that free space"),
+    setting(
+        DISK,
+        "space-reserve",
+        "SIZE|%",
+        "512MiB",
+        "Free space below which entries from the leader are refused, except those that free space",
+    ),
     setting(DISK, "space-floor", "SIZE|%", "128MiB", "Free space below which all entries are refused"),
     setting(DISK, "disk-degraded", "TIME", "100ms", "Write latency at which the node logs a warning"),
     setting(DISK, "disk-slow", "TIME", "1s", "Write latency at which the node transfers its leaderships"),
@@ -193,7 +205,7 @@ impl GivenValues {
         parse: fn(&str) -> Result<T, String>,
     ) -> Option<T> {
         let Some(value) = self.values.get(name) else {
-            self.miss(problems, name);
+            self.report_if_required(problems, name);
             return None;
         };
         let text = value.text.trim();
@@ -228,7 +240,7 @@ impl GivenValues {
         values
     }
 
-    fn miss(&self, problems: &mut Vec<String>, name: &'static str) {
+    fn report_if_required(&self, problems: &mut Vec<String>, name: &'static str) {
         if matches!(name, "name" | "data-dir") {
             let variable = format!("JOURNAL_{}", name.to_uppercase().replace('-', "_"));
             problems.push(format!("{name}: it is not set: use --{name}, {variable} or `{name}` in the file"));

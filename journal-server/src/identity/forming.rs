@@ -134,7 +134,7 @@ impl Forming {
                 (false, Some(Err(why))) => {
                     return Step::Wait(format!("{name} ({address}) does not answer: {why}"));
                 }
-                (false, Some(Ok(probed))) => match self.object(name, address, probed) {
+                (false, Some(Ok(probed))) => match self.objection_to(name, address, probed) {
                     Some(objection) => return Step::Wait(objection),
                     None => probed.node_id,
                 },
@@ -151,7 +151,7 @@ impl Forming {
         }
     }
 
-    fn object(&self, name: &str, address: &str, probed: &ProbeAnswer) -> Option<String> {
+    fn objection_to(&self, name: &str, address: &str, probed: &ProbeAnswer) -> Option<String> {
         if let Some(cluster) = probed.cluster {
             return Some(format!(
                 "{name} ({address}) belongs to cluster {cluster} already, and this data directory is new. If this \
@@ -185,7 +185,7 @@ pub fn take(file: &mut NodeFile, name: &str, list: Option<&InitialCluster>, offe
         return Err("the offer names no cluster".into());
     }
     if !offer.join {
-        object_to_forming(file.node_id, name, list, offer)?;
+        check_forming_offer(file.node_id, name, list, offer)?;
     }
     file.cluster = Some(Cluster {
         id: offer.cluster,
@@ -196,7 +196,7 @@ pub fn take(file: &mut NodeFile, name: &str, list: Option<&InitialCluster>, offe
     Ok(())
 }
 
-fn object_to_forming(own: NodeId, name: &str, list: Option<&InitialCluster>, offer: &Offer) -> Result<(), String> {
+fn check_forming_offer(own: NodeId, name: &str, list: Option<&InitialCluster>, offer: &Offer) -> Result<(), String> {
     let Some(list) = list else {
         return Err("this node was not started with initial-cluster: it waits to be added to a cluster".into());
     };
@@ -394,14 +394,14 @@ mod tests {
 
         /// Clusters whose offer a majority of the initial members has accepted, counting only nodes that still exist.
         fn with_majority(&self) -> BTreeSet<u128> {
-            let mut takers: BTreeMap<u128, (usize, usize)> = BTreeMap::new();
+            let mut accepted_by: BTreeMap<u128, (usize, usize)> = BTreeMap::new();
             for node in self.nodes.values() {
                 if let Some(cluster) = &node.file.cluster {
                     assert!(cluster.members.iter().any(|member| member.node_id == node.file.node_id));
-                    takers.entry(cluster.id.0).or_insert((0, cluster.members.len())).0 += 1;
+                    accepted_by.entry(cluster.id.0).or_insert((0, cluster.members.len())).0 += 1;
                 }
             }
-            takers.into_iter().filter(|(_, (held, of))| held * 2 > *of).map(|(id, _)| id).collect()
+            accepted_by.into_iter().filter(|(_, (held, of))| held * 2 > *of).map(|(id, _)| id).collect()
         }
 
         fn settle(&mut self) {
@@ -437,7 +437,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn crashes_and_losses_never_keep_an_unwiped_list_from_forming(
+        fn a_cluster_forms_despite_crashes_and_lost_messages(
             acts in proptest::collection::vec(any_act(false), 0..60),
             five in any::<bool>(),
         ) {
@@ -492,7 +492,7 @@ mod tests {
         let list = list(&["a", "b", "c"]);
         let hash = list_hash(&list);
         let file = NodeFile::new(NodeId(1));
-        let well = |id: u64, name: &str| ProbeAnswer {
+        let valid_answer = |id: u64, name: &str| ProbeAnswer {
             node_id: NodeId(id),
             name: name.into(),
             cluster: None,
@@ -500,21 +500,24 @@ mod tests {
         };
         let table: Vec<(Result<ProbeAnswer, String>, &str)> = vec![
             (Err("refused".into()), "c (c:1) does not answer: refused"),
-            (Ok(ProbeAnswer { cluster: Some(ClusterId(7)), ..well(3, "c") }), "belongs to cluster"),
-            (Ok(well(3, "x")), "c:1 should be c, but calls itself x"),
-            (Ok(ProbeAnswer { list_hash: hash ^ 1, ..well(3, "c") }), "another initial-cluster or cluster-token"),
-            (Ok(well(1, "c")), "has id 0000000000000001, as does another"),
-            (Ok(well(2, "c")), "has id 0000000000000002, as does another"),
+            (Ok(ProbeAnswer { cluster: Some(ClusterId(7)), ..valid_answer(3, "c") }), "belongs to cluster"),
+            (Ok(valid_answer(3, "x")), "c:1 should be c, but calls itself x"),
+            (
+                Ok(ProbeAnswer { list_hash: hash ^ 1, ..valid_answer(3, "c") }),
+                "another initial-cluster or cluster-token",
+            ),
+            (Ok(valid_answer(1, "c")), "has id 0000000000000001, as does another"),
+            (Ok(valid_answer(2, "c")), "has id 0000000000000002, as does another"),
         ];
         for (answer, expected) in table {
             let mut forming = Forming::new("a", &list);
             let Step::Wait(why) = forming.next(&file) else { panic!("the node forms a cluster without the others") };
             assert!(why.contains("b (b:1) has not answered yet"), "{why}");
-            forming.on_answer("b", Ok(well(2, "b")));
+            forming.on_answer("b", Ok(valid_answer(2, "b")));
             forming.on_answer("c", answer);
             let Step::Wait(why) = forming.next(&file) else { panic!("it forms in spite of: {expected}") };
             assert!(why.contains(expected), "{why}");
-            forming.on_answer("c", Ok(well(3, "c")));
+            forming.on_answer("c", Ok(valid_answer(3, "c")));
             assert!(matches!(forming.next(&file), Step::Record(members) if members.len() == 3));
         }
     }
@@ -560,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_cluster_joins_the_one_that_asks() {
+    fn a_node_without_a_cluster_accepts_an_offer_to_join() {
         let offer = Offer { from: NodeId(1), cluster: ClusterId(5), list_hash: 0, members: vec![], join: true };
         for list in [None, Some(list(&["a", "b"]))] {
             let mut file = NodeFile::new(NodeId(2));

@@ -375,7 +375,7 @@ mod tests {
         }
 
         #[test]
-        fn one_wrong_bit_is_repaired_and_two_are_noticed(
+        fn one_damaged_copy_is_tolerated_and_two_are_an_error(
             file in any_file(), at in any::<prop::sample::Index>(), bit in 0u8..8,
         ) {
             let mut bytes = file.encode();
@@ -398,7 +398,7 @@ mod tests {
 
         /// Also tries each body with a valid checksum, because a faulty program may have written the file.
         #[test]
-        fn no_bytes_whatever_make_the_decoder_fail(body in any::<Vec<u8>>()) {
+        fn the_decoder_never_panics(body in any::<Vec<u8>>()) {
             let _ = NodeFile::decode(&NodeFile::seal(&body));
             let _ = NodeFile::decode(&body);
         }

@@ -173,8 +173,8 @@ pub fn essentially<T>(run: impl FnOnce() -> T) -> T {
 }
 
 /// From now on a panic on any thread ends the process, unless it is [`contained`].
-pub fn exit_at_panics() {
-    let tell = std::panic::take_hook();
+pub fn exit_on_panic() {
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if CONTAINED.get() {
             metrics::counter!("journal_request_panics_total").increment(1);
@@ -182,7 +182,7 @@ pub fn exit_at_panics() {
         }
         // Start the timer first, because printing the panic may block for ever.
         end_soon(ExitReason::Bug);
-        tell(panic);
+        previous_hook(panic);
         tracing::error!(code = ExitReason::Bug as u8, "this node stops for good: {panic}");
         stderr::flush();
         std::process::exit(ExitReason::Bug as i32)
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     #[ignore = "it ends its process: the test below runs it in another one"]
     fn a_task_panics() {
-        exit_at_panics();
+        exit_on_panic();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         drop(runtime.block_on(async { tokio::spawn(async { panic!("this cannot happen") }).await }));
     }
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     #[ignore = "it ends its process: the test below runs it in another one"]
     fn a_call_panics_and_then_a_part_of_raft() {
-        exit_at_panics();
+        exit_on_panic();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let panics = || async { panic!("this cannot happen") };
         assert!(runtime.block_on(contained(panics())).is_none());
@@ -250,9 +250,9 @@ mod tests {
     #[test]
     fn no_thread_waits_for_the_reader_of_the_log() {
         let fatal_error = FatalError::default();
-        let takes = fatal_error.clone();
+        let observed = fatal_error.clone();
         let log = tracing_subscriber::fmt().with_writer(move || {
-            assert!(takes.is_set(), "an unread log delays the exit");
+            assert!(observed.is_set(), "an unread log delays the exit");
             io::sink()
         });
         tracing::subscriber::with_default(log.finish(), || fatal_error.fail(ExitReason::Bug, "this cannot happen"));

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_part_that_is_not_well_is_enough() {
+    fn the_worst_check_decides_liveness_and_readiness() {
         let health = Health::default();
         let (disk, group) = (health.check("disk"), health.check("group kubernetes"));
         assert!(health.live() && health.ready() && health.troubles().is_empty());

@@ -17,15 +17,15 @@ pub struct Latencies {
 /// Two windows of half a minute. When the current window ends, it replaces the previous one.
 #[derive(Debug)]
 pub struct RecentLatencies {
-    turned: Option<Instant>,
-    younger: Histogram<u64>,
-    elder: Histogram<u64>,
+    rotated_at: Option<Instant>,
+    current: Histogram<u64>,
+    previous: Histogram<u64>,
 }
 
 impl Default for RecentLatencies {
     fn default() -> RecentLatencies {
         let empty = || Histogram::new_with_bounds(1, 120_000_000, 2).expect("the bounds are constant and right");
-        RecentLatencies { turned: None, younger: empty(), elder: empty() }
+        RecentLatencies { rotated_at: None, current: empty(), previous: empty() }
     }
 }
 
@@ -33,14 +33,14 @@ impl RecentLatencies {
     const WINDOW: Duration = Duration::from_secs(30);
 
     pub fn record(&mut self, now: Instant, took: Duration) {
-        self.turn(now);
-        self.younger.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1));
+        self.rotate(now);
+        self.current.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1));
     }
 
     pub fn get(&mut self, now: Instant) -> Latencies {
-        self.turn(now);
-        let mut both = self.younger.clone();
-        both.add(&self.elder).expect("they have the same bounds");
+        self.rotate(now);
+        let mut both = self.current.clone();
+        both.add(&self.previous).expect("they have the same bounds");
         if both.is_empty() {
             Latencies::default()
         } else {
@@ -52,17 +52,17 @@ impl RecentLatencies {
         }
     }
 
-    fn turn(&mut self, now: Instant) {
-        let since = now.saturating_duration_since(*self.turned.get_or_insert(now));
+    fn rotate(&mut self, now: Instant) {
+        let since = now.saturating_duration_since(*self.rotated_at.get_or_insert(now));
         if since < Self::WINDOW {
             return;
         }
-        std::mem::swap(&mut self.younger, &mut self.elder);
-        self.younger.reset();
+        std::mem::swap(&mut self.current, &mut self.previous);
+        self.current.reset();
         if since >= 2 * Self::WINDOW {
-            self.elder.reset();
+            self.previous.reset();
         }
-        self.turned = Some(now);
+        self.rotated_at = Some(now);
     }
 }
 

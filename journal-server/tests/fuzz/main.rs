@@ -22,17 +22,17 @@ fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
-fn tell(what: &str) {
+fn print_uncaptured(what: &str) {
     // Write to stdout directly, because the test harness captures `println`. Ignore a closed pipe.
     let _ = writeln!(std::io::stdout(), "{what}");
 }
 
 #[test]
-fn no_bytes_bring_a_target_down() {
+fn no_input_makes_a_target_panic() {
     if let Ok(path) = std::env::var("FUZZ_INPUT") {
         let name = std::env::var("FUZZ_TARGET").expect("FUZZ_TARGET names the target of FUZZ_INPUT");
         let input = std::fs::read(&path).unwrap();
-        tell(&format!("{path}: {}", (target(&name).expect("no such target").run)(&input)));
+        print_uncaptured(&format!("{path}: {}", (target(&name).expect("no such target").run)(&input)));
         return;
     }
     let first = number("FUZZ_FIRST", 0);
@@ -50,7 +50,7 @@ fn no_bytes_bring_a_target_down() {
             *ends.entry(try_one(target, &input)).or_default() += 1;
         }
         let most = ends.iter().map(|(end, count)| format!("{end} {count}")).collect::<Vec<_>>().join(", ");
-        tell(&format!("fuzz target {}: {} inputs ({most})", target.name, cases + corpus.len() as u64));
+        print_uncaptured(&format!("fuzz target {}: {} inputs ({most})", target.name, cases + corpus.len() as u64));
         // If all inputs end in the same way, they do not get past the target's first check.
         assert!(ends.len() > 1, "{}: everything was {ends:?}", target.name);
     }
@@ -109,7 +109,7 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut SmallRng) {
     if input.is_empty() {
         return input.extend((0..rng.random_range(1..32)).map(|_| rng.random::<u8>()));
     }
-    let at = somewhere(input, rng);
+    let at = random_offset(input, rng);
     let len = rng.random_range(1..=32).min(input.len() - at);
     match rng.random_range(0..9) {
         0 => input[at] ^= 1 << rng.random_range(0..8),
@@ -151,7 +151,7 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut SmallRng) {
 }
 
 /// A position in the input, preferably of a byte that is not zero.
-fn somewhere(input: &[u8], rng: &mut SmallRng) -> usize {
+fn random_offset(input: &[u8], rng: &mut SmallRng) -> usize {
     let mut at = 0;
     for _ in 0..20 {
         at = rng.random_range(0..input.len());

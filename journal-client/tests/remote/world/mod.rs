@@ -207,7 +207,7 @@ impl World {
     }
 
     pub fn journal(&self) -> RemoteJournal {
-        self.journal_with(quick())
+        self.journal_with(test_settings())
     }
 
     pub fn journal_with(&self, settings: Settings) -> RemoteJournal {
@@ -232,8 +232,8 @@ impl World {
         &self.0.nodes[node].counts
     }
 
-    pub fn look<T>(&self, look: impl FnOnce(&Log) -> T) -> T {
-        look(&self.0.log.lock())
+    pub fn with_log<T>(&self, inspect: impl FnOnce(&Log) -> T) -> T {
+        inspect(&self.0.log.lock())
     }
 
     pub fn change<T>(&self, edit: impl FnOnce(&mut Log) -> T) -> T {
@@ -253,7 +253,7 @@ impl World {
     /// The entries of the journal, as text.
     pub fn texts(&self) -> Vec<String> {
         let text = |(payload, _): &(Bytes, bool)| String::from_utf8(payload.to_vec()).unwrap();
-        self.look(|log| log.entries.values().map(text).collect())
+        self.with_log(|log| log.entries.values().map(text).collect())
     }
 
     /// Begins a new term with this leader, or with none. Its first position holds no entry.
@@ -303,12 +303,12 @@ impl World {
 }
 
 /// Settings for tests, with a timeout that suffices on a busy machine.
-pub fn quick() -> Settings {
+pub fn test_settings() -> Settings {
     Settings { leader_timeout: Duration::from_secs(5), ..Settings::default() }
 }
 
 pub fn with_leader_timeout(leader_timeout: Duration) -> Settings {
-    Settings { leader_timeout, ..quick() }
+    Settings { leader_timeout, ..test_settings() }
 }
 
 pub fn entry(text: impl Into<String>) -> Entry {

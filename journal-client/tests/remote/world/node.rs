@@ -34,7 +34,7 @@ impl Service {
         if let Some(term) = self.script(|script| script.deposed) {
             return Ok(term);
         }
-        let (leader, term) = self.world.look(|log| (log.leader, log.term));
+        let (leader, term) = self.world.with_log(|log| (log.leader, log.term));
         if leader == Some(self.number) {
             return Ok(term);
         }
@@ -286,7 +286,7 @@ impl wire::journal_server::Journal for Service {
         self.exists(request.into_inner().journal_id)?;
         let term = self.leads()?;
         add(&self.node().counts.checks, 1);
-        let reply = self.world.look(|log| wire::CheckTailReply { tail: log.tail, start: log.start, term });
+        let reply = self.world.with_log(|log| wire::CheckTailReply { tail: log.tail, start: log.start, term });
         while self.script(|script| script.hold_checks) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -315,7 +315,7 @@ impl wire::journal_server::Journal for Service {
         match request.into_inner().which {
             Some(Which::Id(id)) => self.exists(id)?,
             Some(Which::Name(name)) => {
-                if !self.world.look(|log| log.created.contains(&name)) {
+                if !self.world.with_log(|log| log.created.contains(&name)) {
                     return Err(Refusal::new(Reason::NoSuchJournal, name).into());
                 }
             }
@@ -325,7 +325,7 @@ impl wire::journal_server::Journal for Service {
             |number: usize| wire::NodeAddress { node_id: number as u64 + 1, address: self.world.address(number) };
         let (deposed, candidate) = self.script(|script| (script.deposed, script.candidate));
         let hint = self.script(|script| script.hint.clone());
-        let (start, tail, term, leader) = self.world.look(|log| (log.start, log.tail, log.term, log.leader));
+        let (start, tail, term, leader) = self.world.with_log(|log| (log.start, log.tail, log.term, log.leader));
         let leader = deposed.map(|_| self.number).or(leader).filter(|_| candidate.is_none()).map(address);
         let hinted = hint.map(|address| wire::NodeAddress { node_id: 99, address });
         Ok(Response::new(wire::DescribeReply {
@@ -335,7 +335,7 @@ impl wire::journal_server::Journal for Service {
             term: candidate.or(deposed).unwrap_or(term),
             leader: hinted.or(leader),
             cluster_id: self.cluster().into(),
-            nodes: self.world.look(|log| log.members.clone()).into_iter().map(address).collect(),
+            nodes: self.world.with_log(|log| log.members.clone()).into_iter().map(address).collect(),
             entry_bytes_max: self.entry_bytes_max(),
             ..wire::DescribeReply::default()
         }))
@@ -374,7 +374,7 @@ impl Reader {
         loop {
             self.changed.borrow_and_update();
             let one_by_one = self.runs_left.is_some();
-            let kind = self.service.world.look(|log| run(log, self.next, one_by_one));
+            let kind = self.service.world.with_log(|log| run(log, self.next, one_by_one));
             if let Some(kind) = kind {
                 if let Some(takes) = self.service.script(|script| script.run_takes) {
                     tokio::time::sleep(takes).await;
@@ -447,7 +447,7 @@ impl wire::catalogue_server::Catalogue for Service {
     }
 
     async fn list(&self, _: Request<wire::ListRequest>) -> Result<Response<wire::ListReply>, Status> {
-        let journals = self.world.look(|log| log.created.iter().map(|name| info(name, 1)).collect());
+        let journals = self.world.with_log(|log| log.created.iter().map(|name| info(name, 1)).collect());
         Ok(Response::new(wire::ListReply { journals }))
     }
 

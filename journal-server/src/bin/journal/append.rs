@@ -176,11 +176,11 @@ impl Sender {
             entries.drain(..positions.len());
             let Some(failure) = failure else { continue };
             self.stream = None;
-            let passes = match &failure {
+            let may_retry = match &failure {
                 AppendError::Rejected(refusal) => refusal.reason.passes(),
                 AppendError::Unknown(_) => self.resend,
             };
-            if !passes || self.retry_for.is_some_and(|retry_for| begun.elapsed() >= retry_for) {
+            if !may_retry || self.retry_for.is_some_and(|retry_for| begun.elapsed() >= retry_for) {
                 return Err(failure).with_context(|| format!("entry {}", self.sent + 1));
             }
             sleep(PAUSE).await;

@@ -30,7 +30,7 @@ use crate::process::health::Check;
 use crate::process::latencies::{Latencies, RecentLatencies};
 pub use checkpoint_space::CheckpointSizes;
 use journal_log::disk::{Fs, Space};
-pub use slow::{DiskAction, DiskHealth, LatencyMonitor, MEMORY, TRANSFER_PAUSE};
+pub use slow::{DiskAction, DiskHealth, LatencyMonitor, SLOW_SYNC_WINDOW, TRANSFER_PAUSE};
 use space_level::ReserveUse;
 pub use space_level::{SpaceLevel, SpaceThresholds, available};
 pub use urgent_rate_limit::UrgentRateLimit;
@@ -43,7 +43,7 @@ const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const FAST_DISK_BYTES_PER_SECOND: u64 = 2_000_000_000;
 
 /// Time between two checks of the syncs under way.
-const LOOK: Duration = Duration::from_millis(100);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a node cannot work on its disk.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ struct Inner {
     kept_free_next: AtomicU64,
     health: AtomicU8,
     transfers: watch::Sender<u64>,
-    peers_well: AtomicBool,
+    peers_healthy: AtomicBool,
     syncs: Mutex<Syncs>,
 }
 
@@ -109,7 +109,7 @@ impl Disk {
             kept_free_next: AtomicU64::new(0),
             health: AtomicU8::new(DiskHealth::Ok as u8),
             transfers: watch::Sender::new(0),
-            peers_well: AtomicBool::new(false),
+            peers_healthy: AtomicBool::new(false),
             syncs: Mutex::new(Syncs {
                 watch: LatencyMonitor::new(config.slow_disk),
                 next: 0,
@@ -182,8 +182,8 @@ impl Disk {
     }
 
     /// Sets whether a healthy majority remains without this node. A node whose disk hangs exits only in that case.
-    pub fn set_peers_well(&self, well: bool) {
-        self.0.peers_well.store(well, Ordering::Relaxed);
+    pub fn set_peers_well(&self, healthy: bool) {
+        self.0.peers_healthy.store(healthy, Ordering::Relaxed);
     }
 
     /// Call it right before a sync, on any thread, and [`SyncTimer::done`] right after the sync.
@@ -206,7 +206,7 @@ impl Disk {
     pub async fn watch_space(self, env: Env, check: Check) {
         let gauges = Gauges::new();
         let mut reported = SpaceLevel::Ok;
-        let mut complained = false;
+        let mut warned = false;
         loop {
             let space_level = self.space_level();
             gauges.set(&self, space_level);
@@ -218,12 +218,12 @@ impl Disk {
             let (fs, dir) = (self.0.fs.clone(), self.0.dir.clone());
             match env.blocking(move || fs.space(&dir)).await {
                 Ok(space) => {
-                    complained = false;
+                    warned = false;
                     self.sampled(space);
                 }
                 // If the disk is gone, the next write fails. Until then the last level stays in force.
-                Err(error) if !complained => {
-                    complained = true;
+                Err(error) if !warned => {
+                    warned = true;
                     tracing::warn!(dir = %self.0.dir.display(), %error, "cannot read the free space");
                 }
                 Err(_) => {}
@@ -234,7 +234,7 @@ impl Disk {
     /// Monitors the latency of syncs. Returns only after raising a fatal error, which happens if the disk hangs and a
     /// healthy majority remains without this node.
     pub async fn watch_health(self, check: Check, fatal_error: FatalError) {
-        let mut ticks = tokio::time::interval(LOOK);
+        let mut ticks = tokio::time::interval(HEALTH_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let gauge = metrics::gauge!("journal_disk_health");
         gauge.set(0.0);
@@ -273,11 +273,11 @@ impl Disk {
     }
 
     fn evaluate(&self, now: Instant) -> (DiskAction, Duration) {
-        let peers_well = self.0.peers_well.load(Ordering::Relaxed);
+        let peers_healthy = self.0.peers_healthy.load(Ordering::Relaxed);
         let mut syncs = self.0.syncs.lock();
         let oldest = syncs.under_way.values().next();
         let waiting = oldest.map(|began| now.saturating_duration_since(*began)).unwrap_or_default();
-        (syncs.watch.evaluate(now, waiting, peers_well), waiting)
+        (syncs.watch.evaluate(now, waiting, peers_healthy), waiting)
     }
 
     fn sampled(&self, space: Space) {

@@ -60,7 +60,7 @@ pub struct DiskAction {
 }
 
 /// How long a slow sync counts against the disk.
-pub const MEMORY: Duration = Duration::from_secs(10);
+pub const SLOW_SYNC_WINDOW: Duration = Duration::from_secs(10);
 
 /// Shortest time between two requests to transfer leaderships, because a cluster whose disks are all slow must not
 /// spend its time on elections.
@@ -92,8 +92,8 @@ impl LatencyMonitor {
     }
 
     /// Rates the disk at `now` and decides what to do. `waiting` is the age of the oldest unfinished sync.
-    pub fn evaluate(&mut self, now: Instant, waiting: Duration, peers_well: bool) -> DiskAction {
-        let recent = |at: Option<Instant>| at.is_some_and(|at| now.saturating_duration_since(at) < MEMORY);
+    pub fn evaluate(&mut self, now: Instant, waiting: Duration, peers_healthy: bool) -> DiskAction {
+        let recent = |at: Option<Instant>| at.is_some_and(|at| now.saturating_duration_since(at) < SLOW_SYNC_WINDOW);
         let health = if waiting >= self.limits.failed {
             DiskHealth::Failed
         } else if waiting >= self.limits.slow || recent(self.last_slow) {
@@ -103,12 +103,12 @@ impl LatencyMonitor {
         } else {
             DiskHealth::Ok
         };
-        let rested = self.last_transfer.is_none_or(|at| now.saturating_duration_since(at) >= TRANSFER_PAUSE);
-        let transfer = health >= DiskHealth::Slow && rested;
+        let pause_is_over = self.last_transfer.is_none_or(|at| now.saturating_duration_since(at) >= TRANSFER_PAUSE);
+        let transfer = health >= DiskHealth::Slow && pause_is_over;
         if transfer {
             self.last_transfer = Some(now);
         }
-        DiskAction { health, transfer, exit: health == DiskHealth::Failed && peers_well }
+        DiskAction { health, transfer, exit: health == DiskHealth::Failed && peers_healthy }
     }
 }
 
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_leaves_only_while_its_peers_are_well() {
+    fn a_node_exits_only_while_its_peers_are_healthy() {
         let start = Instant::now();
         let mut watch = LatencyMonitor::new(LIMITS);
         let alone = watch.evaluate(start, ms(60_000), false);

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_calls_everything_urgent_is_held_to_the_rate() {
+    fn a_flood_of_urgent_entries_is_rate_limited() {
         for entry_bytes in [100, 4096, 256 << 10, 4 << 20] {
             let bound = BYTES_MAX + 60 * BYTES_PER_SECOND;
             let written = flood(entry_bytes, 60);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn looking_often_does_not_lose_what_has_grown() {
+    fn frequent_refills_do_not_lose_fractions_of_a_byte() {
         let start = Instant::now();
         let mut urgent_rate_limit = UrgentRateLimit::new(start);
         urgent_rate_limit.pay(16 << 20, start).unwrap();

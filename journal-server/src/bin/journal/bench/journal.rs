@@ -36,8 +36,8 @@ impl Target for Streams {
                 }
                 Ok(())
             }
-            Err(AppendError::Rejected(refusal)) => Err(FailedCall { certainly: true, why: refusal.message }),
-            Err(AppendError::Unknown(why)) => Err(FailedCall { certainly: false, why }),
+            Err(AppendError::Rejected(refusal)) => Err(FailedCall { had_no_effect: true, why: refusal.message }),
+            Err(AppendError::Unknown(why)) => Err(FailedCall { had_no_effect: false, why }),
         }
     }
 }

@@ -24,7 +24,7 @@ pub trait Target: Send + Sync + 'static {
 /// A failed call.
 pub struct FailedCall {
     /// Whether it certainly had no effect.
-    pub certainly: bool,
+    pub had_no_effect: bool,
     pub why: String,
 }
 
@@ -81,7 +81,7 @@ pub async fn closed<T: Target>(target: Arc<T>, appenders: usize, plan: &Plan) ->
     let window = counters.watch(plan).await;
     let last = tokio::time::timeout(ANSWER_TIMEOUT, futures::future::join_all(workers)).await;
     if last.is_err() {
-        counters.fail(FailedCall { certainly: false, why: "no answer within the timeout".into() });
+        counters.fail(FailedCall { had_no_effect: false, why: "no answer within the timeout".into() });
     }
     counters.load("closed", Some(appenders), None, plan, window)
 }
@@ -97,7 +97,7 @@ pub async fn open<T: Target>(target: Arc<T>, rate: u64, plan: &Plan) -> Load {
     let pace = Pace { begun: Instant::now(), every: Duration::from_nanos(1_000_000_000 / rate.max(1)) };
     let pacer = {
         let counters = counters.clone();
-        std::thread::spawn(move || pace.keep(&counters.over, &due))
+        std::thread::spawn(move || pace.run(&counters.over, &due))
     };
     let sending = {
         let counters = counters.clone();
@@ -128,7 +128,7 @@ pub async fn open<T: Target>(target: Arc<T>, rate: u64, plan: &Plan) -> Load {
     let window = counters.watch(plan).await;
     let unanswered = sending.await.unwrap_or(0);
     for _ in 0..unanswered {
-        counters.fail(FailedCall { certainly: false, why: "no answer within the timeout".into() });
+        counters.fail(FailedCall { had_no_effect: false, why: "no answer within the timeout".into() });
     }
     let _ = pacer.join();
     counters.load("open", None, Some(rate), plan, window)
@@ -148,7 +148,7 @@ impl Pace {
 
     /// Sends the numbers of due entries. It runs on its own thread, because timers of the runtime round to
     /// milliseconds.
-    fn keep(&self, over: &AtomicBool, due: &mpsc::Sender<Range<u64>>) {
+    fn run(&self, over: &AtomicBool, due: &mpsc::Sender<Range<u64>>) {
         let mut next = 0;
         while !over.load(Ordering::Relaxed) {
             let intervals = self.begun.elapsed().as_nanos() / self.every.as_nanos().max(1);
@@ -200,7 +200,7 @@ impl Counters {
     }
 
     fn fail(&self, failed: FailedCall) {
-        let count = if failed.certainly { &self.rejected } else { &self.unknown };
+        let count = if failed.had_no_effect { &self.rejected } else { &self.unknown };
         count.fetch_add(1, Ordering::Relaxed);
         self.first_failure.lock().get_or_insert(failed.why);
     }
@@ -277,7 +277,7 @@ mod tests {
 
     impl Target for Refuses {
         async fn put(&self, _: usize, number: u64) -> Result<(), FailedCall> {
-            Err(FailedCall { certainly: number.is_multiple_of(2), why: "no".into() })
+            Err(FailedCall { had_no_effect: number.is_multiple_of(2), why: "no".into() })
         }
     }
 

@@ -94,7 +94,7 @@ enum Part {
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let times = Times { warm_up: seconds(args.warm_up)?, duration: seconds(args.duration)? };
     let wants = |part| args.only.is_empty() || args.only.contains(&part);
-    let mut printer = Printer { report: Report::default(), json: args.json, headed: false };
+    let mut printer = Printer { report: Report::default(), json: args.json, header_printed: false };
 
     if wants(Part::Disk) {
         for streams in [1, 3] {
@@ -235,7 +235,7 @@ fn seconds(seconds: f64) -> anyhow::Result<Duration> {
 struct Printer {
     report: Report,
     json: bool,
-    headed: bool,
+    header_printed: bool,
 }
 
 impl Printer {
@@ -259,8 +259,8 @@ impl Printer {
     }
 
     fn load(&mut self, load: Load) {
-        if !self.headed {
-            self.headed = true;
+        if !self.header_printed {
+            self.header_printed = true;
             self.print(LOAD_HEADER.into());
         }
         self.print(load.line());

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_figures_of_a_hundred_equal_steps() {
+    fn quantiles_and_rate_match_the_samples() {
         let mut latencies = Latencies::new();
         (1..=100).for_each(|ms| latencies.record(Duration::from_millis(ms)));
         let figures = latencies.over(Duration::from_secs(10));
