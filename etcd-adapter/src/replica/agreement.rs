@@ -22,7 +22,7 @@ use etcd_state::command::StatusReport;
 /// Own state hashes that are remembered. Status reports about older positions cannot be compared.
 const HASHES_MAX: usize = 1 << 16;
 /// Time that a disagreement must last in a tie before an adapter that is not the oldest rebuilds its store.
-const TURN: Duration = Duration::from_secs(30);
+const TIE_WAIT: Duration = Duration::from_secs(30);
 
 /// The result of comparing another adapter's report with this replica's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl Agreement {
     }
 
     /// Remembers that the state below `applied` has this hash.
-    pub fn note(&mut self, applied: Position, hash: u128) {
+    pub fn record_hash(&mut self, applied: Position, hash: u128) {
         if self.hashes.back().is_some_and(|(last, _)| *last >= applied) {
             return;
         }
@@ -74,8 +74,8 @@ impl Agreement {
     }
 
     /// Forgets producers that are gone.
-    pub fn retain(&mut self, lives: impl Fn(Position) -> bool) {
-        self.compared.retain(|producer, _| lives(*producer));
+    pub fn retain(&mut self, is_live: impl Fn(Position) -> bool) {
+        self.compared.retain(|producer, _| is_live(*producer));
     }
 
     /// Whether this replica had the state hash of a status report. `None` if the position is not remembered any more.
@@ -86,33 +86,33 @@ impl Agreement {
         Some(*hash == status_report.hash)
     }
 
-    /// Compares the status report of producer `whose`. `own` is this adapter's producer, if it has one.
+    /// Compares the status report of producer `reporter`. `own` is this adapter's producer, if it has one.
     pub fn compare(
         &mut self,
         own: Option<Position>,
-        whose: Position,
+        reporter: Position,
         status_report: StatusReport,
         now: Instant,
     ) -> Verdict {
         let Some(agrees) = self.agrees(status_report) else { return Verdict::Unknown };
-        self.classify(own, whose, now, |compared| compared.state = agrees)
+        self.classify(own, reporter, now, |compared| compared.state = agrees)
     }
 
-    /// Takes the comparison of a checkpoint's content with that of producer `whose`.
-    pub fn compare_content(&mut self, own: Option<Position>, whose: Position, agrees: bool, now: Instant) -> Verdict {
-        self.classify(own, whose, now, |compared| compared.content = agrees)
+    /// Takes the comparison of a checkpoint's content with that of producer `reporter`.
+    pub fn compare_content(&mut self, own: Option<Position>, reporter: Position, agrees: bool, now: Instant) -> Verdict {
+        self.classify(own, reporter, now, |compared| compared.content = agrees)
     }
 
     fn classify(
         &mut self,
         own: Option<Position>,
-        whose: Position,
+        reporter: Position,
         now: Instant,
-        note: impl FnOnce(&mut LastComparison),
+        update: impl FnOnce(&mut LastComparison),
     ) -> Verdict {
-        let compared = self.compared.entry(whose).or_insert(LastComparison { state: true, content: true, since: now });
+        let compared = self.compared.entry(reporter).or_insert(LastComparison { state: true, content: true, since: now });
         let before = compared.agrees();
-        note(compared);
+        update(compared);
         if compared.agrees() != before {
             compared.since = now;
         }
@@ -122,7 +122,7 @@ impl Agreement {
         }
         let (with_us, against) = self.votes();
         let first = own.is_some_and(|own| self.compared.keys().all(|other| own < *other));
-        let our_turn = first || now.saturating_duration_since(since) > TURN;
+        let our_turn = first || now.saturating_duration_since(since) > TIE_WAIT;
         Verdict::Disagrees { rebuild: against > with_us || (against == with_us && our_turn) }
     }
 
@@ -174,7 +174,7 @@ mod tests {
     /// This replica at position 20, with the hash 200 there and 100 at 10.
     fn replica() -> Agreement {
         let mut agreement = Agreement::new(Position(10), 100);
-        agreement.note(Position(20), 200);
+        agreement.record_hash(Position(20), 200);
         agreement
     }
 
@@ -197,7 +197,7 @@ mod tests {
         let now = Instant::now();
         assert_eq!(replica.compare(Some(OWN), YOUNGER, status_report(9, 1), now), Verdict::Unknown);
         for position in 21..=20 + HASHES_MAX as u64 {
-            replica.note(Position(position), 1);
+            replica.record_hash(Position(position), 1);
         }
         assert_eq!(replica.compare(Some(OWN), YOUNGER, status_report(20, 5), now), Verdict::Unknown);
         assert_eq!(replica.compare(Some(OWN), YOUNGER, status_report(21, 1), now), Verdict::Agrees);

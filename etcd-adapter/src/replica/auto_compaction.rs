@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     /// Checks every `every` seconds, while the revision rises by one a second. Returns what was due, and when.
-    fn looks(mode: AutoCompaction, every: u64, until: u64) -> Vec<(u64, Revision)> {
+    fn compactions_due(mode: AutoCompaction, every: u64, until: u64) -> Vec<(u64, Revision)> {
         let begin = Instant::now();
         let mut schedule = Schedule::new(mode, begin);
         let mut due = Vec::new();
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn kv_c5_a_retention_below_an_hour_is_kept_to_within_a_tenth() {
-        let due = looks(AutoCompaction::Periodic(Duration::from_secs(600)), 1, 2000);
+        let due = compactions_due(AutoCompaction::Periodic(Duration::from_secs(600)), 1, 2000);
         assert_eq!(due, [(600, 1000), (1200, 1600), (1800, 2200)]);
         for (at, target) in due {
             let age = 1000 + at as i64 - target;
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn kv_c5_a_retention_of_days_compacts_every_hour_what_is_older() {
         let hour = 3600;
-        let due = looks(AutoCompaction::Periodic(Duration::from_secs(10 * hour)), 60, 13 * hour);
+        let due = compactions_due(AutoCompaction::Periodic(Duration::from_secs(10 * hour)), 60, 13 * hour);
         let hours: Vec<_> = due.iter().map(|(at, _)| at / hour).collect();
         assert_eq!(hours, [10, 11, 12, 13]);
         for (at, target) in due {
@@ -100,9 +100,9 @@ mod tests {
 
     #[test]
     fn kv_c5_revision_mode_keeps_a_number_and_runs_every_5_min() {
-        let due = looks(AutoCompaction::Revisions(1100), 1, 900);
+        let due = compactions_due(AutoCompaction::Revisions(1100), 1, 900);
         assert_eq!(due, [(300, 200), (600, 500), (900, 800)]);
-        assert_eq!(looks(AutoCompaction::Revisions(5000), 1, 900), [], "there are not so many yet");
-        assert_eq!(looks(AutoCompaction::Off, 1, 900), []);
+        assert_eq!(compactions_due(AutoCompaction::Revisions(5000), 1, 900), [], "there are not so many yet");
+        assert_eq!(compactions_due(AutoCompaction::Off, 1, 900), []);
     }
 }

@@ -173,7 +173,7 @@ impl Replays {
     }
 
     /// Resets the count, because all adapters have the same state again.
-    pub fn helped(&self) {
+    pub fn reset(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
 }

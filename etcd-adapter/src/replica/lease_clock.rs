@@ -18,13 +18,13 @@
 //! So interruptions delay a lease by their own length and [`GRACE`], and a lease of an hour ends although the journal
 //! stalls every few minutes. Only a journal that stalls more often than every [`GRACE`] keeps all leases alive.
 //!
-//! *Proof.* The clock runs while the last applied own entry is younger than two seconds. `sure` is its reading at the
-//! moment when that entry was sent, and nothing is proposed that ended after `sure`. At an interruption the clock is
-//! set back to `sure`, so that no part of the interruption counts (1), and it proposes nothing until `sure` has risen
+//! *Proof.* The clock runs while the last applied own entry is younger than two seconds. `confirmed` is its reading at the
+//! moment when that entry was sent, and nothing is proposed that ended after `confirmed`. At an interruption the clock is
+//! set back to `confirmed`, so that no part of the interruption counts (1), and it proposes nothing until `confirmed` has risen
 //! by [`GRACE`] (2). A lease that was renewed before the clock was set back lasts longer for it, and never shorter. A
 //! tick counts at most a second, so that a process that was stopped does not count that time, either.
 //!
-//! An idle adapter writes an entry once a second. If a proposal seems to be due and `sure` is too old to decide that,
+//! An idle adapter writes an entry once a second. If a proposal seems to be due and `confirmed` is too old to decide that,
 //! the clock asks for an entry.
 //!
 //! Pure: time is an argument.
@@ -79,7 +79,7 @@ pub struct LeaseClock {
     now: Duration,
     last_tick: Instant,
     /// The reading when the last applied own entry was sent.
-    sure: Duration,
+    confirmed: Duration,
     /// The last own entry is too old.
     stopped: bool,
     /// The reading before which nothing expires.
@@ -109,7 +109,7 @@ impl LeaseClock {
         LeaseClock {
             now: Duration::ZERO,
             last_tick: now,
-            sure: Duration::ZERO,
+            confirmed: Duration::ZERO,
             stopped: false,
             quiet_until: Duration::ZERO,
             leases: BTreeMap::new(),
@@ -198,7 +198,7 @@ impl LeaseClock {
             return DueActions::default();
         }
         self.now += elapsed;
-        self.sure = self.sure.max(self.now.saturating_sub(age));
+        self.confirmed = self.confirmed.max(self.now.saturating_sub(age));
         if self.leader.0 != leader {
             self.leader = (leader, self.now);
         }
@@ -206,15 +206,15 @@ impl LeaseClock {
         proposals.extend(self.silent());
         let is_due = |at: Option<Duration>, reading: Duration| at.is_some_and(|at| at <= reading);
         let (silent_at, ends_at) = (self.leader_silent_at(), self.next_end());
-        let leader_is_silent = is_due(silent_at, self.sure);
-        let needs_entry = [silent_at, ends_at].into_iter().any(|at| is_due(at, self.now) && !is_due(at, self.sure));
+        let leader_is_silent = is_due(silent_at, self.confirmed);
+        let needs_entry = [silent_at, ends_at].into_iter().any(|at| is_due(at, self.now) && !is_due(at, self.confirmed));
         DueActions { proposals, leader_is_silent, needs_entry }
     }
 
     /// An interruption has ended: an outage, or another node leads the journal now. Costs nothing for each lease,
     /// because apply waits for it.
     pub fn on_interruption(&mut self, now: Instant) {
-        (self.now, self.last_tick) = (self.sure, now);
+        (self.now, self.last_tick) = (self.confirmed, now);
         self.quiet_until = self.now + GRACE;
         self.leader.1 = self.now;
         self.contacts.values_mut().for_each(|contact| (contact.since, contact.has_written) = (self.now, false));
@@ -235,7 +235,7 @@ impl LeaseClock {
 
     fn expired(&mut self) -> Vec<Command> {
         let mut proposals = Vec::new();
-        while proposals.len() < EXPIRE_MAX && self.next_end().is_some_and(|at| at <= self.sure) {
+        while proposals.len() < EXPIRE_MAX && self.next_end().is_some_and(|at| at <= self.confirmed) {
             let Some((_, id)) = self.order.pop_first() else { break };
             let again = self.now + PROPOSE_AGAIN;
             self.order.insert((again, id));
@@ -247,13 +247,13 @@ impl LeaseClock {
     }
 
     fn silent(&mut self) -> Vec<Command> {
-        let (sure, silent_max) = (self.sure, self.silent_max);
+        let (confirmed, silent_max) = (self.confirmed, self.silent_max);
         let mut proposals = Vec::new();
         for (producer, contact) in &mut self.contacts {
-            if sure.saturating_sub(contact.since) >= silent_max {
+            if confirmed.saturating_sub(contact.since) >= silent_max {
                 proposals.push(Command::Gone { producer: *producer, last_entry: contact.last_entry });
                 // Propose it again if it is still there after a while.
-                contact.since = (sure + PROPOSE_AGAIN).saturating_sub(silent_max);
+                contact.since = (confirmed + PROPOSE_AGAIN).saturating_sub(silent_max);
             }
         }
         proposals
@@ -280,12 +280,12 @@ mod tests {
         fn new() -> World {
             let time = Instant::now();
             let mut world = World { clock: LeaseClock::new(time, SILENT_MAX), time, entry: time, leader: None };
-            world.passes(0.0);
+            world.advance(0.0);
             world
         }
 
         /// Ticks while own entries get in.
-        fn passes(&mut self, seconds: f64) -> Vec<Command> {
+        fn advance(&mut self, seconds: f64) -> Vec<Command> {
             self.run(seconds, true)
         }
 
@@ -335,10 +335,10 @@ mod tests {
     async fn a_lease_ends_a_full_ttl_after_its_last_renewal_and_names_it() {
         let mut world = World::new();
         world.clock.on_renewal(1, 5, Position(10), world.time);
-        assert_eq!(world.passes(4.0), []);
+        assert_eq!(world.advance(4.0), []);
         world.clock.on_renewal(1, 5, Position(20), world.time);
-        assert_eq!(world.passes(4.0), []);
-        assert_eq!(world.passes(1.5), [expire(1, 20)]);
+        assert_eq!(world.advance(4.0), []);
+        assert_eq!(world.advance(1.5), [expire(1, 20)]);
         assert!(world.clock.remaining(1, world.time).unwrap() <= 0);
     }
 
@@ -347,7 +347,7 @@ mod tests {
     async fn ls_8_a_lease_of_two_seconds_ends_within_two_and_a_half() {
         let mut world = World::new();
         for millis in (0..1000).step_by(37) {
-            world.passes(3.0);
+            world.advance(3.0);
             let renewed = world.time - TICK + Duration::from_millis(millis % TICK.as_millis() as u64);
             world.clock.on_renewal(1, 2, Position(10), renewed);
             assert_between(world.lived(renewed), 2.0, 2.5);
@@ -370,9 +370,9 @@ mod tests {
         let granted = world.renew(1, 60);
         assert_eq!(world.clock.remaining(1, granted + Duration::from_micros(1)), Some(59));
         world.outage(MINUTE);
-        world.passes(1.0);
+        world.advance(1.0);
         world.clock.on_renewal(2, 2, Position(20), world.time);
-        world.passes(3.0);
+        world.advance(3.0);
         let left = [1, 2].map(|lease| world.clock.remaining(lease, world.time).unwrap());
         assert!((50..60).contains(&left[0]) && left[1] == 0, "{left:?}");
     }
@@ -381,7 +381,7 @@ mod tests {
     async fn ls_9_no_lease_expires_while_renewals_are_blocked() {
         let mut world = World::new();
         let renewed = world.renew(1, 3);
-        assert_eq!(world.passes(1.0), []);
+        assert_eq!(world.advance(1.0), []);
         assert_eq!(world.outage(MINUTE), []);
         assert_between(world.lived(renewed), MINUTE + 1.0 + GRACE.as_secs_f64(), MINUTE + 2.0 + GRACE.as_secs_f64());
     }
@@ -390,7 +390,7 @@ mod tests {
     async fn an_interruption_delays_a_lease_by_its_own_length() {
         let mut world = World::new();
         let renewed = world.renew(1, 60);
-        world.passes(10.0);
+        world.advance(10.0);
         world.outage(MINUTE);
         assert_between(world.lived(renewed), 2.0 * MINUTE, 2.0 * MINUTE + 1.5);
     }
@@ -410,7 +410,7 @@ mod tests {
     async fn no_lease_expires_right_after_a_journal_failover() {
         let mut world = World::new();
         world.renew(1, 2);
-        assert_eq!(world.passes(0.5), []);
+        assert_eq!(world.advance(0.5), []);
         assert_eq!(world.outage(1.0), []);
         let led = world.time;
         world.clock.on_interruption(led);
@@ -421,9 +421,9 @@ mod tests {
     async fn ls_13_a_stopped_process_counts_one_second_at_most() {
         let mut world = World::new();
         world.renew(1, 10);
-        world.passes(1.0);
+        world.advance(1.0);
         world.time += Duration::from_secs(60);
-        assert_eq!(world.passes(7.0), []);
+        assert_eq!(world.advance(7.0), []);
     }
 
     /// All pods of a node may go at once, and other clients write meanwhile.
@@ -431,9 +431,9 @@ mod tests {
     async fn ls_8_a_thousand_leases_expire_in_a_second() {
         let mut world = World::new();
         (0..1200).for_each(|id| world.clock.on_renewal(id, 2, Position(10), world.time));
-        assert_eq!(world.passes(1.9), []);
+        assert_eq!(world.advance(1.9), []);
         while world.tick(true).proposals.is_empty() {}
-        let ended = world.passes(0.75).len();
+        let ended = world.advance(0.75).len();
         assert!((700..=900).contains(&ended), "{ended} in three quarters of a second");
     }
 
@@ -441,9 +441,9 @@ mod tests {
     async fn a_proposal_without_effect_is_made_again() {
         let mut world = World::new();
         world.renew(1, 2);
-        assert_eq!(world.passes(6.5), [expire(1, 10), expire(1, 10)]);
+        assert_eq!(world.advance(6.5), [expire(1, 10), expire(1, 10)]);
         world.clock.remove_lease(1);
-        assert_eq!(world.passes(10.0), []);
+        assert_eq!(world.advance(10.0), []);
         assert_eq!(world.clock.remaining(1, world.time), None);
     }
 
@@ -451,10 +451,10 @@ mod tests {
     async fn a_silent_adapter_is_proposed_as_gone() {
         let mut world = World::new();
         world.clock.on_entry(Position(3), Position(7), world.time);
-        assert_eq!(world.passes(29.0), []);
-        assert_eq!(world.passes(2.0), [Command::Gone { producer: Position(3), last_entry: Position(7) }]);
+        assert_eq!(world.advance(29.0), []);
+        assert_eq!(world.advance(2.0), [Command::Gone { producer: Position(3), last_entry: Position(7) }]);
         world.clock.on_entry(Position(3), Position(9), world.time);
-        assert_eq!(world.passes(20.0), []);
+        assert_eq!(world.advance(20.0), []);
         assert_eq!(world.outage(60.0), [], "no entry arrives in an outage");
     }
 
@@ -480,7 +480,7 @@ mod tests {
         // The next one leads, and has written nothing for a while.
         let next = Position(5);
         world.clock.on_entry(next, Position(8), world.time);
-        world.passes(0.9);
+        world.advance(0.9);
         world.leader = Some(next);
         assert_between(silent_after(&mut world), 0.7, 0.95);
     }

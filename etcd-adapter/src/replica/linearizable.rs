@@ -32,7 +32,7 @@ const OUTAGE: Duration = Duration::from_secs(3);
 const ENTRY_WAIT_MAX: Duration = Duration::from_millis(50);
 /// Reads in one answer above which the next request waits for `REST`, so that it serves many more of them: a request
 /// costs the nodes as much as dozens of reads cost here. A few readers are not delayed.
-const MANY: usize = 8;
+const MANY_READS: usize = 8;
 const REST: Duration = Duration::from_millis(1);
 /// Reads that may wait for the next request. Further ones are refused.
 const WAITING_MAX: usize = 100_000;
@@ -198,7 +198,7 @@ impl ReadConfirmation {
         metrics: Arc<Metrics>,
         stop: CancellationToken,
     ) -> Result<(), Shorter> {
-        let ended = stop.run_until_cancelled(self.keep_asking(journal, &metrics)).await;
+        let ended = stop.run_until_cancelled(self.poll_tail(journal, &metrics)).await;
         let mut state = self.shared.state.lock();
         state.stopped = true;
         state.forget_readers();
@@ -206,7 +206,7 @@ impl ReadConfirmation {
         ended.map_or(Ok(()), Err)
     }
 
-    async fn keep_asking(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> Shorter {
+    async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> Shorter {
         loop {
             if !self.shared.state.lock().is_awaited() {
                 let _ = timeout(IDLE_EVERY, self.shared.wake.notified()).await;
@@ -226,7 +226,7 @@ impl ReadConfirmation {
                     let served = readers.len();
                     metrics.observe_tail_request(began.elapsed(), served);
                     self.on_tail(answer, readers);
-                    if served > MANY {
+                    if served > MANY_READS {
                         sleep(REST).await;
                     }
                 }

@@ -51,7 +51,7 @@ pub async fn wait_until_free(name: &str, journal: &dyn Journal, tail: Position, 
     tracing::info!(name, "another process had this name: waiting whether it still runs");
     let mut term = term_of(journal).await;
     loop {
-        if timeout(SILENT_MAX, lives(name, journal, tail, holder)).await.is_ok() {
+        if timeout(SILENT_MAX, sign_of_life(name, journal, tail, holder)).await.is_ok() {
             return Err(InUse(name.to_owned()));
         }
         let now = term_of(journal).await;
@@ -69,7 +69,7 @@ async fn term_of(journal: &dyn Journal) -> Option<u64> {
 }
 
 /// Returns once the adapter with this name shows that it has applied an entry at or above `tail`.
-async fn lives(name: &str, journal: &dyn Journal, tail: Position, holder: Position) {
+async fn sign_of_life(name: &str, journal: &dyn Journal, tail: Position, holder: Position) {
     let mut from = tail;
     let mut producers = vec![holder];
     loop {
@@ -102,9 +102,9 @@ mod tests {
 
     /// Writes a status report every second, as an adapter that applies what it reads, or as one whose entries come
     /// late.
-    async fn report(journal: MemoryJournal, producer: Position, lives: bool) {
+    async fn report(journal: MemoryJournal, producer: Position, is_live: bool) {
         for seq in 1.. {
-            let applied = if lives { journal.check_tail().await.unwrap().tail } else { Position(1) };
+            let applied = if is_live { journal.check_tail().await.unwrap().tail } else { Position(1) };
             let status_report =
                 StatusReport { applied, hash: 0, revision: 1, time_ms: 0, flushed: applied, level: 1, ready: true };
             let body = EntryBody {
@@ -122,11 +122,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_name_is_free_unless_its_adapter_applies_what_is_new() {
-        for (producer, lives, is_free) in [(1, true, false), (1, false, true), (2, true, true)] {
+        for (producer, is_live, is_free) in [(1, true, false), (1, false, true), (2, true, true)] {
             let journal = MemoryJournal::new("names");
-            tokio::spawn(report(journal.clone(), Position(producer), lives));
+            tokio::spawn(report(journal.clone(), Position(producer), is_live));
             let waited = wait_until_free("a", &journal, Position(1), Position(1)).await;
-            assert_eq!(waited.is_ok(), is_free, "{producer} {lives}");
+            assert_eq!(waited.is_ok(), is_free, "{producer} {is_live}");
         }
     }
 

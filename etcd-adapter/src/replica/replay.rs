@@ -77,10 +77,10 @@ pub async fn replay(
         applier.check_against(&journal.describe().await.unwrap_or_else(|_| description.clone()));
         applier.work = env.liveness.work.clone();
         applier.work.rest();
-        match settle(applier, config, env, &journal, &entries, progress, worker).await {
+        match catch_up_until_undisputed(applier, config, env, &journal, &entries, progress, worker).await {
             Ok(Ok(settled)) => {
                 let (generation, clock) = (description.generation, &env.wall_clock);
-                let (applier, tail) = enter(generation, clock, settled, &journal, &entries, worker).await?;
+                let (applier, tail) = enter_generation(generation, clock, settled, &journal, &entries, worker).await?;
                 return Ok(ReplayedReplica { journal, description, applier, cluster_id, store_space, tail, entries });
             }
             Ok(Err(dispute)) => {
@@ -123,7 +123,7 @@ pub async fn replay_once(
 }
 
 /// Brings the state into the generation of the journal, if that was restored.
-async fn enter(
+async fn enter_generation(
     generation: u64,
     clock: &WallClock,
     (mut applier, mut tail): (Applier, Tail),
@@ -145,7 +145,7 @@ async fn enter(
 
 /// Applies what the journal has, and goes on while the result is disputed. Fails with the dispute if another replay may
 /// lead to another state.
-async fn settle(
+async fn catch_up_until_undisputed(
     applier: Applier,
     config: &Config,
     env: &Env,

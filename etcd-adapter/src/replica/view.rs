@@ -229,15 +229,15 @@ impl View {
     }
 
     /// Reads the state under its lock: leases, members, alarms. The state may be ahead of what is published, so use
-    /// [`View::published`] for data that clients see. `look` must be short, because apply waits for the lock.
-    pub fn with_state<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.0.state.read())
+    /// [`View::published`] for data that clients see. `inspect` must be short, because apply waits for the lock.
+    pub fn with_state<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+        inspect(&self.0.state.read())
     }
 
     /// Like [`View::with_state`], but returns only once what was read is published, or after a second at most.
     /// Otherwise a client could be shown what the served position does not cover, and miss it after a failover.
-    pub async fn published<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        let (seen, applied) = self.with_state(|state| (look(state), state.applied()));
+    pub async fn published<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
+        let (seen, applied) = self.with_state(|state| (inspect(state), state.applied()));
         let is_published = async {
             while self.applied() < applied {
                 sleep(PUBLISHED_EVERY).await;
@@ -248,8 +248,8 @@ impl View {
     }
 
     /// Like [`View::with_state`], but returns `None` instead of waiting for the lock.
-    pub fn glance<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
-        self.0.state.try_read().map(|state| look(&state))
+    pub fn glance<T>(&self, inspect: impl FnOnce(&State) -> T) -> Option<T> {
+        self.0.state.try_read().map(|state| inspect(&state))
     }
 
     pub fn store(&self) -> &Store {
@@ -410,12 +410,12 @@ impl View {
         for (number, part) in places.chunks(FETCH_ROWS).enumerate() {
             // Counted twice, because the bytes are in memory as a row and again as they are sent. Claimed here, because
             // the size is known only from the row.
-            let mut see = |i: usize, row: RowRef<'_>| {
+            let mut visitor = |i: usize, row: RowRef<'_>| {
                 if claim.grow(2 * (row.key.len() + row.value.len())) {
                     kvs[number * FETCH_ROWS + i] = key_value(&row.to_row(part[i]));
                 }
             };
-            let read = self.0.store.visit(part, &mut see).map_err(ReadError::from);
+            let read = self.0.store.visit(part, &mut visitor).map_err(ReadError::from);
             self.in_time(At::end_of(revision - 1), read)?;
             if part.len() == FETCH_ROWS {
                 yield_to_others().await;

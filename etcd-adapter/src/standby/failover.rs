@@ -34,10 +34,10 @@ pub struct Failover {
     tls: Option<Arc<Certificates>>,
     data_dir: PathBuf,
     /// The position up to which standby adapters have served the forwarded clients.
-    shown: Mutex<Option<ServedPosition>>,
+    served_position: Mutex<Option<ServedPosition>>,
     /// Number of clients that are currently forwarded, and the total since the start.
     forwarded: AtomicU64,
-    ever: AtomicU64,
+    forwarded_total: AtomicU64,
     /// One permit for each additional client that may be forwarded.
     permits: Arc<Semaphore>,
 }
@@ -65,9 +65,9 @@ impl Failover {
             standby_adapters,
             tls: certificates(config.tls.as_ref())?,
             data_dir: config.data_dir.clone(),
-            shown: Mutex::default(),
+            served_position: Mutex::default(),
             forwarded: AtomicU64::new(0),
-            ever: AtomicU64::new(0),
+            forwarded_total: AtomicU64::new(0),
             // Each forwarded client uses two connections, and the supervisor needs spare file descriptors to start the
             // next adapter process.
             permits: Arc::new(Semaphore::new(connections_max() / 2)),
@@ -76,7 +76,7 @@ impl Failover {
 
     /// Number of clients that are currently forwarded, and the total since the start.
     pub fn clients(&self) -> (u64, u64) {
-        (self.forwarded.load(Ordering::Relaxed), self.ever.load(Ordering::Relaxed))
+        (self.forwarded.load(Ordering::Relaxed), self.forwarded_total.load(Ordering::Relaxed))
     }
 
     /// Accepts on all listeners. Each client is accepted only once a tunnel to a ready standby adapter is open for
@@ -102,7 +102,7 @@ impl Failover {
             };
             let (failover, recall, with_tls) = (self.clone(), recall.clone(), listener.url.tls);
             tokio::spawn(async move {
-                failover.ever.fetch_add(1, Ordering::Relaxed);
+                failover.forwarded_total.fetch_add(1, Ordering::Relaxed);
                 failover.forwarded.fetch_add(1, Ordering::Relaxed);
                 if let Err(error) = failover.forward(stream, with_tls, tunnel, &recall).await {
                     tracing::debug!("a client that was served elsewhere is lost: {error}");
@@ -123,16 +123,16 @@ impl Failover {
         let (io, CommonName(name)) = admitted(stream, self.tls.clone().filter(|_| with_tls)).await?;
         let client = Client { io, name };
         let (journal, served_position) = served::read(&self.data_dir).ok_or(io::ErrorKind::NotFound)?;
-        tunnel.forward(client, served_position, |position| self.show(journal, position), recall).await
+        tunnel.forward(client, served_position, |position| self.record_served(journal, position), recall).await
     }
 
     /// Records that clients are about to see the journal up to `position`, so that neither the next standby adapter nor
     /// this adapter serves them an older state.
-    fn show(&self, journal: u64, position: Position) -> io::Result<()> {
-        let mut shown = self.shown.lock();
-        match &mut *shown {
+    fn record_served(&self, journal: u64, position: Position) -> io::Result<()> {
+        let mut served_position = self.served_position.lock();
+        match &mut *served_position {
             Some(last) if last.journal == journal => last.show(position),
-            _ => shown.insert(ServedPosition::open(&self.data_dir, journal, Writer::Supervisor)?).show(position),
+            _ => served_position.insert(ServedPosition::open(&self.data_dir, journal, Writer::Supervisor)?).show(position),
         }
     }
 }

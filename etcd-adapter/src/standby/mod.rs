@@ -45,13 +45,13 @@ use crate::standby::process::AdapterProcess;
 use policy::{Restarts, Step, SupervisionPolicy};
 
 /// Time between two checks of the adapter process.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How long the adapter process may take to stop before it is killed. Longer than its grace period for calls in
 /// progress.
 const STOP_MAX: Duration = Duration::from_secs(15);
 /// How long forwarded clients may take to finish their calls when the supervisor stops.
 const FORWARDED_MAX: Duration = Duration::from_secs(5);
-const FORWARDED_LOOK_EVERY: Duration = Duration::from_millis(20);
+const FORWARDED_CHECK_EVERY: Duration = Duration::from_millis(20);
 /// Time between two log lines about the same entry that takes long, in seconds.
 const LONG_LOG_EVERY: u64 = 10;
 
@@ -68,7 +68,7 @@ pub struct AdapterExited(pub ExitStatus);
 pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
     let listeners: Vec<_> = ClientListener::open_all(&config.listen_client).await?.into_iter().map(Arc::new).collect();
     let standby_adapters = Arc::new(StandbyAdapters::new(&config)?);
-    let _asking = standby_adapters.keep_asking();
+    let _probing = standby_adapters.start_probing();
     let restarts = Restarts::new(reached(&config));
     let supervisor = Supervisor {
         failover: Failover::new(&config, listeners.clone(), standby_adapters)?,
@@ -159,7 +159,7 @@ impl Supervisor {
             let began = Instant::now();
             self.children += 1;
             let next = match AdapterProcess::start(&self.launch, &self.listeners) {
-                Ok(mut child) => self.attend(&mut child, &mut signals).await?,
+                Ok(mut child) => self.supervise(&mut child, &mut signals).await?,
                 Err(error) => Next::After(anyhow::Error::new(error).context("it cannot be started")),
             };
             let why = match next {
@@ -214,15 +214,15 @@ impl Supervisor {
     }
 
     /// Supervises one adapter process until it ends.
-    async fn attend(&mut self, child: &mut AdapterProcess, signals: &mut Signals) -> anyhow::Result<Next> {
-        let mut looks = interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn supervise(&mut self, child: &mut AdapterProcess, signals: &mut Signals) -> anyhow::Result<Next> {
+        let mut checks = interval(CHECK_EVERY);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut starting = interval(STARTING_EVERY);
         let mut policy = SupervisionPolicy::begin(Instant::now());
         loop {
             tokio::select! {
                 biased;
-                wish = signals.next() => match wish {
+                request = signals.next() => match request {
                     SignalRequest::Stop => {
                         self.stop(Some(child), signals).await;
                         return Ok(Next::Stop);
@@ -241,7 +241,7 @@ impl Supervisor {
                         if let Some(urls) = &report.others {
                             self.failover.standby_adapters.learn(urls.clone());
                         }
-                        self.note(report.inside);
+                        self.log_long_entry(report.inside);
                         policy.receive(report, Instant::now());
                     }
                     // The link is closed: the adapter process has ended, or is about to.
@@ -251,8 +251,8 @@ impl Supervisor {
                         return Ok(Next::After(AdapterExited(status).into()));
                     }
                 },
-                _ = looks.tick() => {
-                    policy.look();
+                _ = checks.tick() => {
+                    policy.on_check();
                     child.send(Order::Stats(self.stats()));
                 }
                 _ = starting.tick(), if !self.was_ready => self.manager.starting(),
@@ -289,7 +289,7 @@ impl Supervisor {
 
     /// Logs that an entry takes long. The process is not killed, because the next process would have to apply the same
     /// entry.
-    fn note(&mut self, inside: Option<Inside>) {
+    fn log_long_entry(&mut self, inside: Option<Inside>) {
         let Some(Inside { position, keys, seconds }) = inside else {
             self.inside = None;
             return;
@@ -345,7 +345,7 @@ impl Supervisor {
         };
         let elsewhere = async {
             while self.failover.clients().0 > 0 {
-                sleep(FORWARDED_LOOK_EVERY).await;
+                sleep(FORWARDED_CHECK_EVERY).await;
             }
         };
         tokio::select! {

@@ -23,9 +23,9 @@ use crate::process::tunnel::{Answer, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Interval between probes of all standby adapters: `CALM` while no standby adapter is needed, `EAGER` otherwise.
-const CALM: Duration = Duration::from_secs(30);
-const EAGER: Duration = Duration::from_secs(1);
+/// Interval between probes of all standby adapters: `PROBE_EVERY_IDLE` while no standby adapter is needed, `PROBE_EVERY_NEEDED` otherwise.
+const PROBE_EVERY_IDLE: Duration = Duration::from_secs(30);
+const PROBE_EVERY_NEEDED: Duration = Duration::from_secs(1);
 /// Failures in a row after which a standby adapter is logged as unusable. Fewer may only mean that it is starting.
 const WARN_AFTER: u32 = 5;
 
@@ -52,11 +52,11 @@ impl StandbyAdapters {
     /// to another machine without TLS.
     pub fn new(config: &Config) -> Result<StandbyAdapters, TlsError> {
         let clients_have_tls = config.listen_client.iter().any(|url| url.tls);
-        let papers = |tls: &FrontTls| {
+        let client_tls = |tls: &FrontTls| {
             let ca = tls.clients.as_ref()?.ca.clone();
             Some(Tls { ca, identity: Some(tls.identity.clone()), server_name: None })
         };
-        let secured = config.peers.tls.as_ref().and_then(papers).map(|tls| TcpConnector::new(Some(tls), false));
+        let secured = config.peers.tls.as_ref().and_then(client_tls).map(|tls| TcpConnector::new(Some(tls), false));
         let standby_adapters = StandbyAdapters {
             name: config.name.clone(),
             data_dir: config.data_dir.clone(),
@@ -100,17 +100,17 @@ impl StandbyAdapters {
 
     /// Probes all standby adapters periodically until the returned handle is dropped. Logs broken ones even while they
     /// are not needed, because during a failover it is too late to repair them.
-    pub fn keep_asking(self: &Arc<Self>) -> AbortOnDropHandle<()> {
+    pub fn start_probing(self: &Arc<Self>) -> AbortOnDropHandle<()> {
         let all = self.clone();
         let mut needed = all.needed.subscribe();
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
-                let eager = *needed.borrow_and_update();
+                let is_needed = *needed.borrow_and_update();
                 let urls: Vec<String> = all.known.lock().keys().cloned().collect();
-                join_all(urls.iter().map(|url| all.ask(url))).await;
+                join_all(urls.iter().map(|url| all.probe(url))).await;
                 let is_new = |known: &StandbyState| known.ready.is_none() && known.failures < WARN_AFTER;
                 let unsure = all.known.lock().values().any(is_new);
-                let _ = timeout(if eager || unsure { EAGER } else { CALM }, needed.changed()).await;
+                let _ = timeout(if is_needed || unsure { PROBE_EVERY_NEEDED } else { PROBE_EVERY_IDLE }, needed.changed()).await;
             }
         }))
     }
@@ -119,11 +119,11 @@ impl StandbyAdapters {
     pub async fn tunnel(&self) -> Tunnel {
         loop {
             for url in self.ready_in_turn() {
-                if let Some(tunnel) = self.ask(&url).await {
+                if let Some(tunnel) = self.probe(&url).await {
                     return tunnel;
                 }
             }
-            sleep(EAGER / 4).await;
+            sleep(PROBE_EVERY_NEEDED / 4).await;
         }
     }
 
@@ -138,7 +138,7 @@ impl StandbyAdapters {
         ready
     }
 
-    async fn ask(&self, url: &str) -> Option<Tunnel> {
+    async fn probe(&self, url: &str) -> Option<Tunnel> {
         let tunnel = timeout(ANSWER_MAX, self.open(url)).await;
         let tunnel = tunnel.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let mut known = self.known.lock();
@@ -154,8 +154,8 @@ impl StandbyAdapters {
                 state.ready = None;
                 state.failures = state.failures.saturating_add(1);
                 // A standby adapter that answers "not ready" is not broken, so it is not logged.
-                let is_known = why.get_ref().and_then(|why| why.downcast_ref()) == Some(&Answer::NotReady);
-                if state.failures == WARN_AFTER && !is_known {
+                let is_only_unready = why.get_ref().and_then(|why| why.downcast_ref()) == Some(&Answer::NotReady);
+                if state.failures == WARN_AFTER && !is_only_unready {
                     tracing::warn!(
                         trouble = %Trouble::NO_STANDBY,
                         url,

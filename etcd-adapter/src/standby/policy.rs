@@ -15,10 +15,10 @@ use crate::process::drain::SPREAD;
 
 /// Consecutive checks without a report after which the adapter process counts as dead: ten seconds. Checks are counted
 /// instead of seconds, because the supervisor cannot receive reports while the whole machine is paused.
-const SILENT_LOOKS: u32 = 20;
+const SILENT_CHECKS_MAX: u32 = 20;
 /// How long the adapter process may be unready before its clients are sent to a ready adapter. Short enough that the
 /// clients leave before streams that require a leader fail with "no leader".
-const RELIEVED_AFTER: Duration = Duration::from_secs(1);
+const SEND_AWAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum time between the first and the last "ready" answer from other adapters before the clients are failed over.
 /// Longer than the time that it takes all adapters to notice that the journal answers again.
 const READY_TWICE: Duration = Duration::from_millis(500);
@@ -26,7 +26,7 @@ const READY_TWICE: Duration = Duration::from_millis(500);
 /// to fail again.
 const TRUSTED_AFTER: Duration = Duration::from_secs(5);
 /// Age at which another adapter's last "ready" answer expires.
-const FRESH: Duration = Duration::from_secs(5);
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long a planned restart waits for another adapter to answer that it would serve the clients.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
@@ -57,7 +57,7 @@ pub struct SupervisionPolicy {
     /// Number of `Accept` and `SendAway` orders sent so far.
     orders: u64,
     /// The adapter process had to send its clients away.
-    relieved: bool,
+    sent_away: bool,
     renewal: Option<Renewal>,
 }
 
@@ -76,7 +76,7 @@ impl SupervisionPolicy {
             others_since: None,
             silent: 0,
             orders: 0,
-            relieved: false,
+            sent_away: false,
             renewal: None,
         }
     }
@@ -90,7 +90,7 @@ impl SupervisionPolicy {
     }
 
     /// To be called every half second, whether a report has arrived or not.
-    pub fn look(&mut self) {
+    pub fn on_check(&mut self) {
         self.silent += 1;
     }
 
@@ -106,7 +106,7 @@ impl SupervisionPolicy {
 
     /// `other` is when another adapter last answered that it is ready.
     pub fn decide(&mut self, now: Instant, other: Option<Instant>) -> Step {
-        if self.silent > SILENT_LOOKS {
+        if self.silent > SILENT_CHECKS_MAX {
             return Step::Kill("it reports nothing any more".into());
         }
         // A long entry is no reason to kill the process, because the next process would have to apply the same entry.
@@ -124,7 +124,7 @@ impl SupervisionPolicy {
             _ => None,
         };
         let others_are_better = is_ready_since(self.others_since.unwrap_or(now) + READY_TWICE);
-        let others_serve = other.is_some_and(|at| now.duration_since(at) < FRESH);
+        let others_serve = other.is_some_and(|at| now.duration_since(at) < ANSWER_AGE_MAX);
         let step = match &mut self.renewal {
             Some(Renewal { left: Some(left), .. }) if now.duration_since(*left) < SPREAD && others_serve => {
                 Step::Forward
@@ -138,11 +138,11 @@ impl SupervisionPolicy {
             }
             Some(_) => Step::End,
             None => match (accepts, ready) {
-                (false, true) if !self.relieved || !others_serve || now.duration_since(self.since) >= TRUSTED_AFTER => {
+                (false, true) if !self.sent_away || !others_serve || now.duration_since(self.since) >= TRUSTED_AFTER => {
                     Step::Accept
                 }
-                (true, false) if now.duration_since(self.since) >= RELIEVED_AFTER && others_are_better => {
-                    self.relieved = true;
+                (true, false) if now.duration_since(self.since) >= SEND_AWAY_AFTER && others_are_better => {
+                    self.sent_away = true;
                     Step::SendAway
                 }
                 (true, _) => Step::Nothing,
@@ -347,12 +347,12 @@ mod tests {
     fn only_a_silent_or_stuck_adapter_process_is_killed() {
         let mut scene = Scene::serving();
         for second in 1..100 {
-            scene.policy.look();
+            scene.policy.on_check();
             assert_eq!(scene.at(1000 * second, false), Step::Nothing, "the journal may be away for long");
         }
-        (0..SILENT_LOOKS).for_each(|_| scene.policy.look());
+        (0..SILENT_CHECKS_MAX).for_each(|_| scene.policy.on_check());
         assert_eq!(scene.policy.decide(scene.after(100_000), None), Step::Nothing);
-        scene.policy.look();
+        scene.policy.on_check();
         assert!(matches!(scene.policy.decide(scene.after(101_000), None), Step::Kill(_)));
         scene.report.stuck = Some("serve-1".into());
         assert!(matches!(scene.at(102_000, true), Step::Kill(why) if why.ends_with("serve-1")));
@@ -364,7 +364,7 @@ mod tests {
         let mut scene = Scene::serving();
         for second in 1..10_000 {
             scene.report.inside = Some(Inside { position: 7, keys: second, seconds: second });
-            scene.policy.look();
+            scene.policy.on_check();
             assert_eq!(scene.at(1000 * second, true), Step::Nothing);
         }
     }

@@ -13,7 +13,7 @@ pub struct Alarms(BTreeSet<Alarm>);
 
 impl Alarms {
     /// Logs what changed since the last call.
-    pub fn look(&mut self, state: &State) {
+    pub fn log_changes(&mut self, state: &State) {
         if state.alarms().eq(self.0.iter().copied()) {
             return;
         }

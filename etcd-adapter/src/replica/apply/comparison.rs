@@ -28,9 +28,9 @@ impl Applier {
     }
 
     /// Compares the replayed state with the state hashes that adapters wrote into the journal at that time.
-    pub(super) fn recall(&mut self, all: &[(EntryBody, Applied)]) {
+    pub(super) fn compare_with_history(&mut self, all: &[(EntryBody, Applied)]) {
         for (body, applied) in all {
-            self.agreement.note(applied.position.next(), applied.hash);
+            self.agreement.record_hash(applied.position.next(), applied.hash);
             applied.ended.iter().for_each(|producer| self.history.remove_producer(*producer));
             if begins_producer(applied) {
                 self.history.add_producer(applied.position);
@@ -45,16 +45,16 @@ impl Applier {
     }
 
     /// Remembers this adapter's state hashes, and compares them with the status reports of other adapters.
-    pub(super) fn note(&mut self, all: &[(EntryBody, Applied)], end: Position, hash: u128) -> Result<(), Fatal> {
+    pub(super) fn compare_with_others(&mut self, all: &[(EntryBody, Applied)], end: Position, hash: u128) -> Result<(), Fatal> {
         for (_, applied) in all {
-            self.agreement.note(applied.position.next(), applied.hash);
+            self.agreement.record_hash(applied.position.next(), applied.hash);
         }
-        self.agreement.note(end, hash);
+        self.agreement.record_hash(end, hash);
         if all.iter().any(|(_, applied)| !applied.ended.is_empty()) {
-            self.compare_hashes();
+            self.update_agreement_status();
         }
         for (body, applied) in all {
-            // Status reports from before this process's own `Hello` are history: see `recall`.
+            // Status reports from before this process's own `Hello` are history: see `compare_with_history`.
             if let (Some(status_report), Outcome::Taken) = (applied.status_report, applied.outcome)
                 && self.own.is_some_and(|own| own != body.producer)
             {
@@ -72,19 +72,19 @@ impl Applier {
     }
 
     /// Compares another adapter's status report with this adapter's state hash at that position.
-    fn compare(&mut self, whose: Position, status_report: StatusReport) -> Result<(), Fatal> {
-        let verdict = self.agreement.compare(self.own, whose, status_report, Instant::now());
-        self.act_on(verdict, whose, status_report.applied)
+    fn compare(&mut self, reporter: Position, status_report: StatusReport) -> Result<(), Fatal> {
+        let verdict = self.agreement.compare(self.own, reporter, status_report, Instant::now());
+        self.act_on(verdict, reporter, status_report.applied)
     }
 
     /// Acts on a comparison with another adapter, of the states at `position`.
-    pub(super) fn act_on(&mut self, verdict: Verdict, whose: Position, position: Position) -> Result<(), Fatal> {
+    pub(super) fn act_on(&mut self, verdict: Verdict, reporter: Position, position: Position) -> Result<(), Fatal> {
         self.apply_status.lock().compared += u64::from(verdict != Verdict::Unknown);
         let mut replay = false;
         if let Verdict::Disagrees { rebuild } = verdict {
             // If the replays did not help, the adapter stays up and is not ready, because an operator must investigate.
             replay = rebuild && self.replays.begin(REPLAYS_MAX);
-            let is_other = |member: &&Member| member.producer == Some(whose);
+            let is_other = |member: &&Member| member.producer == Some(reporter);
             let member = self.state.read().members().find(is_other).map(|member| member.name.clone());
             tracing::error!(
                 trouble = %Trouble::DISAGREES,
@@ -98,19 +98,19 @@ impl Applier {
             apply_status.disagreed += 1;
             apply_status.disagrees = Some(position);
         }
-        self.compare_hashes();
+        self.update_agreement_status();
         // Agreement proves nothing before all others were compared. One adapter that agrees may run this program's
         // version, and the others another one, and then this adapter would replay for ever.
         if self.agreement.is_unanimous()
             && self.agreement.compared_producers() + 1 >= self.state.read().producers().len()
         {
-            self.replays.helped();
+            self.replays.reset();
         }
         if replay { Err(Fatal::Diverged { position }) } else { Ok(()) }
     }
 
     /// Updates the status from all comparisons. Producers that are gone no longer count.
-    fn compare_hashes(&mut self) {
+    fn update_agreement_status(&mut self) {
         {
             let state = self.state.read();
             self.agreement.retain(|producer| state.producer(producer).is_some());

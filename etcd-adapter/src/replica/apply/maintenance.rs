@@ -62,13 +62,13 @@ impl Applier {
     }
 
     /// Whether a replay has grown so much that compacted data could fill the store.
-    pub(super) fn is_cluttered(&self) -> bool {
+    pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
         self.subscribers.is_none() && grown > GROWN_BYTES.max(self.cleared / 2)
     }
 
     /// Background maintenance in small steps: flushes, forgets and sweeps.
-    pub(super) fn chores(&mut self) -> Result<(), Fatal> {
+    pub(super) fn maintain(&mut self) -> Result<(), Fatal> {
         if let Some(why) = self.view.broken() {
             return Err(Fatal::Broken(why));
         }

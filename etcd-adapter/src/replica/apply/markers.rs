@@ -73,9 +73,9 @@ impl Applier {
         for note in body.commands.iter().filter_map(Note::read) {
             let Note::Content { marker, hash } = note else { continue };
             let compared = self.votes.lock().on_report(marker, body.producer, hash, self.own);
-            for (whose, agrees) in compared {
-                let verdict = self.agreement.compare_content(self.own, whose, agrees, Instant::now());
-                self.act_on(verdict, whose, marker)?;
+            for (reporter, agrees) in compared {
+                let verdict = self.agreement.compare_content(self.own, reporter, agrees, Instant::now());
+                self.act_on(verdict, reporter, marker)?;
             }
         }
         Ok(())

@@ -57,7 +57,7 @@ const STEP_KEYS: usize = 1000;
 /// Pause between attempts to read the tail.
 const RETRY: Duration = Duration::from_millis(100);
 /// Time without an entry, while the journal has more, after which a tail stream is abandoned and another one opened.
-const STARVED: Duration = Duration::from_secs(2);
+const STARVED_AFTER: Duration = Duration::from_secs(2);
 
 /// Why apply ended. All of these end the process.
 #[derive(Debug, thiserror::Error)]
@@ -259,11 +259,11 @@ impl Applier {
     /// Keeps the adapter up before an entry that only a newer program can apply. Until the upgrade, the existing state
     /// stays readable and the store is maintained.
     async fn wait_for_upgrade(&mut self) -> Result<(), Fatal> {
-        let mut chores = tokio::time::interval(FORGET_EVERY);
-        chores.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(FORGET_EVERY);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            chores.tick().await;
-            self.chores()?;
+            ticks.tick().await;
+            self.maintain()?;
         }
     }
 
@@ -275,20 +275,20 @@ impl Applier {
             Err(error) => {
                 tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail cannot be read: {error}");
                 // Run the maintenance, so that clients can save snapshots while the journal is unreachable.
-                self.chores()?;
+                self.maintain()?;
                 sleep(RETRY).await;
                 return Ok(());
             }
         };
         let opened = Instant::now();
-        let mut chores = tokio::time::interval(FORGET_EVERY);
-        chores.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(FORGET_EVERY);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let run = tokio::select! {
                 biased;
                 run = tail.next() => run,
-                _ = chores.tick() => {
-                    self.chores()?;
+                _ = ticks.tick() => {
+                    self.maintain()?;
                     if self.is_starved(opened) {
                         tracing::warn!("there are entries that this tail does not bring: opening another");
                         return Ok(());
@@ -324,8 +324,8 @@ impl Applier {
             let applied = self.apply(runs);
             self.work.rest();
             applied?;
-            self.chores()?;
-            if self.is_cluttered() {
+            self.maintain()?;
+            if self.needs_clearing() {
                 self.clear().await?;
             }
             if ended {
@@ -345,7 +345,7 @@ impl Applier {
         let quiet = self.apply_status.lock().since.elapsed().min(opened.elapsed());
         // Each new tail stream gets as much time as all earlier ones together, because the next run may be large and
         // the network slow.
-        subscribers.reads.behind_for().is_some_and(|behind| behind > STARVED && quiet > STARVED.max(behind / 2))
+        subscribers.reads.behind_for().is_some_and(|behind| behind > STARVED_AFTER && quiet > STARVED_AFTER.max(behind / 2))
     }
 
     /// Applies the runs and publishes them, in as many batches as needed.
@@ -396,7 +396,7 @@ impl Applier {
     fn write_and_publish(&mut self, pending: PendingBatch) -> Result<(), Fatal> {
         let PendingBatch { began, batch, all, origin, applied, term } = pending;
         if self.subscribers.is_none() {
-            self.recall(&all);
+            self.compare_with_history(&all);
         }
         let mut rows = Vec::new();
         let (published, hash) = {
@@ -429,7 +429,7 @@ impl Applier {
         if !all.is_empty() {
             self.metrics.applied(began.elapsed());
         }
-        let another_leads = {
+        let has_new_leader = {
             let mut apply_status = self.apply_status.lock();
             if applied > apply_status.applied {
                 apply_status.since = Instant::now();
@@ -442,25 +442,25 @@ impl Applier {
             }
             newer
         };
-        self.note(&all, applied, hash)?;
+        self.compare_with_others(&all, applied, hash)?;
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
-        self.alarms.look(&self.state.read());
-        if another_leads {
+        self.alarms.log_changes(&self.state.read());
+        if has_new_leader {
             subscribers.proposer.on_new_leader();
             subscribers.leases.lock().on_interruption(Instant::now());
         }
         if !rows.is_empty() {
             subscribers.hub.publish(rows, revision)?;
         }
-        let mut news = Vec::new();
+        let mut own_entries = Vec::new();
         for (body, applied) in all {
             self.update_lease_clock(&applied);
-            self.own_news(body, applied, &mut news)?;
+            self.collect_own_entries(body, applied, &mut own_entries)?;
         }
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
         subscribers.reads.on_applied(applied);
-        if !news.is_empty() {
-            subscribers.proposer.on_applied(news);
+        if !own_entries.is_empty() {
+            subscribers.proposer.on_applied(own_entries);
         }
         if self.apply_status.lock().stopped_by_level.is_some() {
             subscribers.proposer.refuse();
@@ -536,7 +536,7 @@ impl Applier {
     }
 
     /// Collects the effects of an entry on this adapter's own proposals.
-    fn own_news(&mut self, body: EntryBody, applied: Applied, news: &mut Vec<AppliedEntry>) -> Result<(), Fatal> {
+    fn collect_own_entries(&mut self, body: EntryBody, applied: Applied, own_entries: &mut Vec<AppliedEntry>) -> Result<(), Fatal> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
         // Read from the entry that ended the producer, because entries applied before it must still be answered. The
         // state does not have this information, because it shows only the result of the whole batch.
@@ -555,7 +555,7 @@ impl Applier {
                             return Err(Fatal::Removed);
                         }
                     }
-                    news.push(AppliedEntry::Started { nonce: hello.nonce, position: applied.position });
+                    own_entries.push(AppliedEntry::Started { nonce: hello.nonce, position: applied.position });
                 }
                 Some(Err(Refusal::HelloRemoved)) if subscribers.proposer.has_sent_hello(hello.nonce) => {
                     return Err(Fatal::Removed);
@@ -563,18 +563,18 @@ impl Applier {
                 _ => {
                     let state = self.state.read();
                     let current = state.member_named(&hello.name).and_then(|member| member.producer);
-                    news.push(AppliedEntry::Refused { nonce: hello.nonce, current: current.unwrap_or(Position::NONE) });
+                    own_entries.push(AppliedEntry::Refused { nonce: hello.nonce, current: current.unwrap_or(Position::NONE) });
                 }
             }
         } else if Some(body.producer) == self.own {
             let (producer, seq, position) = (body.producer, applied.seq, applied.position);
             match applied.outcome {
-                Outcome::Taken => news.push(AppliedEntry::Applied { producer, seq, replies: applied.replies }),
+                Outcome::Taken => own_entries.push(AppliedEntry::Applied { producer, seq, replies: applied.replies }),
                 Outcome::Skipped(Skipped::NotLive) => {}
-                Outcome::Skipped(_) => news.push(AppliedEntry::Skipped { producer, seq, position }),
+                Outcome::Skipped(_) => own_entries.push(AppliedEntry::Skipped { producer, seq, position }),
             }
         }
-        news.extend(ended.map(|producer| AppliedEntry::Gone { producer }));
+        own_entries.extend(ended.map(|producer| AppliedEntry::Gone { producer }));
         Ok(())
     }
 }

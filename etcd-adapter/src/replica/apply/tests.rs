@@ -26,11 +26,11 @@ fn applier(memory: Arc<Memory>) -> Applier {
 
 /// The services of an adapter that begins with an empty store.
 fn subscribers(proposer: &Proposer) -> Subscribers {
-    let said = Tail { start: Position(1), tail: Position(1), term: 1 };
+    let answer = Tail { start: Position(1), tail: Position(1), term: 1 };
     Subscribers {
         name: "a".into(),
         proposer: proposer.clone(),
-        reads: ReadConfirmation::new(proposer.clone(), Position(1), said, TIMEOUT),
+        reads: ReadConfirmation::new(proposer.clone(), Position(1), answer, TIMEOUT),
         hub: Hub::new(applier(Arc::new(Memory::new())).view.clone(), crate::memory::Pool::new(usize::MAX)),
         leases: Arc::new(Mutex::new(LeaseClock::new(Instant::now(), TIMEOUT))),
         member: Box::new(|_| true),
@@ -73,7 +73,7 @@ fn run(from: Position, payloads: &[Bytes]) -> Run {
 }
 
 /// Number of observations in a histogram.
-fn times(histogram: &Histogram) -> u64 {
+fn observations(histogram: &Histogram) -> u64 {
     let mut page = String::new();
     histogram.render(&mut page, "it", "");
     page.trim_end().rsplit(' ').next().unwrap().parse().unwrap()
@@ -89,7 +89,7 @@ async fn a_large_run_of_entries_is_written_in_parts() {
     let mut applier = applier(memory.clone());
     applier.apply(vec![run(Position(1), &payloads(puts))]).unwrap();
     assert_eq!((applier.view.revision(), applier.view.applied()), (41, Position(42)));
-    assert_eq!((memory.len(), times(&applier.metrics.commit)), (40, 5));
+    assert_eq!((memory.len(), observations(&applier.metrics.commit)), (40, 5));
 }
 
 /// Each sweep passes over the whole store.
@@ -107,13 +107,13 @@ async fn compactions_due_together_are_swept_once() {
     }
     sleep(FORGET_AFTER).await;
     for _ in 0..100 {
-        applier.chores().unwrap();
+        applier.maintain().unwrap();
         sleep(FORGET_EVERY).await;
     }
     assert_eq!((memory.len(), applier.view.store().swept()), (1, 101));
     let Metrics { compaction, compaction_pause, .. } = &*applier.metrics;
     // The index forgets in one step, and the store in one piece.
-    assert_eq!((times(compaction), times(compaction_pause)), (1, 2));
+    assert_eq!((observations(compaction), observations(compaction_pause)), (1, 2));
 }
 
 /// Forgetting only one step per round would take minutes for millions of keys, while writes wait for the freed space.
@@ -130,10 +130,10 @@ async fn forgetting_pauses_while_entries_arrive() {
     sleep(FORGET_AFTER).await;
     let left = |applier: &Applier| applier.view.with_state(|state| (state.index().versions(), state.will_shrink()));
     applier.apply(vec![run(Position(3), &payloads[2..])]).unwrap();
-    applier.chores().unwrap();
+    applier.maintain().unwrap();
     assert_eq!(left(&applier), (2 * keys - FORGET_STEPS as u64, true));
     sleep(FORGET_EVERY).await;
-    applier.chores().unwrap();
+    applier.maintain().unwrap();
     assert_eq!(left(&applier), (keys, false));
 }
 
@@ -177,16 +177,16 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         let snapshots = applier.snapshots.clone();
         let opening = tokio::spawn(async move { snapshots.open().await.unwrap() });
         tokio::task::yield_now().await;
-        applier.chores().unwrap();
+        applier.maintain().unwrap();
         applier.apply(vec![run(Position(3), &payloads[2..])]).unwrap();
         applier.store.flush().unwrap();
-        applier.chores().unwrap();
+        applier.maintain().unwrap();
         // The task determines only now which versions existed at the snapshot's position.
         let mut snapshot = opening.await.unwrap();
         assert_eq!((snapshot.position, snapshot.revision), (Position(3), KEYS as i64 + 1));
         assert_eq!(snapshot.versions(), KEYS, "the index has forgotten some");
         while applier.view.with_state(State::will_shrink) {
-            applier.chores().unwrap();
+            applier.maintain().unwrap();
             sleep(REST_MIN).await;
         }
         let mut rows = Vec::new();
@@ -207,7 +207,7 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     let subscribers = subscribers(&proposer);
     let leases = subscribers.leases.clone();
     applier.notify(subscribers);
-    let mut shown = |term| {
+    let mut apply_in_term = |term| {
         let (from, to) = (applier.view.applied(), applier.view.applied().next());
         applier.apply(vec![Run { from, to, entries: Vec::new(), watermark: to, term }]).unwrap();
     };
@@ -216,12 +216,12 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
         let now = Instant::now();
         !leases.lock().tick(now, Some(now), None).proposals.is_empty()
     };
-    shown(1);
+    apply_in_term(1);
     leases.lock().on_renewal(7, 10, Position(1), Instant::now());
     for _ in 0..80 {
         assert!(!expires().await);
     }
-    shown(2);
+    apply_in_term(2);
     let led = Instant::now();
     while !expires().await {}
     assert!(led.elapsed() >= GRACE, "it ended {:?} after", led.elapsed());
@@ -263,7 +263,7 @@ async fn a_producer_that_left_no_longer_disputes() {
 #[tokio::test]
 async fn after_two_replays_in_vain_an_adapter_stays_up_disputed() {
     let replays = Replays::default();
-    let told = |hash| {
+    let apply_report = |hash| {
         let mut applier = applier(Arc::new(Memory::new()));
         applier.replays = replays.clone();
         applier.apply(vec![run(Position(1), &payloads([]))]).unwrap();
@@ -291,9 +291,9 @@ async fn after_two_replays_in_vain_an_adapter_stays_up_disputed() {
         let is_doubtful = applier.apply_status.lock().doubtful;
         (ended.is_err(), is_doubtful)
     };
-    assert_eq!([told(7), told(7), told(7)], [(true, true), (true, true), (false, true)]);
-    assert_eq!(told(0), (false, false));
-    assert_eq!(told(7), (true, true), "it helped in between");
+    assert_eq!([apply_report(7), apply_report(7), apply_report(7)], [(true, true), (true, true), (false, true)]);
+    assert_eq!(apply_report(0), (false, false));
+    assert_eq!(apply_report(7), (true, true), "it helped in between");
 }
 
 /// Two adapters of a new version and two of an old version would otherwise replay for ever, because each agrees with
@@ -309,7 +309,7 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     applier.apply(vec![run(Position(1), &[hello("one", 1), hello("two", 2), hello("three", 3)])]).unwrap();
     applier.own = Some(Position(1));
     assert!(applier.replays.begin(1));
-    let hears = |applier: &mut Applier, producer| {
+    let apply_report_of = |applier: &mut Applier, producer| {
         let (applied, hash) = (applier.view.applied(), applier.apply_status.lock().hash);
         let status_report =
             StatusReport { applied, hash, revision: 1, time_ms: 0, flushed: Position(1), level: 1, ready: true };
@@ -323,9 +323,9 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
         };
         applier.apply(vec![run(applied, &[command::encode(&body)])]).unwrap();
     };
-    hears(&mut applier, Position(2));
+    apply_report_of(&mut applier, Position(2));
     assert!(!applier.replays.begin(1), "the third one was not heard yet");
-    hears(&mut applier, Position(3));
+    apply_report_of(&mut applier, Position(3));
     assert!(applier.replays.begin(1), "all have the same state");
 }
 

@@ -22,7 +22,7 @@ use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
 use super::load::{self, CheckpointError};
-use super::{LET_GO_EVERY, LET_GO_TRIES, cluster_id, journal_key};
+use super::{RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::replica::env::{DataDirectory, Drive};
 use crate::replica::progress::{Loading, Progress, Step};
 use crate::replica::store::{Origin, Store, StoreError};
@@ -252,9 +252,9 @@ impl Sources<'_> {
             let data_directory = self.data_directory.clone();
             let opened = self.drive.run(move || open(&*data_directory)).await;
             match opened.unwrap_or_else(|| Err(StoreError::Engine("it was not read to its end".into()))) {
-                Err(StoreError::Open(_)) if tries < LET_GO_TRIES => {
+                Err(StoreError::Open(_)) if tries < RELEASE_TRIES => {
                     tries += 1;
-                    sleep(LET_GO_EVERY).await;
+                    sleep(RELEASE_RETRY).await;
                 }
                 opened => return opened,
             }

@@ -34,8 +34,8 @@ use etcd_state::mvcc::State;
 /// Pause between attempts to reach the journal.
 const RETRY: Duration = Duration::from_millis(500);
 /// Attempts to open or delete a store that its previous user may still hold, and the pause between them.
-const LET_GO_TRIES: u32 = 50;
-const LET_GO_EVERY: Duration = Duration::from_millis(100);
+const RELEASE_TRIES: u32 = 50;
+const RELEASE_RETRY: Duration = Duration::from_millis(100);
 /// Longest wait for the journal to answer whether a store may be dropped.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// Bytes that an entry of an ephemeral journal may have: as many as any request is allowed.
@@ -96,13 +96,13 @@ pub async fn open_journal(
             Err(error) => {
                 let unreached = matches!(error, journal_client::Error::Unavailable(_));
                 // A node that rejects this client may close the connection before its reason arrives.
-                let without = match &source.tls {
+                let tls_hint = match &source.tls {
                     _ if !unreached => "",
                     None => "; it is asked without TLS (--journal-ca-file)",
                     Some(tls) if tls.identity.is_none() => "; it is shown no certificate (--journal-cert-file)",
                     Some(_) => "",
                 };
-                let step = Step::Waiting(format!("{error}{without}"));
+                let step = Step::Waiting(format!("{error}{tls_hint}"));
                 if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(trouble = %Trouble::NO_JOURNAL, "{step}");
                 }
@@ -203,11 +203,11 @@ pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> an
     let mut tries = 0;
     // Retry, because a flush that is still running writes into the directory.
     while let Err(error) = data_directory.discard() {
-        if tries == LET_GO_TRIES {
+        if tries == RELEASE_TRIES {
             return Err(error).with_context(|| format!("cannot delete the store in {}", data_directory.place()));
         }
         tries += 1;
-        tokio::time::sleep(LET_GO_EVERY).await;
+        tokio::time::sleep(RELEASE_RETRY).await;
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ type Event = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
 /// A data directory in memory, with faults and events to inject.
 #[derive(Default)]
-struct Kept {
+struct FaultyMemory {
     store: InMemory,
     /// An error that is returned once instead of opening the store.
     trouble: Mutex<Option<StoreError>>,
@@ -30,7 +30,7 @@ struct Kept {
     meanwhile: Event,
 }
 
-impl DataDirectory for Kept {
+impl DataDirectory for FaultyMemory {
     fn open(&self) -> Result<Store, StoreError> {
         match self.trouble.lock().take() {
             Some(trouble) => Err(trouble),
@@ -92,8 +92,8 @@ async fn fill(data_directory: Arc<dyn DataDirectory>, journal: &MemoryJournal) -
     store
 }
 
-async fn filled(journal: &MemoryJournal) -> Arc<Kept> {
-    let data_directory = Arc::new(Kept::default());
+async fn filled(journal: &MemoryJournal) -> Arc<FaultyMemory> {
+    let data_directory = Arc::new(FaultyMemory::default());
     fill(data_directory.clone(), journal).await;
     data_directory
 }
@@ -109,7 +109,7 @@ async fn begins(data_directory: Arc<dyn DataDirectory>, journal: &MemoryJournal)
 
 #[tokio::test]
 async fn a_store_is_reused_if_the_journal_holds_the_next_entry() {
-    let data_directory = Arc::new(Kept::default());
+    let data_directory = Arc::new(FaultyMemory::default());
     fill(data_directory.clone(), &journal("a", 3).await).await.flush().unwrap();
     let longer = journal("a", 9).await;
     assert_eq!(begins(data_directory.clone(), &longer).await, Ok(4));
@@ -153,7 +153,7 @@ async fn a_store_ahead_of_its_journal_is_never_deleted() {
     let whole = journal("a", 9).await;
     let nothing = || None::<StoreError>;
     let unread = || Some(StoreError::Engine("too many open files".into()));
-    for (filled_from, trouble, started_on, said) in [
+    for (filled_from, trouble, started_on, expected_error) in [
         (journal("a", 3).await, nothing(), &trimmed, "the journal begins at 6 and has no checkpoint"),
         (journal("b", 7).await, nothing(), &trimmed, "the journal begins at 6 and has no checkpoint"),
         (journal("a", 10).await, nothing(), &whole, "has applied up to 11, and the journal ends at 10"),
@@ -162,11 +162,11 @@ async fn a_store_ahead_of_its_journal_is_never_deleted() {
         let data_directory = filled(&filled_from).await;
         *data_directory.trouble.lock() = trouble;
         let refused = begins(data_directory.clone(), started_on).await.unwrap_err();
-        assert!(refused.contains(said), "{refused}");
+        assert!(refused.contains(expected_error), "{refused}");
         let kept = data_directory.open().unwrap().load().unwrap();
-        assert_eq!(kept.unwrap().1.applied(), filled_from.check_tail().await.unwrap().tail, "{said}");
+        assert_eq!(kept.unwrap().1.applied(), filled_from.check_tail().await.unwrap().tail, "{expected_error}");
     }
-    let refused = begins(Arc::new(Kept::default()), &trimmed).await.unwrap_err();
+    let refused = begins(Arc::new(FaultyMemory::default()), &trimmed).await.unwrap_err();
     assert!(refused.contains("nothing could fill the store in memory"), "{refused}");
 }
 
@@ -184,7 +184,7 @@ async fn what_is_left_of_a_store_that_was_deleted_half_way_is_none() {
 }
 
 /// Appends more entries and registers a checkpoint after them. Returns the next position.
-async fn go_on(journal: &MemoryJournal, checkpoints: &mut Checkpoints, name: &str) -> u64 {
+async fn append_and_register(journal: &MemoryJournal, checkpoints: &mut Checkpoints, name: &str) -> u64 {
     append(journal, name, 3).await;
     checkpoints.register().await.0 + 1
 }
@@ -194,8 +194,8 @@ async fn without_a_fit_store_the_newest_checkpoint_is_loaded() {
     let journal = journal("a", 3).await;
     let behind = filled(&journal).await;
     let mut checkpoints = Checkpoints::of(&journal).await;
-    go_on(&journal, &mut checkpoints, "b").await;
-    let newest = go_on(&journal, &mut checkpoints, "c").await;
+    append_and_register(&journal, &mut checkpoints, "b").await;
+    let newest = append_and_register(&journal, &mut checkpoints, "c").await;
     append(&journal, "d", 3).await;
     let foreign = filled(&self::journal("z", 3).await).await;
     for data_directory in [Arc::default(), behind, foreign] {
@@ -214,7 +214,7 @@ async fn without_a_fit_store_the_newest_checkpoint_is_loaded() {
 async fn a_damaged_checkpoint_leads_to_the_older_one() {
     let journal = journal("a", 3).await;
     let mut checkpoints = Checkpoints::of(&journal).await;
-    let older = go_on(&journal, &mut checkpoints, "b").await;
+    let older = append_and_register(&journal, &mut checkpoints, "b").await;
     append(&journal, "c", 3).await;
     let flip = |pieces: &mut Vec<bytes::Bytes>| {
         let mut piece = pieces[0].to_vec();
@@ -223,11 +223,11 @@ async fn a_damaged_checkpoint_leads_to_the_older_one() {
         pieces[0] = piece.into();
     };
     checkpoints.register_changed(flip).await;
-    assert_eq!(begins(Arc::new(Kept::default()), &journal).await, Ok(older));
+    assert_eq!(begins(Arc::new(FaultyMemory::default()), &journal).await, Ok(older));
 
     let whole = self::journal("a", 3).await;
     Checkpoints::of(&whole).await.register_changed(|pieces| drop(pieces.remove(0))).await;
-    assert_eq!(begins(Arc::new(Kept::default()), &whole).await, Ok(1));
+    assert_eq!(begins(Arc::new(FaultyMemory::default()), &whole).await, Ok(1));
 }
 
 /// Changes the rows of a checkpoint, or its manifest.
@@ -274,7 +274,7 @@ async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
         }
         let newer = checkpoints.register_changed(|pieces| rewrite(pieces, change)).await;
         let expected = if is_loaded { newer } else { older };
-        assert_eq!(begins(Arc::new(Kept::default()), &journal).await, Ok(expected.0 + 1), "{what}");
+        assert_eq!(begins(Arc::new(FaultyMemory::default()), &journal).await, Ok(expected.0 + 1), "{what}");
     }
 }
 
@@ -283,15 +283,15 @@ async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
 async fn a_checkpoint_deleted_while_loading_leads_to_the_newest() {
     let journal = journal("a", 3).await;
     let mut checkpoints = Checkpoints::of(&journal).await;
-    go_on(&journal, &mut checkpoints, "b").await;
-    let data_directory = Arc::new(Kept::default());
+    append_and_register(&journal, &mut checkpoints, "b").await;
+    let data_directory = Arc::new(FaultyMemory::default());
     let (newest, found) = std::sync::mpsc::channel();
     let running = journal.clone();
     *data_directory.meanwhile.lock() = Some(Box::new(move || {
         // The journal in memory answers at once.
         futures::executor::block_on(async {
-            go_on(&running, &mut checkpoints, "c").await;
-            newest.send(go_on(&running, &mut checkpoints, "d").await).unwrap();
+            append_and_register(&running, &mut checkpoints, "c").await;
+            newest.send(append_and_register(&running, &mut checkpoints, "d").await).unwrap();
         });
     }));
     assert_eq!(begins(data_directory, &journal).await, Ok(found.recv().unwrap()));
@@ -342,11 +342,11 @@ async fn a_crash_while_a_store_is_replaced_keeps_the_new_one() {
     let journal = journal("a", 3).await;
     fill(Arc::new(Directory::below(dir.path())), &journal).await.flush().unwrap();
     let mut checkpoints = Checkpoints::of(&journal).await;
-    go_on(&journal, &mut checkpoints, "b").await;
-    let loaded = go_on(&journal, &mut checkpoints, "c").await;
+    append_and_register(&journal, &mut checkpoints, "b").await;
+    let loaded = append_and_register(&journal, &mut checkpoints, "c").await;
     let dying = Failing { directory: Directory::below(dir.path()), on_new: Event::default(), dies: true };
     begins(Arc::new(dying), &journal).await.unwrap_err();
-    go_on(&journal, &mut checkpoints, "d").await;
+    append_and_register(&journal, &mut checkpoints, "d").await;
     assert_eq!(begins(Arc::new(Directory::below(dir.path())), &journal).await, Ok(loaded));
 }
 
@@ -367,7 +367,7 @@ async fn a_start_waits_until_the_previous_user_closes_the_store() {
     let data_directory = Arc::new(Directory::below(dir.path()));
     let held = data_directory.open().unwrap();
     let close = async move {
-        tokio::time::sleep(3 * LET_GO_EVERY).await;
+        tokio::time::sleep(3 * RELEASE_RETRY).await;
         drop(held);
     };
     let (begun, ()) = tokio::join!(begins(data_directory, &journal), close);
@@ -381,8 +381,8 @@ async fn a_useless_store_is_deleted_if_there_is_no_room_beside_it() {
     let journal = journal("a", 3).await;
     fill(Arc::new(Directory::below(dir.path())), &journal).await.flush().unwrap();
     let mut checkpoints = Checkpoints::of(&journal).await;
-    go_on(&journal, &mut checkpoints, "b").await;
-    let newest = go_on(&journal, &mut checkpoints, "c").await;
+    append_and_register(&journal, &mut checkpoints, "b").await;
+    let newest = append_and_register(&journal, &mut checkpoints, "c").await;
     let new = dir.path().join("store.new");
     let full = Failing {
         directory: Directory::below(dir.path()),
@@ -400,8 +400,8 @@ async fn the_rows_of_an_interrupted_load_are_deleted_before_the_next() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
     let mut checkpoints = Checkpoints::of(&journal).await;
-    go_on(&journal, &mut checkpoints, "b").await;
-    let newest = go_on(&journal, &mut checkpoints, "c").await;
+    append_and_register(&journal, &mut checkpoints, "b").await;
+    let newest = append_and_register(&journal, &mut checkpoints, "c").await;
     drop(Directory::below(dir.path()).open_new().unwrap());
     let store = dir.path().join("store");
     let watched = Failing {

@@ -23,7 +23,7 @@ pub const ENTRIES_PER_SECOND: f64 = 50_000.0;
 /// Assumed speed of loading a checkpoint, in compressed bytes a second.
 const LOAD_PER_SECOND: f64 = 50e6;
 /// The pause after an upload, or after an attempt that failed, in multiples of its duration.
-const PAUSES: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 /// Longest duration of an upload that counts for the pause, if no adapter has seen it begin. It is computed from the
 /// clocks of two nodes, which may be wrong.
 const UPLOAD_MAX: Duration = Duration::from_secs(3600);
@@ -78,7 +78,7 @@ pub struct Schedule {
     /// Time without a new piece after which an unfinished checkpoint is replaced.
     idle_max: Duration,
     /// When this adapter last checked the journal.
-    looked: Option<Instant>,
+    last_check: Option<Instant>,
     /// The last unfinished checkpoint that this adapter has seen, and a time at which it was not begun yet.
     begun: Option<(JournalId, Option<Instant>)>,
     /// The newest registered checkpoint, and until when the next one must wait.
@@ -98,7 +98,7 @@ impl Schedule {
             bytes_min,
             entries_per_second,
             idle_max,
-            looked: None,
+            last_check: None,
             begun: None,
             newest: None,
             unfinished: None,
@@ -117,18 +117,18 @@ impl Schedule {
         {
             let before = match self.begun {
                 Some((begun, before)) if begun == newest => before,
-                _ => self.looked,
+                _ => self.last_check,
             };
             // The clocks of the nodes may differ by hours, and the journal would fill the disks meanwhile.
             let upload = before.map_or(since.upload, |before| since.upload.min(now - before));
-            self.newest = Some((newest, now + PAUSES * upload));
+            self.newest = Some((newest, now + PAUSE_FACTOR * upload));
         }
         if let Some(unfinished) = since.unfinished
             && self.begun.is_none_or(|(known, _)| known != unfinished)
         {
-            self.begun = Some((unfinished, self.looked));
+            self.begun = Some((unfinished, self.last_check));
         }
-        self.looked = Some(now);
+        self.last_check = Some(now);
         let may_begin = is_full || self.newest.is_none_or(|(_, until)| until <= now);
         may_begin && since.is_long(self.bytes_min, self.entries_per_second)
     }
@@ -160,7 +160,7 @@ impl Schedule {
     pub fn failed(&mut self, checkpoint: JournalId, took: Duration, now: Instant) {
         let pause = RETRY_MIN * 2u32.saturating_pow(self.failures.min(16));
         self.failures += 1;
-        self.pause_until = Some(now + pause.min(RETRY_MAX).max(PAUSES * took.min(UPLOAD_MAX)));
+        self.pause_until = Some(now + pause.min(RETRY_MAX).max(PAUSE_FACTOR * took.min(UPLOAD_MAX)));
         self.given_up = Some(checkpoint);
     }
 }
@@ -233,12 +233,12 @@ mod tests {
     async fn a_checkpoint_without_progress_is_replaced_after_a_minute() {
         let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
         let began = Instant::now();
-        let mut look = |id, tail: Option<u64>, seconds| {
+        let mut is_abandoned = |id, tail: Option<u64>, seconds| {
             schedule.is_abandoned(JournalId(id), tail.map(Position), began + Duration::from_secs(seconds))
         };
-        assert!(!look(7, Some(5), 0) && !look(7, Some(5), 59) && look(7, Some(5), 60));
-        assert!(!look(7, Some(6), 61) && !look(7, None, 120) && look(7, None, 121), "it cannot be asked");
-        assert!(!look(8, Some(6), 122), "it is another one");
+        assert!(!is_abandoned(7, Some(5), 0) && !is_abandoned(7, Some(5), 59) && is_abandoned(7, Some(5), 60));
+        assert!(!is_abandoned(7, Some(6), 61) && !is_abandoned(7, None, 120) && is_abandoned(7, None, 121), "it cannot be asked");
+        assert!(!is_abandoned(8, Some(6), 122), "it is another one");
     }
 
     #[tokio::test(start_paused = true)]

@@ -24,7 +24,7 @@ use etcd_state::mvcc::{ContentHash, Restore, Unusable};
 
 /// Rest after each piece of work, in multiples of its duration, and the longest such rest. The limit is far below the
 /// time after which another adapter would take this one for dead.
-const RESTS: u32 = 3;
+const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(10);
 /// Longest wait for the next part of a checkpoint that is read back.
 const READ_BACK_MAX: Duration = Duration::from_secs(30);
@@ -148,7 +148,7 @@ impl Upload {
 
     /// Rests after a piece of work that began at this time.
     async fn rest(&mut self, began: Instant) {
-        let rest = (RESTS * began.elapsed()).min(REST_MAX);
+        let rest = (REST_FACTOR * began.elapsed()).min(REST_MAX);
         self.rested += rest;
         sleep(rest).await;
     }

@@ -33,13 +33,13 @@ const REGISTER_MAX: Duration = Duration::from_secs(50);
 const REGISTER_EVERY: Duration = Duration::from_secs(1);
 /// Bytes that a checkpoint may have beyond the logical size: records of members and producers, and writes that arrive
 /// before the marker.
-const BYTES_MORE: u64 = 16 << 20;
+const MARGIN_BYTES: u64 = 16 << 20;
 
 /// The most bytes that a checkpoint of this state can have. A row takes less in a checkpoint than it counts in the
 /// logical size, which leaves out users, roles and logins. Bytes that cannot be compressed grow by less than 1 %.
 pub fn bytes_max(state: &State) -> u64 {
     let bytes = state.logical_bytes() + state.auth().record_bytes();
-    bytes + bytes / 64 + BYTES_MORE
+    bytes + bytes / 64 + MARGIN_BYTES
 }
 
 /// Everything that the task works with.
@@ -186,12 +186,12 @@ impl Writer {
         let began = Instant::now();
         loop {
             let Err(error) = self.journal.finish_checkpoint(id, checkpoint).await else { return Ok(()) };
-            let passes = match &error {
+            let is_transient = match &error {
                 Error::Unavailable(_) | Error::Unconfirmed(_) => true,
                 Error::Refused(refusal) => refusal.reason.passes(),
                 Error::Protocol(_) | Error::Shorter { .. } => false,
             };
-            if !passes || began.elapsed() > REGISTER_MAX {
+            if !is_transient || began.elapsed() > REGISTER_MAX {
                 return Err(error);
             }
             tracing::debug!(%id, "registering the checkpoint again: {error}");
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn a_checkpoint_may_be_as_long_as_its_users_and_roles() {
         let users: [(String, User); 0] = [];
-        let auth = Auth::new(false, 1, users, [("r".repeat(2 * BYTES_MORE as usize), Role::new(Vec::new()))]);
+        let auth = Auth::new(false, 1, users, [("r".repeat(2 * MARGIN_BYTES as usize), Role::new(Vec::new()))]);
         let imported = Imported { revision: 1, compact_revision: -1, leases: Vec::new(), alarms: Vec::new(), auth };
         let state = Restore::import(imported).finish().unwrap();
         let record = state.record(MetaKey::Auth).unwrap();

@@ -220,13 +220,13 @@ impl Proposer {
 
     /// Takes the applier's reports about this adapter's entries, in the order of the journal, after the entries were
     /// published. Answers the callers that wait for them.
-    pub fn on_applied(&self, news: Vec<AppliedEntry>) {
+    pub fn on_applied(&self, reports: Vec<AppliedEntry>) {
         let mut answered = Vec::new();
         let mut action = Action::None;
         {
             let mut outbox = self.shared.outbox.lock();
-            for seen in news {
-                match outbox.on_applied(seen, &mut answered) {
+            for report in reports {
+                match outbox.on_applied(report, &mut answered) {
                     Action::None => {}
                     // A later action replaces an earlier one, unless the earlier one is final.
                     next if !is_final(action) => action = next,

@@ -201,8 +201,8 @@ impl Outbox {
     }
 
     /// Processes a report of the applier. Replies to applied entries are appended to `answered`.
-    pub fn on_applied(&mut self, seen: AppliedEntry, answered: &mut Vec<(SentEntry, Vec<Reply>)>) -> Action {
-        match seen {
+    pub fn on_applied(&mut self, report: AppliedEntry, answered: &mut Vec<(SentEntry, Vec<Reply>)>) -> Action {
+        match report {
             AppliedEntry::Applied { producer, seq, replies } => {
                 if self.producer == Some(producer) && self.unresolved.front().is_some_and(|sent| sent.seq == seq) {
                     let sent = self.unresolved.pop_front().expect("it is at the front");
@@ -345,9 +345,9 @@ mod tests {
         outbox.begin_hello(8);
         let started = AppliedEntry::Started { nonce: 8, position: Position(9) };
         let mut answered = Vec::new();
-        let news = [applied(3, 1), applied(3, 2), started, AppliedEntry::Gone { producer: Position(3) }];
-        let turns: Vec<Action> = news.into_iter().map(|seen| outbox.on_applied(seen, &mut answered)).collect();
-        assert_eq!(turns, [Action::None, Action::None, Action::Started, Action::None]);
+        let reports = [applied(3, 1), applied(3, 2), started, AppliedEntry::Gone { producer: Position(3) }];
+        let actions: Vec<Action> = reports.into_iter().map(|report| outbox.on_applied(report, &mut answered)).collect();
+        assert_eq!(actions, [Action::None, Action::None, Action::Started, Action::None]);
         assert_eq!(answered.len(), 2);
         assert!(outbox.take_unresolved().is_empty());
         assert_eq!((outbox.ready_producer(), outbox.current()), (Some(Position(9)), Position(9)));

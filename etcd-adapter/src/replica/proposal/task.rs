@@ -152,9 +152,9 @@ impl Proposals {
     /// Limits batches and commands to what an entry of the journal can hold, because an entry that the journal never
     /// takes would be sent again for ever.
     pub fn fit_into(&mut self, entry_bytes_max: u64) {
-        let room = usize::try_from(entry_bytes_max).unwrap_or(usize::MAX).saturating_sub(ENVELOPE_BYTES_MAX);
-        self.batch_bytes_max = self.batch_bytes_max.min(room);
-        self.shared.command_bytes_max.store(room, Ordering::Relaxed);
+        let bytes_max = usize::try_from(entry_bytes_max).unwrap_or(usize::MAX).saturating_sub(ENVELOPE_BYTES_MAX);
+        self.batch_bytes_max = self.batch_bytes_max.min(bytes_max);
+        self.shared.command_bytes_max.store(bytes_max, Ordering::Relaxed);
     }
 
     /// Makes no more entries that are as long as this one, whether it holds one command or many.
@@ -366,11 +366,11 @@ impl Proposals {
     /// They keep their order, and come before commands that were never sent. Commands that are too large, or for which
     /// the journal has no space, are refused.
     fn propose_again(&self) {
-        let never = self.shared.outbox.lock().take_unresolved();
+        let unapplied = self.shared.outbox.lock().take_unresolved();
         let mut inbox = self.shared.inbox.lock();
         let out_of_space = inbox.out_of_space_until.is_some_and(|until| until > Instant::now());
         let waiting = std::mem::take(&mut inbox.waiting);
-        for pending in never.into_iter().flat_map(|sent| sent.commands).chain(waiting) {
+        for pending in unapplied.into_iter().flat_map(|sent| sent.commands).chain(waiting) {
             // The caller of a dropped command gets `Timeout` or `Stopped`.
             if !pending.wanted() || inbox.stopped {
                 continue;
@@ -623,7 +623,7 @@ mod tests {
         for _ in 0..100 {
             drop(proposer.confirm_read().unwrap());
         }
-        let _rides = proposer.confirm_read().unwrap();
+        let _waiting = proposer.confirm_read().unwrap();
         proposals.forget_unwanted();
         assert_eq!(proposals.shared.inbox.lock().readers.len(), 1);
     }

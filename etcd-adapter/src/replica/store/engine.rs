@@ -77,9 +77,9 @@ pub(super) trait Engine: Send + Sync {
     fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
         self.write(&rows, &[])
     }
-    /// Calls `see` with the row at each of these places and the index of the place, in any order. All rows must be
-    /// there. Before an error, `see` may have been called for some of them.
-    fn visit(&self, places: &[At], see: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError>;
+    /// Calls `visitor` with the row at each of these places and the index of the place, in any order. All rows must be
+    /// there. Before an error, `visitor` may have been called for some of them.
+    fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError>;
     fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError>;
     fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError>;
     /// Takes a snapshot, which lasts until the returned value is dropped. Nothing is written during the call.
@@ -92,7 +92,7 @@ pub(super) trait Engine: Send + Sync {
     fn attached(&self);
     /// Where a piece of a sweep that begins at `from` should end, so that it can be compacted in one call. `end` at
     /// the latest.
-    fn reach(&self, from: Revision, end: Revision) -> Revision;
+    fn piece_end(&self, from: Revision, end: Revision) -> Revision;
     /// Drops the rows of `[from, to)` that may be dropped. Returns `false` if the compaction failed, for example for
     /// lack of space; the rows are still there then.
     fn compact(&self, from: At, to: At, sweeps: &Sweeps) -> Result<bool, StoreError>;

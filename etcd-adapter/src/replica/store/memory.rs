@@ -100,11 +100,11 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn visit(&self, places: &[At], see: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
+    fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
         let content = self.content.read();
         for (i, at) in places.iter().enumerate() {
             let Row { key, value, create, version, lease, .. } = content.log.get(at).ok_or(StoreError::Missing(*at))?;
-            see(i, RowRef { key, value, create: *create, version: *version, lease: *lease });
+            visitor(i, RowRef { key, value, create: *create, version: *version, lease: *lease });
         }
         Ok(())
     }
@@ -157,7 +157,7 @@ impl Engine for Memory {
 
     fn attached(&self) {}
 
-    fn reach(&self, from: Revision, end: Revision) -> Revision {
+    fn piece_end(&self, from: Revision, end: Revision) -> Revision {
         let content = self.content.read();
         let next = content.log.range(At::start_of(from)..At::start_of(end)).nth(PIECE_ROWS);
         next.map_or(end, |(at, _)| at.main.max(from + 1))

@@ -213,10 +213,10 @@ impl Store {
         Ok(rows.into_iter().flatten().collect())
     }
 
-    /// Calls `see` with each of the rows at these places and the index of its place, in any order and without
+    /// Calls `visitor` with each of the rows at these places and the index of its place, in any order and without
     /// copying. All of the rows must be there.
-    pub fn visit(&self, places: &[At], see: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
-        self.engine.visit(places, see)
+    pub fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
+        self.engine.visit(places, visitor)
     }
 
     /// The rows of `[from, to)` in their order: at most `rows_max`, and of about `bytes_max` bytes, but at least
@@ -269,7 +269,7 @@ impl Store {
     /// index must have forgotten everything up to `floor`; a higher floor given during a sweep waits for the next
     /// one. If a piece cannot be compacted, the sweep stops there, and a later call tries that piece again.
     pub fn sweep(&self, floor: Revision) -> Result<bool, StoreError> {
-        let Some(piece) = self.sweeps.next(floor, |from, end| self.engine.reach(from, end)) else { return Ok(false) };
+        let Some(piece) = self.sweeps.next(floor, |from, end| self.engine.piece_end(from, end)) else { return Ok(false) };
         if !self.engine.compact(piece.from, piece.to, &self.sweeps)? {
             tracing::warn!("the store could not be compacted: what was forgotten stays for now");
             return Ok(false);
@@ -303,15 +303,15 @@ impl Values for Staged<'_> {
         places.iter().map(value).collect()
     }
 
-    fn show(&self, places: &[At], see: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
+    fn show(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
         let mut written = Vec::new();
         for at in places {
             match self.staged(*at) {
-                Some(value) => see(value),
+                Some(value) => visitor(value),
                 None => written.push(*at),
             }
         }
-        self.store.show(&written, see)
+        self.store.show(&written, visitor)
     }
 }
 
@@ -327,8 +327,8 @@ impl Values for Store {
         Ok(values)
     }
 
-    fn show(&self, places: &[At], see: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
-        self.visit(places, &mut |_, row| see(row.value)).map_err(lost(places))
+    fn show(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
+        self.visit(places, &mut |_, row| visitor(row.value)).map_err(lost(places))
     }
 }
 

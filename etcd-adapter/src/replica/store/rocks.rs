@@ -96,13 +96,13 @@ impl Rocks {
 
     /// Visits places with one iterator, for places so close together that passing over the rows between them is
     /// cheaper than looking up each.
-    fn walk(&self, places: &[At], order: &[usize], see: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
+    fn walk(&self, places: &[At], order: &[usize], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
         let (Some(first), Some(last)) = (order.first(), order.last()) else { return Ok(()) };
         let mut cursor = self.cursor(places[*first], At::end_of(places[*last].main));
         for i in order {
             let place = places[*i];
             let mut skipped = 0;
-            while here(&cursor)?.is_some_and(|(at, _)| at < place) {
+            while current_row(&cursor)?.is_some_and(|(at, _)| at < place) {
                 if skipped < 2 * DENSE {
                     cursor.next()
                 } else {
@@ -110,8 +110,8 @@ impl Rocks {
                 }
                 skipped += 1;
             }
-            let value = here(&cursor)?.filter(|(at, _)| *at == place).map(|(_, value)| value);
-            see(*i, read(place, value)?);
+            let value = current_row(&cursor)?.filter(|(at, _)| *at == place).map(|(_, value)| value);
+            visitor(*i, read(place, value)?);
         }
         Ok(())
     }
@@ -121,13 +121,13 @@ impl Rocks {
         &self,
         places: &[At],
         order: &[usize],
-        see: &mut dyn FnMut(usize, RowRef<'_>),
+        visitor: &mut dyn FnMut(usize, RowRef<'_>),
     ) -> Result<(), StoreError> {
         for order in order.chunks(LOOKUPS) {
             let keys: Vec<_> = order.iter().map(|i| put_place(places[*i])).collect();
             let values = self.db.batched_multi_get_cf(self.log(), keys.iter().map(|key| &key[..]), true);
             for (i, value) in order.iter().zip(values) {
-                see(*i, read(places[*i], value.map_err(engine)?.as_deref())?);
+                visitor(*i, read(places[*i], value.map_err(engine)?.as_deref())?);
             }
         }
         Ok(())
@@ -135,7 +135,7 @@ impl Rocks {
 }
 
 /// The row at the cursor, or `None` at its end.
-fn here<'a>(cursor: &'a DBRawIterator<'_>) -> Result<Option<(At, &'a [u8])>, StoreError> {
+fn current_row<'a>(cursor: &'a DBRawIterator<'_>) -> Result<Option<(At, &'a [u8])>, StoreError> {
     match cursor.item() {
         Some((place, value)) => {
             let at = read_place(place).map_err(|why| StoreError::Row { at: nearest_place(place), why })?;
@@ -251,10 +251,10 @@ impl Engine for Rocks {
         self.db.ingest_external_file_cf_opts(self.log(), &options, vec![path]).map_err(engine)
     }
 
-    fn visit(&self, places: &[At], see: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
+    fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
         if let [at] = places {
             let value = self.db.get_pinned_cf(self.log(), put_place(*at)).map_err(engine)?;
-            see(0, read(*at, value.as_deref())?);
+            visitor(0, read(*at, value.as_deref())?);
             return Ok(());
         }
         let mut order: Vec<usize> = (0..places.len()).collect();
@@ -262,9 +262,9 @@ impl Engine for Rocks {
         let (Some(first), Some(last)) = (order.first(), order.last()) else { return Ok(()) };
         let (first, last) = (places[*first], places[*last]);
         if (last.main - first.main) as usize <= places.len() * DENSE {
-            self.walk(places, &order, see)
+            self.walk(places, &order, visitor)
         } else {
-            self.look_up(places, &order, see)
+            self.look_up(places, &order, visitor)
         }
     }
 
@@ -313,15 +313,15 @@ impl Engine for Rocks {
         let _ = self.db.set_options_cf(self.log(), &[("disable_auto_compactions", "false")]);
     }
 
-    fn reach(&self, from: Revision, end: Revision) -> Revision {
+    fn piece_end(&self, from: Revision, end: Revision) -> Revision {
         let place = |revision| put_place(At::start_of(revision));
-        let is_little = |length: Revision| {
+        let is_small = |length: Revision| {
             let sizes =
                 self.db.get_approximate_sizes_cf(self.log(), &[Range::new(&place(from), &place(from + length))]);
             sizes.first().is_some_and(|bytes| *bytes <= PIECE_BYTES)
         };
         let mut length = PIECE;
-        while from + length < end && is_little(2 * length) {
+        while from + length < end && is_small(2 * length) {
             length *= 2;
         }
         (from + length).min(end)
@@ -403,7 +403,7 @@ fn read_records(records: &mut DBRawIterator<'_>) -> Result<Records, StoreError> 
 fn read_rows(cursor: &mut DBRawIterator<'_>, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
     while rows.len() < rows_max && bytes < bytes_max {
-        let Some((at, value)) = here(cursor)? else { break };
+        let Some((at, value)) = current_row(cursor)? else { break };
         bytes += value.len();
         rows.push(read(at, Some(value))?.to_row(at));
         cursor.next();
@@ -431,8 +431,8 @@ mod tests {
         let end = 100_000_000;
         rocks.write(&(1..100).map(|n| row(n * 1_000_000, 1000)).collect::<Vec<_>>(), &[]).unwrap();
         rocks.flush().unwrap();
-        assert_eq!(rocks.reach(0, end), end);
-        assert_eq!(rocks.reach(0, 5), 5);
+        assert_eq!(rocks.piece_end(0, end), end);
+        assert_eq!(rocks.piece_end(0, 5), 5);
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub(super) struct Sweeps {
     /// Set by [`Sweeps::forgot`], and cleared at the end of a sweep.
     known: RwLock<Option<Known>>,
     /// Forgotten tombstones at or below this revision hide nothing any more, so they may be dropped.
-    bare: AtomicI64,
+    swept: AtomicI64,
     running: Mutex<Option<Sweep>>,
 }
 
@@ -60,7 +60,7 @@ impl Sweeps {
         Sweeps {
             index: RwLock::new(None),
             known: RwLock::new(None),
-            bare: AtomicI64::new(0),
+            swept: AtomicI64::new(0),
             running: Mutex::new(None),
         }
     }
@@ -83,30 +83,30 @@ impl Sweeps {
     pub fn drops(&self, at: At, tombstone: bool) -> bool {
         let known = self.known.read();
         let Some(Known { floor, places }) = &*known else { return false };
-        let bare = if tombstone { self.bare.load(Ordering::Acquire) } else { Revision::MAX };
-        at.main <= bare.min(*floor) && places.binary_search(&at).is_err()
+        let swept = if tombstone { self.swept.load(Ordering::Acquire) } else { Revision::MAX };
+        at.main <= swept.min(*floor) && places.binary_search(&at).is_err()
     }
 
     /// The next piece of the running sweep, or of a new one up to `floor`. All callers get the same piece until it
-    /// is done. `reach(from, end)` returns where the piece that begins at `from` ends, which is `end` at the latest.
+    /// is done. `piece_end(from, end)` returns where the piece that begins at `from` ends, which is `end` at the latest.
     ///
     /// Pieces are not a fixed number of revisions, because few rows are left of old revisions and such pieces would
     /// be almost empty.
-    pub fn next(&self, floor: Revision, reach: impl Fn(Revision, Revision) -> Revision) -> Option<Piece> {
+    pub fn next(&self, floor: Revision, piece_end: impl Fn(Revision, Revision) -> Revision) -> Option<Piece> {
         let mut running = self.running.lock();
-        if running.is_none() && floor > self.bare.load(Ordering::Acquire) && self.forgot(floor) {
+        if running.is_none() && floor > self.swept.load(Ordering::Acquire) && self.forgot(floor) {
             *running = Some(Sweep { floor, next: 0, to: 0 });
         }
         let sweep = running.as_mut()?;
         if sweep.to == sweep.next {
-            sweep.to = reach(sweep.next, sweep.floor + 1);
+            sweep.to = piece_end(sweep.next, sweep.floor + 1);
         }
         Some(sweep.piece())
     }
 
     /// Up to this revision, everything that was forgotten has been dropped.
     pub fn swept(&self) -> Revision {
-        self.bare.load(Ordering::Acquire)
+        self.swept.load(Ordering::Acquire)
     }
 
     /// Marks a piece as done. Only the current piece of the running sweep counts, because another task may have been
@@ -116,7 +116,7 @@ impl Sweeps {
         let Some(sweep) = running.as_mut().filter(|sweep| sweep.piece() == piece) else { return };
         sweep.next = piece.to.main;
         if sweep.next > sweep.floor {
-            self.bare.store(sweep.floor, Ordering::Release);
+            self.swept.store(sweep.floor, Ordering::Release);
             *self.known.write() = None;
             *running = None;
         }
@@ -140,8 +140,8 @@ mod tests {
     fn a_late_piece_counts_once_and_only_for_its_sweep() {
         let sweeps = Sweeps::new();
         sweeps.attach(Arc::new(Nothing));
-        let reach = |from: Revision, end: Revision| (from + 100).min(end);
-        let next = |floor| sweeps.next(floor, reach);
+        let piece_end = |from: Revision, end: Revision| (from + 100).min(end);
+        let next = |floor| sweeps.next(floor, piece_end);
         let (floor, higher) = (200, 400);
         let (first, late) = (next(floor).unwrap(), next(floor).unwrap());
         assert_eq!(first, late);

@@ -40,9 +40,9 @@ use etcd_state::mvcc::{At, Revision, Row};
 const MEMBERS_MAX: usize = 1000;
 /// Limit on the events and watchers that one walk of the ring visits. The walk holds the hub's lock, and takes about a
 /// millisecond at this limit.
-const LOOKS_MAX: usize = 10_000;
-/// Cost of looking up the previous version of an event, in the units of [`LOOKS_MAX`].
-const LOOKUP: usize = 100;
+const WALK_COST_MAX: usize = 10_000;
+/// Cost of looking up the previous version of an event, in the units of [`WALK_COST_MAX`].
+const LOOKUP_COST: usize = 100;
 /// Least and most bytes of one piece of the log. Between them it is a quarter of the free memory of watches. The
 /// previous versions of its rows may double the size of a piece.
 const PIECE_BYTES: RangeInclusive<usize> = 1 << 20..=16 << 20;
@@ -126,13 +126,13 @@ impl CatchUpReader {
     /// Serves all watchers that need only recent events, and reads one piece of the log for others.
     pub fn turn(&mut self) -> Result<ReadRound, ReadError> {
         self.hub.end_compacted(self.hub.view.compact_revision());
-        let recent = self.hand_recent()?;
-        let turn = self.read_on()?;
+        let recent = self.deliver_recent()?;
+        let turn = self.read_piece()?;
         Ok(if recent { ReadRound::Advanced } else { turn })
     }
 
     /// Hands recent events to the watchers that need no older ones. Returns whether there was one.
-    fn hand_recent(&mut self) -> Result<bool, ReadError> {
+    fn deliver_recent(&mut self) -> Result<bool, ReadError> {
         let members = {
             let state = self.hub.state.lock();
             state.members(At::start_of(state.ring.from()), At::end_of(Revision::MAX))
@@ -142,11 +142,11 @@ impl CatchUpReader {
         let mut guard = self.hub.state.lock();
         let state = &mut *guard;
         let mut next = At::start_of(state.revision + 1);
-        let (mut looks, mut last, mut grown) = (0, 0, 0);
+        let (mut cost, mut last, mut grown) = (0, 0, 0);
         let mut takers = Vec::new();
         for event in state.ring.since(first) {
             let main = event.row.at.main;
-            if main > last && looks >= LOOKS_MAX {
+            if main > last && cost >= WALK_COST_MAX {
                 next = At::start_of(main);
                 break;
             }
@@ -154,15 +154,15 @@ impl CatchUpReader {
             let with_prev = group.takers(&event.row, &mut takers);
             let before = event.size();
             if with_prev && event.keep_prev(|row| self.hub.view.previous(row))? {
-                looks += LOOKUP;
+                cost += LOOKUP_COST;
                 grown += event.size() - before;
             }
             group.add(event, &takers);
-            looks += 1 + takers.len();
+            cost += 1 + takers.len();
             takers.clear();
         }
         let complete = At::start_of(state.ring.from());
-        let woken = state.hand(group, complete, next);
+        let woken = state.deliver(group, complete, next);
         state.ring.grow(grown);
         // A waiting publisher gets its turn.
         MutexGuard::unlock_fair(guard);
@@ -171,7 +171,7 @@ impl CatchUpReader {
     }
 
     /// Reads one piece of the log for the watchers that need it.
-    fn read_on(&mut self) -> Result<ReadRound, ReadError> {
+    fn read_piece(&mut self) -> Result<ReadRound, ReadError> {
         let (from, upto, memory) = {
             let mut state = self.hub.state.lock();
             let Some(from) = state.next_place() else { return Ok(ReadRound::Idle) };
@@ -211,7 +211,7 @@ impl CatchUpReader {
         }
 
         let complete = At::start_of(self.hub.view.compact_revision());
-        let woken = self.hub.state.lock().hand(group, complete, next);
+        let woken = self.hub.state.lock().deliver(group, complete, next);
         woken.iter().for_each(|queue| queue.wake());
         Ok(ReadRound::Advanced)
     }
@@ -233,7 +233,7 @@ impl Hub {
 impl HubState {
     /// The sessions that have watchers behind, and can take more.
     fn ready(&self) -> Vec<Ready> {
-        let sessions = self.behind.sessions().filter(|session| self.sessions[session].has_room());
+        let sessions = self.behind.sessions().filter(|session| self.sessions[session].has_space());
         sessions.map(|session| (session, self.unfinished.get(&session).map(|one| one.id))).collect()
     }
 
@@ -252,7 +252,7 @@ impl HubState {
 
     /// Hands the members what was found for them: everything that they want from `complete` up to `next`. Returns the
     /// queues to be woken.
-    fn hand(&mut self, group: Group, complete: At, next: At) -> Vec<Arc<Queue>> {
+    fn deliver(&mut self, group: Group, complete: At, next: At) -> Vec<Arc<Queue>> {
         let mut staged = BTreeMap::<u64, StagedEvents>::new();
         let mut finished = Vec::new();
         for (Member { key, from, options }, mut events) in group.members.into_iter().zip(group.found) {

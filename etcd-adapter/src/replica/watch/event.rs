@@ -21,7 +21,7 @@ const EVENTS: u32 = 11;
 pub struct Event {
     pub row: Row,
     share: PoolShare,
-    bare: OnceLock<Bytes>,
+    without_prev: OnceLock<Bytes>,
     /// With the version before. This may make a deletion, which is as small as its key, as large as a value.
     with_prev: OnceLock<Bytes>,
 }
@@ -29,7 +29,7 @@ pub struct Event {
 impl Event {
     pub fn new(row: Row, memory: &Arc<Pool>) -> Arc<Event> {
         let share = memory.count(size_of_row(&row));
-        Arc::new(Event { row, share, bare: OnceLock::new(), with_prev: OnceLock::new() })
+        Arc::new(Event { row, share, without_prev: OnceLock::new(), with_prev: OnceLock::new() })
     }
 
     /// Approximate size in memory and on the wire. A deletion is small, but together with the version before it, it is
@@ -48,7 +48,7 @@ impl Event {
             self.share.add(bytes.len());
             bytes
         };
-        self.bare.get_or_init(write).clone()
+        self.without_prev.get_or_init(write).clone()
     }
 
     /// Keeps the previous version for all watchers that want it. Only the first call looks it up. Returns whether this

@@ -241,7 +241,7 @@ impl Hub {
         for (keys, seen) in std::mem::take(&mut state.awaited) {
             state.report_progress(&keys, seen, &mut woken);
         }
-        state.relieve(before, &mut woken);
+        state.shed_slowest(before, &mut woken);
         drop(state);
         woken.iter().for_each(|queue| queue.wake());
         Ok(())
@@ -341,10 +341,10 @@ impl HubState {
                 return;
             }
             let staged = staged.entry(key.session).or_default();
-            let room = staged.bytes + sessions[&key.session].bytes() < QUEUE_BYTES_MAX
+            let has_space = staged.bytes + sessions[&key.session].bytes() < QUEUE_BYTES_MAX
                 && (unfinished.is_empty() || !unfinished.contains_key(&key.session));
             // A revision that has begun goes in whole, even if the queue is full.
-            if room || watcher.handed == main {
+            if has_space || watcher.handed == main {
                 watcher.handed = main;
                 if watcher.options.wants_prev(main) && with_prev.last() != Some(&key.session) {
                     with_prev.push(key.session);
@@ -410,7 +410,7 @@ impl HubState {
     /// what is queued for them. They read these events from the store later. Sessions that were up to date at `before`
     /// keep their queues, because they had no time to read them yet. Sessions with only recent events keep them, too,
     /// because dropping those would free nothing.
-    fn relieve(&mut self, before: Revision, woken: &mut Vec<Arc<Queue>>) {
+    fn shed_slowest(&mut self, before: Revision, woken: &mut Vec<Arc<Queue>>) {
         if !self.memory.is_full() {
             return;
         }

@@ -139,7 +139,7 @@ impl Queue {
     }
 
     /// Whether the catch-up reader may queue more. If not, the stream wakes it when it takes what is queued.
-    pub fn has_room(&self) -> bool {
+    pub fn has_space(&self) -> bool {
         let mut content = self.content.lock();
         content.awaited = self.bytes() >= QUEUE_BYTES_MAX;
         !content.awaited

@@ -348,7 +348,7 @@ fn act() -> impl Strategy<Value = Act> {
 }
 
 /// The events that a watcher should receive, and those that it has received.
-struct Told {
+struct Received {
     keys: Keys,
     from: Revision,
     got: Vec<At>,
@@ -359,8 +359,8 @@ struct Told {
 struct Client {
     session: Session,
     /// Watchers that are not announced yet.
-    asked: Vec<Told>,
-    told: BTreeMap<i64, Told>,
+    asked: Vec<Received>,
+    received: BTreeMap<i64, Received>,
     /// The watcher that got a part of a revision, and must get the rest next.
     unfinished: Option<i64>,
 }
@@ -371,42 +371,42 @@ impl Client {
         let items = self.session.take();
         for item in &items {
             if let Some(id) = self.unfinished.take() {
-                let goes_on = match item {
+                let next_watcher = match item {
                     Item::Events { watcher, .. } | Item::Canceled { watcher, .. } | Item::Compacted { watcher, .. } => {
                         watcher
                     }
                     _ => panic!("{item:?} comes between the parts of a revision"),
                 };
-                assert_eq!(*goes_on, id, "it comes between the parts of a revision");
+                assert_eq!(*next_watcher, id, "it comes between the parts of a revision");
             }
             match item {
                 Item::Events { watcher, events, unfinished, .. } => {
-                    let told = self.told.get_mut(watcher).expect("its creation comes first");
-                    assert!(!told.ended);
-                    told.got.extend(events.iter().map(|event| event.row.at));
-                    assert!(told.is_right(rows), "{:?} of {:?}", told.got, told.wanted(rows));
+                    let received = self.received.get_mut(watcher).expect("its creation comes first");
+                    assert!(!received.ended);
+                    received.got.extend(events.iter().map(|event| event.row.at));
+                    assert!(received.is_right(rows), "{:?} of {:?}", received.got, received.wanted(rows));
                     self.unfinished = unfinished.then_some(*watcher);
                 }
-                Item::Created { watcher, .. } => drop(self.told.insert(*watcher, self.asked.remove(0))),
-                Item::Canceled { watcher, .. } => drop(self.told.remove(watcher).expect("it was created")),
-                Item::Compacted { watcher, .. } => self.told.get_mut(watcher).expect("it was created").ended = true,
-                Item::Progress { watcher, revision } => assert!(self.told[watcher].has_all(rows, *revision)),
+                Item::Created { watcher, .. } => drop(self.received.insert(*watcher, self.asked.remove(0))),
+                Item::Canceled { watcher, .. } => drop(self.received.remove(watcher).expect("it was created")),
+                Item::Compacted { watcher, .. } => self.received.get_mut(watcher).expect("it was created").ended = true,
+                Item::Progress { watcher, revision } => assert!(self.received[watcher].has_all(rows, *revision)),
                 Item::ProgressOfAll { revision, .. } => {
-                    assert!(self.told.values().all(|told| told.ended || told.has_all(rows, *revision)));
+                    assert!(self.received.values().all(|received| received.ended || received.has_all(rows, *revision)));
                 }
                 Item::Refused { .. } => unreachable!("nothing was refused"),
             }
         }
-        for (id, Told { got, .. }) in self.told.iter().filter(|(id, told)| !told.ended && self.unfinished != Some(**id))
+        for (id, Received { got, .. }) in self.received.iter().filter(|(id, received)| !received.ended && self.unfinished != Some(**id))
         {
-            let next = self.told[id].wanted(rows).get(got.len()).copied();
+            let next = self.received[id].wanted(rows).get(got.len()).copied();
             assert!(next.zip(got.last().copied()).is_none_or(|(next, last)| next.main > last.main), "half a revision");
         }
         !items.is_empty()
     }
 }
 
-impl Told {
+impl Received {
     fn wanted(&self, rows: &[Row]) -> Vec<At> {
         let wanted = rows.iter().filter(|row| row.at.main >= self.from && self.keys.contains(&row.key));
         wanted.map(|row| row.at).collect()
@@ -435,7 +435,7 @@ proptest! {
         let client = |_| Client {
             session: Session::open(&world.hub),
             asked: Vec::new(),
-            told: BTreeMap::new(),
+            received: BTreeMap::new(),
             unfinished: None,
         };
         let mut clients: Vec<_> = (0..3).map(client).collect();
@@ -459,7 +459,7 @@ proptest! {
                     let from = (newest + 1 - back).max(1);
                     let options = WatchOptions { from, prev_kv, ..WatchOptions::plain(keys.clone()) };
                     clients[session].session.create(0, options);
-                    clients[session].asked.push(Told { keys, from, got: Vec::new(), ended: false });
+                    clients[session].asked.push(Received { keys, from, got: Vec::new(), ended: false });
                 }
                 Act::Cancel { session, id } => drop(clients[session].session.cancel(id)),
                 Act::Progress { session } => {
@@ -475,8 +475,8 @@ proptest! {
         while (world.reader.turn().unwrap() != ReadRound::Idle)
             | (clients.iter_mut().filter_map(|client| client.take(&world.rows).then_some(())).count() > 0)
         {}
-        for told in clients.iter().flat_map(|client| client.told.values()) {
-            prop_assert!(told.ended || told.has_all(&world.rows, Revision::MAX - 1), "{:?}", told.got);
+        for received in clients.iter().flat_map(|client| client.received.values()) {
+            prop_assert!(received.ended || received.has_all(&world.rows, Revision::MAX - 1), "{:?}", received.got);
         }
         prop_assert_eq!(world.hub.counts().1, 0);
     }
@@ -508,7 +508,7 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
         session.create(0, WatchOptions { from: 2, ..WatchOptions::plain(keys) });
     }
 
-    let mut told = vec![Vec::new(); WATCHERS + OF_ALL];
+    let mut received = vec![Vec::new(); WATCHERS + OF_ALL];
     let slowest = std::thread::scope(|scope| {
         let publishing = scope.spawn(|| {
             let times = (REVISIONS..REVISIONS + 100).map(|main| {
@@ -527,18 +527,18 @@ fn many_catching_up_watchers_do_not_delay_publishing() {
             let is_quiet = items.is_empty();
             for item in items {
                 let Item::Events { watcher, events, .. } = item else { continue };
-                told[watcher as usize].extend(events.iter().map(|event| event.row.at));
+                received[watcher as usize].extend(events.iter().map(|event| event.row.at));
             }
-            assert!(told[WATCHERS..].iter().all(|told| told.len() % 2 == 0), "a revision is split");
+            assert!(received[WATCHERS..].iter().all(|received| received.len() % 2 == 0), "a revision is split");
             if reader.turn().unwrap() == ReadRound::Idle && is_quiet && is_last {
                 return publishing.join().unwrap();
             }
         }
     });
     assert!(slowest < std::time::Duration::from_millis(500), "{slowest:?}");
-    for (number, told) in told.into_iter().enumerate() {
+    for (number, received) in received.into_iter().enumerate() {
         let changes = 4..2 * (REVISIONS as usize + 100);
         let wanted = changes.filter(|change| number >= WATCHERS || change % WATCHERS == number);
-        assert!(wanted.map(at).eq(told), "watcher {number}");
+        assert!(wanted.map(at).eq(received), "watcher {number}");
     }
 }
