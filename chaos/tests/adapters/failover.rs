@@ -273,7 +273,7 @@ async fn sighup_reloads_valid_configuration_only() {
     let good = written.into_inner();
     let bad = [
         (good.clone() + "max-txn-ops: many\n", "write a number"),
-        (good.replace("/data\n", "/elsewhere\n"), "restart the service, which has to know: data-dir"),
+        (good.replace("/data\n", "/elsewhere\n"), "restart the service to change these settings: data-dir"),
     ];
     for (text, error_text) in bad {
         std::fs::write(&path, text).unwrap();

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_out_of_memory_are_not_compared() {
+    fn positions_older_than_the_kept_hashes_are_not_compared() {
         let mut replica = replica();
         let now = Instant::now();
         assert_eq!(replica.compare(Some(OWN), YOUNGER, status_report(9, 1), now), Verdict::Unknown);
@@ -225,13 +225,13 @@ mod tests {
         assert_eq!(older.compare(Some(OWN), YOUNGER, status_report(20, 7), now), Verdict::Disagrees { rebuild: true });
         let mut younger = replica();
         assert_eq!(younger.compare(Some(OWN), OLDER, status_report(20, 7), now), Verdict::Disagrees { rebuild: false });
-        assert!(younger.is_doubtful(), "of two it is unknown which one is right");
+        assert!(younger.is_doubtful(), "with two adapters, either may be the wrong one");
         let still = younger.compare(Some(OWN), OLDER, status_report(20, 7), at(31, now));
         assert_eq!(still, Verdict::Disagrees { rebuild: true });
     }
 
     #[test]
-    fn after_a_replay_in_vain_the_other_adapter_is_rebuilt() {
+    fn if_a_replay_does_not_help_the_other_adapter_is_rebuilt() {
         let now = Instant::now();
         let mut corrupt = replica();
         assert_eq!(corrupt.compare(Some(OWN), OLDER, status_report(20, 7), now), Verdict::Disagrees { rebuild: false });
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn restored_agreement_is_logged() {
+    fn agreement_is_unanimous_again_once_all_reports_match() {
         let now = Instant::now();
         let mut replica = replica();
         replica.compare(Some(OWN), OLDER, status_report(20, 7), now);

@@ -28,7 +28,7 @@ pub async fn begin(generation: u64, revision: Revision, now_ms: u64, journal: &d
         Ok(_) => true,
         Err(AppendError::Unknown(_)) => false,
         Err(AppendError::Rejected(refusal)) => {
-            tracing::warn!(generation, "the journal was restored, and does not take the entry that says so: {refusal}");
+            tracing::warn!(generation, "the journal was restored, but refuses the entry that raises the revision: {refusal}");
             false
         }
     }

@@ -239,7 +239,7 @@ impl LeaseClock {
             let Some((_, id)) = self.order.pop_first() else { break };
             let again = self.now + PROPOSE_AGAIN;
             self.order.insert((again, id));
-            let timer = self.leases.get_mut(&id).expect("only leases stand in the order");
+            let timer = self.leases.get_mut(&id).expect("every ID in `order` is in `leases`");
             timer.due = again;
             proposals.push(Command::Expire { lease: id, renewed_at: timer.renewed_at });
         }

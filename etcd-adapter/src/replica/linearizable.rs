@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn readers_that_gave_up_do_not_stay_until_apply_goes_on() {
+    async fn abandoned_reads_are_dropped_while_apply_stalls() {
         let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("reading")));
         let answer = Tail { start: Position(1), tail: Position(9), term: 1 };
         let reads = ReadConfirmation::new(proposer, Position(1), answer, TIMEOUT);

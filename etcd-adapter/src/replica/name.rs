@@ -48,7 +48,7 @@ pub struct InUse(pub String);
 /// Waits for a sign of life of `holder`, the producer that has this name. `tail` is where the journal ended after this
 /// process had begun.
 pub async fn wait_until_free(name: &str, journal: &dyn Journal, tail: Position, holder: Position) -> Result<(), InUse> {
-    tracing::info!(name, "another process had this name: waiting whether it still runs");
+    tracing::info!(name, "another process had this name: checking whether it still runs");
     let mut term = term_of(journal).await;
     loop {
         if timeout(SILENT_MAX, sign_of_life(name, journal, tail, holder)).await.is_ok() {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_is_free_unless_its_adapter_applies_what_is_new() {
+    async fn a_name_is_free_unless_its_adapter_applies_new_entries() {
         for (producer, is_live, is_free) in [(1, true, false), (1, false, true), (2, true, true)] {
             let journal = MemoryJournal::new("names");
             tokio::spawn(report(journal.clone(), Position(producer), is_live));

@@ -32,7 +32,7 @@ pub const PIECE_BYTES: usize = 1 << 20;
 /// Why a snapshot cannot be read any more.
 #[derive(Debug, thiserror::Error)]
 pub enum Closed {
-    #[error("the snapshot was closed, because the store runs short of room")]
+    #[error("the snapshot was closed, because the store runs short of space")]
     Revoked,
     #[error("the adapter stops")]
     Stopped,

@@ -56,7 +56,7 @@ pub enum ReadError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The versions that the response must show may be deleted by now, because the response was built too late.
-    #[error("it is forgotten")]
+    #[error("the versions to be read were deleted by a compaction")]
     Late,
     /// The store is broken: the process must end.
     #[error(transparent)]
@@ -545,7 +545,7 @@ impl View {
             pages.order.push_back(key);
         }
         if pages.order.len() > PAGES_MAX {
-            let oldest = pages.order.pop_front().expect("there are many");
+            let oldest = pages.order.pop_front().expect("the cache is above its limit");
             pages.counts.remove(&oldest);
         }
     }
@@ -616,7 +616,7 @@ mod tests {
             view.0.pages.lock().counts.len()
         };
         assert_eq!(remembers(b"a", message.slice(..10)), 1);
-        assert!(message.is_unique(), "the message stays for ten bytes of it");
+        assert!(message.is_unique(), "the cache keeps the whole message alive for ten bytes of it");
         assert_eq!(remembers(b"b", message.clone()), 1);
         assert_eq!(remembers(&message, Bytes::new()), 1);
     }

@@ -105,7 +105,7 @@ impl Failover {
                 failover.forwarded_total.fetch_add(1, Ordering::Relaxed);
                 failover.forwarded.fetch_add(1, Ordering::Relaxed);
                 if let Err(error) = failover.forward(stream, with_tls, tunnel, &recall).await {
-                    tracing::debug!("a client that was served elsewhere is lost: {error}");
+                    tracing::debug!("the connection of a forwarded client failed: {error}");
                 }
                 failover.forwarded.fetch_sub(1, Ordering::Relaxed);
                 drop(permit);

@@ -116,7 +116,7 @@ impl<Message: DeserializeOwned> Link<Message> {
             match serde_json::from_str(&line) {
                 Ok(message) => return Ok(message),
                 // Not an error, because a restarted process would receive the same message.
-                Err(error) => tracing::debug!("a message of another release is passed over: {error}"),
+                Err(error) => tracing::debug!("ignoring a message of another release: {error}"),
             }
         }
     }
@@ -191,7 +191,7 @@ mod tests {
             accepted.read_exact(&mut received).await.unwrap();
             assert_eq!(&received, b"hello");
         }
-        assert!(!dir.path().join("socket").exists(), "the path goes with the supervisor's listener");
+        assert!(!dir.path().join("socket").exists(), "dropping the supervisor's listener deletes the socket file");
     }
 
     #[tokio::test]

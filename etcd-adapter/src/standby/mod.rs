@@ -181,7 +181,7 @@ impl Supervisor {
                     trouble = %Trouble::ENDS_AT_ONE_POSITION,
                     %reached,
                     at_one_place,
-                    "the adapter ends again and again at one place of the journal"
+                    "the adapter exits repeatedly at the same position of the journal"
                 );
             }
             tracing::error!(trouble = %Trouble::RESTARTS, again_in_ms, "the adapter is started again: {why:#}");
@@ -376,10 +376,10 @@ impl Supervisor {
             ("data-dir", next.data_dir != before.data_dir),
             ("name", next.name != before.name),
             ("TLS towards clients", next.tls != before.tls),
-            ("what concerns other adapters", next.peers != before.peers),
+            ("the peer settings", next.peers != before.peers),
         ];
         let changed: Vec<_> = changed.iter().filter(|(_, changed)| *changed).map(|(what, _)| *what).collect();
-        ensure!(changed.is_empty(), "restart the service, which has to know: {}", changed.join(", "));
+        ensure!(changed.is_empty(), "restart the service to change these settings: {}", changed.join(", "));
         Ok(self.launch.keep(next.file.as_deref())?)
     }
 

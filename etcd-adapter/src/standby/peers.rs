@@ -169,14 +169,14 @@ impl StandbyAdapters {
 
     async fn open(&self, url: &str) -> io::Result<Tunnel> {
         let url = crate::config::url(url).map_err(io::Error::other)?;
-        let Place::Tcp(address) = &url.place else { return Err(io::Error::other("it is on no other machine")) };
+        let Place::Tcp(address) = &url.place else { return Err(io::Error::other("its URL is not a TCP address")) };
         let connector = match (&self.secured, url.tls) {
             (Some(secured), true) => secured,
-            (None, true) => return Err(io::Error::other("name certificates for it: --peer-cert-file")),
+            (None, true) => return Err(io::Error::other("its URL needs TLS: set --peer-cert-file")),
             (_, false) => &self.plain,
         };
         let (journal, _) = served::read(&self.data_dir)
-            .ok_or_else(|| io::Error::other("it is not known yet which journal this is about"))?;
+            .ok_or_else(|| io::Error::other("this adapter's journal is not known yet"))?;
         Tunnel::open(connector.connect(address).await?, TunnelRequest::by(&self.name, journal)).await
     }
 }

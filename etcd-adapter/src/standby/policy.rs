@@ -254,14 +254,14 @@ mod tests {
         let mut scene = Scene::serving();
         scene.other = Some(900);
         assert_eq!(scene.at(1000, false), Step::Nothing);
-        assert_eq!(scene.at(60_000, false), Step::Nothing, "what others said before means nothing");
+        assert_eq!(scene.at(60_000, false), Step::Nothing, "an answer from before this adapter became unready does not count");
         scene.other = Some(59_900);
         assert_eq!(scene.at(60_100, false), Step::Nothing, "once is not enough");
         scene.other = Some(60_900);
         assert_eq!(scene.at(61_000, false), Step::SendAway);
         assert_eq!(scene.at(61_100, false), Step::Forward);
         scene.other = Some(62_000);
-        assert_eq!(scene.at(62_000, true), Step::Forward, "it may be about to lose it again");
+        assert_eq!(scene.at(62_000, true), Step::Forward, "the adapter may be about to fail again");
         scene.other = Some(67_000);
         assert_eq!(scene.at(67_000, true), Step::Accept);
     }
@@ -282,7 +282,7 @@ mod tests {
                 &[(5100, false, Some(5050)), (5200, false, Some(5150)), (5400, true, None)],
                 false,
             ),
-            ("it is back after a second question", &[(5100, false, Some(5050)), (6050, true, Some(6000))], false),
+            ("it is back when the second probe is answered", &[(5100, false, Some(5050)), (6050, true, Some(6000))], false),
             (
                 "another one was ready, and is not",
                 &[(5100, false, Some(5050)), (6100, false, None), (7100, false, Some(7050))],
@@ -319,7 +319,7 @@ mod tests {
         let mut scene = Scene::serving();
         scene.other = Some(50);
         scene.policy.renew(scene.after(1000));
-        assert_eq!(scene.at(1000, true), Step::Nothing, "an adapter that was ready may be replaced, too");
+        assert_eq!(scene.at(1000, true), Step::Nothing, "an earlier answer does not count: that adapter may restart, too");
         scene.other = Some(1200);
         assert_eq!(scene.at(1300, true), Step::SendAway);
         scene.other = Some(9000);
@@ -360,7 +360,7 @@ mod tests {
 
     /// The next process would have to begin with the same entry.
     #[test]
-    fn no_time_inside_one_entry_kills() {
+    fn a_long_entry_never_gets_the_process_killed() {
         let mut scene = Scene::serving();
         for second in 1..10_000 {
             scene.report.inside = Some(Inside { position: 7, keys: second, seconds: second });

@@ -76,7 +76,7 @@ pub enum Fatal {
     #[error("this member was removed from the cluster")]
     Removed,
     /// The store must be dropped and rebuilt from the journal.
-    #[error("other adapters have another state at {position}: this one is replayed")]
+    #[error("other adapters have another state at {position}: this adapter replays the journal")]
     Diverged { position: Position },
 }
 
@@ -290,7 +290,7 @@ impl Applier {
                 _ = ticks.tick() => {
                     self.maintain()?;
                     if self.is_starved(opened) {
-                        tracing::warn!("there are entries that this tail does not bring: opening another");
+                        tracing::warn!("the tail stream is stalled although the journal has entries: reopening it");
                         return Ok(());
                     }
                     continue;
@@ -474,11 +474,11 @@ impl Applier {
             Err(DecodeError::AboveLevel { level }) => return Err(Stop::Level(level)),
             // A restore leaves an empty entry at each position that the old journal used for itself.
             Err(DecodeError::Malformed(_)) if entry.payload.is_empty() => {
-                tracing::debug!(position = %entry.position, "an empty entry is passed over");
+                tracing::debug!(position = %entry.position, "skipping an empty entry");
                 return Ok(None);
             }
             Err(DecodeError::Malformed(why)) => {
-                tracing::warn!(position = %entry.position, "an entry that no adapter wrote is passed over: {why}");
+                tracing::warn!(position = %entry.position, "skipping an entry that no adapter wrote: {why}");
                 return Ok(None);
             }
         };

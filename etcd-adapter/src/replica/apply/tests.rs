@@ -224,7 +224,7 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     apply_in_term(2);
     let led = Instant::now();
     while !expires().await {}
-    assert!(led.elapsed() >= GRACE, "it ended {:?} after", led.elapsed());
+    assert!(led.elapsed() >= GRACE, "the lease expired {:?} after the change of leader", led.elapsed());
 }
 
 /// Otherwise this adapter would refuse clients for as long as the other adapter is gone.
@@ -261,7 +261,7 @@ async fn a_producer_that_left_no_longer_disputes() {
 
 /// Two builds that interpret an entry differently would otherwise drop their stores in turn, without end.
 #[tokio::test]
-async fn after_two_replays_in_vain_an_adapter_stays_up_disputed() {
+async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
     let replays = Replays::default();
     let apply_report = |hash| {
         let mut applier = applier(Arc::new(Memory::new()));
@@ -293,7 +293,7 @@ async fn after_two_replays_in_vain_an_adapter_stays_up_disputed() {
     };
     assert_eq!([apply_report(7), apply_report(7), apply_report(7)], [(true, true), (true, true), (false, true)]);
     assert_eq!(apply_report(0), (false, false));
-    assert_eq!(apply_report(7), (true, true), "it helped in between");
+    assert_eq!(apply_report(7), (true, true), "the agreement in between reset the count of replays");
 }
 
 /// Two adapters of a new version and two of an old version would otherwise replay for ever, because each agrees with
@@ -324,14 +324,14 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
         applier.apply(vec![run(applied, &[command::encode(&body)])]).unwrap();
     };
     apply_report_of(&mut applier, Position(2));
-    assert!(!applier.replays.begin(1), "the third one was not heard yet");
+    assert!(!applier.replays.begin(1), "the third adapter has not reported yet");
     apply_report_of(&mut applier, Position(3));
     assert!(applier.replays.begin(1), "all have the same state");
 }
 
 /// A process that is killed and restarts with this store must not trust it.
 #[tokio::test]
-async fn what_counts_against_a_replay_is_kept_with_its_store() {
+async fn a_dispute_is_saved_in_the_store() {
     let status_report = StatusReport {
         applied: Position(2),
         hash: 7,
@@ -383,7 +383,7 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
         replica.catch_up(&journal, Position(5)).await.unwrap();
         assert_eq!(replica.dispute(), dispute);
         replica.store.flush().unwrap();
-        assert_eq!(replica.store.origin().unwrap().unwrap().dispute, dispute, "it is kept with the store");
+        assert_eq!(replica.store.origin().unwrap().unwrap().dispute, dispute, "the dispute is saved in the store");
     }
 }
 
@@ -464,7 +464,7 @@ async fn applied_entries_are_answered_when_their_producer_ends() {
 
 /// With a fixed timeout for the tail stream, an entry whose transfer takes longer would never arrive.
 #[tokio::test(start_paused = true)]
-async fn an_empty_tail_is_left_later_each_time() {
+async fn the_timeout_of_a_stalled_tail_doubles() {
     let journal = Arc::new(MemoryJournal::new("slow"));
     journal.append(Entry::new("large")).await.unwrap();
     let (proposer, _proposals) = Proposals::for_tests(journal.clone());
@@ -502,7 +502,7 @@ async fn a_command_too_large_for_the_leader_is_refused_alone() {
 
 /// Perhaps only the old leader's disk was short of space.
 #[tokio::test(start_paused = true)]
-async fn a_new_leader_is_asked_at_once_after_the_old_one_had_no_room() {
+async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     let journal = Arc::new(MemoryJournal::new("room"));
     let (proposer, proposals) = Proposals::for_tests(journal.clone());
     let mut applier = applier(Arc::new(Memory::new()));
@@ -543,7 +543,7 @@ async fn only_entries_of_other_programs_are_logged() {
     let mut applier = applier(Arc::new(Memory::new()));
     let foreign = [Bytes::new(), Bytes::from_static(b"no adapter wrote this"), Bytes::new()];
     let lines = logged(|| applier.apply(vec![run(Position(1), &foreign)]).unwrap());
-    assert_eq!(lines.iter().filter(|line| line.contains("passed over")).count(), 1, "{lines:?}");
+    assert_eq!(lines.iter().filter(|line| line.contains("skipping")).count(), 1, "{lines:?}");
     assert_eq!(applier.view.applied(), Position(4));
 }
 

@@ -34,13 +34,13 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Why the journal cannot continue a state.
 #[derive(Debug, thiserror::Error)]
 pub enum Mismatch {
-    #[error("it is another journal's")]
+    #[error("it belongs to another journal")]
     Foreign,
     #[error("it ends at {applied}, and the journal begins at {start}")]
     Behind { applied: Position, start: Position },
     #[error("it has applied up to {applied}, and the journal ends at {tail}")]
     Ahead { applied: Position, tail: Position },
-    #[error("its entry at {0} is not the journal's")]
+    #[error("its entry at {0} differs from the journal's entry")]
     Differs(Position),
 }
 

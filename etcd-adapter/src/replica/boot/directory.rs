@@ -88,7 +88,7 @@ pub fn warn_if_not_in_memory(dir: &Path) {
     let Ok(dir) = dir.canonicalize() else { return };
     if let Some(kind) = file_system(&mounts, &dir).filter(|kind| *kind != "tmpfs") {
         tracing::warn!(
-            "{} is on {kind} and not on tmpfs: reads are as slow as that disk, and nothing is gained by it",
+            "{} is on {kind} and not on tmpfs: reads are as slow as that disk, and the store needs no durable disk",
             dir.display()
         );
     }

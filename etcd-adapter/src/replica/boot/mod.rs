@@ -98,8 +98,8 @@ pub async fn open_journal(
                 // A node that rejects this client may close the connection before its reason arrives.
                 let tls_hint = match &source.tls {
                     _ if !unreached => "",
-                    None => "; it is asked without TLS (--journal-ca-file)",
-                    Some(tls) if tls.identity.is_none() => "; it is shown no certificate (--journal-cert-file)",
+                    None => "; this adapter connects without TLS (--journal-ca-file)",
+                    Some(tls) if tls.identity.is_none() => "; no client certificate is set (--journal-cert-file)",
                     Some(_) => "",
                 };
                 let step = Step::Waiting(format!("{error}{tls_hint}"));
@@ -122,7 +122,7 @@ pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<
     }
     if state.revision() == State::new(0).revision() && state.members().next().is_none() {
         bail!(
-            "the journal `{name}` may be trimmed by its users, and the cluster would go with what they trim: make \
+            "the journal `{name}` may be trimmed by its users, and a trim would destroy the cluster's data: make \
              another, by `journal delete {name}` and `journal create {name} --policy checkpointed`"
         );
     }
@@ -195,7 +195,7 @@ pub fn journal_key(description: &Description) -> u64 {
 /// is still possible.
 pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> anyhow::Result<()> {
     let newest = tokio::time::timeout(ANSWER_MAX, newest(journal)).await;
-    if newest.context("the journal does not say what it still has")??.is_none() {
+    if newest.context("the journal did not report its checkpoints and start in time")??.is_none() {
         bail!("the journal has neither its first entry nor a checkpoint: nothing could fill the store anew");
     }
     STORES_DROPPED.fetch_add(1, Ordering::Relaxed);
@@ -229,7 +229,7 @@ fn data_directory(config: &Config, env: &Env) -> Arc<dyn DataDirectory> {
         (None, Source::Cluster(_)) => Arc::new(directory::Directory::below(&config.data_dir)),
         #[cfg(not(feature = "rocksdb"))]
         (None, Source::Cluster(_)) => {
-            tracing::warn!("this build keeps its store in the process: every start fills another");
+            tracing::warn!("this build keeps its store in the process: every start rebuilds the store");
             Arc::new(InMemory::default())
         }
     }

@@ -127,7 +127,7 @@ async fn a_damaged_or_foreign_store_is_filled_anew() {
     let journal_now = journal("a", 9).await;
     let foreign = filled(&journal("b", 3).await).await;
     assert_eq!(begins(foreign.clone(), &journal_now).await, Ok(1));
-    assert_eq!(foreign.open().unwrap().load().unwrap().map(|(origin, _)| origin), None, "it is still there");
+    assert_eq!(foreign.open().unwrap().load().unwrap().map(|(origin, _)| origin), None, "the foreign store was not deleted");
     let damaged = filled(&journal_now).await;
     *damaged.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
     assert_eq!(begins(damaged, &journal_now).await, Ok(1));
@@ -172,7 +172,7 @@ async fn a_store_ahead_of_its_journal_is_never_deleted() {
 
 /// The process was killed while it deleted the store.
 #[tokio::test]
-async fn what_is_left_of_a_store_that_was_deleted_half_way_is_none() {
+async fn a_half_deleted_store_counts_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let data_directory = || Directory::below(dir.path());
     let journal = journal("a", 9).await;
@@ -190,7 +190,7 @@ async fn append_and_register(journal: &MemoryJournal, checkpoints: &mut Checkpoi
 }
 
 #[tokio::test]
-async fn without_a_fit_store_the_newest_checkpoint_is_loaded() {
+async fn without_a_usable_store_the_newest_checkpoint_is_loaded() {
     let journal = journal("a", 3).await;
     let behind = filled(&journal).await;
     let mut checkpoints = Checkpoints::of(&journal).await;
@@ -376,7 +376,7 @@ async fn a_start_waits_until_the_previous_user_closes_the_store() {
 
 /// Otherwise, an adapter whose store takes more than half of the tmpfs would never start again.
 #[tokio::test]
-async fn a_useless_store_is_deleted_if_there_is_no_room_beside_it() {
+async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     let dir = tempfile::tempdir().unwrap();
     let journal = journal("a", 3).await;
     fill(Arc::new(Directory::below(dir.path())), &journal).await.flush().unwrap();
@@ -419,6 +419,6 @@ async fn no_cluster_begins_on_a_journal_that_its_users_may_trim() {
     let refused = check_policy(&free, &State::new(1)).unwrap_err().to_string();
     assert!(refused.contains("`journal create boot --policy checkpointed`"), "{refused}");
     let (_, begun) = filled(&journal("a", 1).await).await.open().unwrap().load().unwrap().unwrap();
-    check_policy(&free, &begun).expect("one that is there already goes on");
+    check_policy(&free, &begun).expect("an existing cluster may continue");
     check_policy(&Description { policy: TrimPolicy::Checkpointed, ..free }, &State::new(1)).unwrap();
 }

@@ -52,13 +52,13 @@ enum GivenUp {
     Unconfirmed,
     #[error("the adapters have different content hashes at its position")]
     Disputed,
-    #[error("another adapter has another state")]
+    #[error("another adapter has a different state")]
     Disagrees,
     #[error("it cannot be read back: {0}")]
     Unreadable(#[from] Unreadable),
     #[error("it cannot be read back: {0}")]
     Tail(#[from] TailError),
-    #[error("it cannot be read back: its journal brings nothing more")]
+    #[error("it cannot be read back: its journal delivers no further piece")]
     Silent,
     #[error("what was read back is not what was written")]
     Different,

@@ -147,7 +147,7 @@ mod tests {
         let mut votes = votes(&[(B, 7), (C, 8)]);
         assert_eq!(votes.on_report(MARKER, OWN, 7, Some(OWN)), [(B, true), (C, false)]);
         assert_eq!(votes.on_report(MARKER, D, 7, Some(OWN)), [(D, true)]);
-        assert_eq!(votes.on_report(MARKER, D, 7, Some(OWN)), [], "it was said before");
+        assert_eq!(votes.on_report(MARKER, D, 7, Some(OWN)), [], "a repeated report is ignored");
         assert_eq!(votes.on_report(MARKER, B, 9, None), []);
     }
 

@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_another_producer_numbered_the_same_is_not_ours() {
+    async fn the_same_number_from_another_producer_is_ignored() {
         let mut outbox = started();
         let seq = outbox.number();
         outbox.push(sent(seq));
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_declared_gone_begins_anew_and_its_numbers_too() {
+    async fn after_gone_a_new_producer_numbers_from_one() {
         let mut outbox = started();
         assert_eq!(outbox.number(), 1);
         assert_eq!(

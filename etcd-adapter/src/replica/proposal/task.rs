@@ -234,7 +234,7 @@ impl Proposals {
                     outbox.unresolved.iter().map(|sent| (sent.seq, false, sent.entry.clone())).collect()
                 };
                 if !again.is_empty() {
-                    tracing::info!(entries = again.len(), "sending again what a broken stream left open");
+                    tracing::info!(entries = again.len(), "resending the unresolved entries of a broken stream");
                     self.send(&*appender, &mut tickets, again).await;
                 }
             }
@@ -279,7 +279,7 @@ impl Proposals {
                             return Break::OutOfSpace;
                         }
                         Err(AppendError::Rejected(refusal)) if refusal.reason == Reason::TooLarge => {
-                            tracing::warn!("this leader takes less than others did (entry-max): {refusal}");
+                            tracing::warn!("this leader has a lower entry-max than other nodes: {refusal}");
                             self.fit_below(seq);
                             return Break::NeedsHello;
                         }
@@ -357,7 +357,7 @@ impl Proposals {
             replaces: outbox.current(),
             level: command::LEVEL,
         };
-        tracing::info!(replaces = %hello.replaces, "saying hello");
+        tracing::info!(replaces = %hello.replaces, "sending Hello to begin a producer");
         self.hello = Some(Entry::urgent(command::encode(&EntryBody::hello(hello))));
         outbox.begin_hello(nonce);
     }
@@ -472,7 +472,7 @@ async fn next_ticket(tickets: &mut VecDeque<InFlight>) -> (u64, bool, Instant, R
         None => std::task::Poll::Pending,
     })
     .await;
-    let (seq, first, sent, _) = tickets.pop_front().expect("its outcome has just come");
+    let (seq, first, sent, _) = tickets.pop_front().expect("the front ticket has just resolved");
     (seq, first, sent, outcome)
 }
 
@@ -611,7 +611,7 @@ mod tests {
         }
         assert_eq!(futures::poll!(put()), Poll::Ready(Err(ProposeError::TooMany)));
         waiting.pop();
-        assert!(futures::poll!(put()).is_pending(), "a caller that gives up leaves its place");
+        assert!(futures::poll!(put()).is_pending(), "a caller that gives up frees its place in the queue");
     }
 
     /// Such reads soon send their own request. Their senders would pile up while a write waits for an unreachable
@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_command_is_refused_if_apply_cannot_reach_it_in_time() {
+    async fn commands_are_refused_once_apply_has_stopped() {
         let (proposer, mut proposals) = started();
         proposer.refuse();
         assert_eq!(proposer.propose(Command::Put(Put::default()), None).await, Err(ProposeError::Stopped));

@@ -271,7 +271,7 @@ impl Store {
     pub fn sweep(&self, floor: Revision) -> Result<bool, StoreError> {
         let Some(piece) = self.sweeps.next(floor, |from, end| self.engine.piece_end(from, end)) else { return Ok(false) };
         if !self.engine.compact(piece.from, piece.to, &self.sweeps)? {
-            tracing::warn!("the store could not be compacted: what was forgotten stays for now");
+            tracing::warn!("the store could not be compacted: obsolete rows still take space");
             return Ok(false);
         }
         self.sweeps.done(piece);

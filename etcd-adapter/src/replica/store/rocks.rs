@@ -282,7 +282,7 @@ impl Engine for Rocks {
 
     /// Iterators borrow the database, so a thread of its own owns both. It ends when the returned value is dropped.
     fn hold(self: Arc<Self>) -> Result<Box<dyn EngineSnapshot>, StoreError> {
-        let failed = |error: &dyn std::fmt::Display| StoreError::Engine(format!("nothing can be held: {error}"));
+        let failed = |error: &dyn std::fmt::Display| StoreError::Engine(format!("cannot open a snapshot: {error}"));
         let (requests, inbox) = mpsc::sync_channel(0);
         let (opened, is_open) = mpsc::sync_channel(1);
         let thread = std::thread::Builder::new().name("snapshot".into());

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_place_lies_where_its_bytes_do() {
+    fn a_malformed_key_maps_to_the_nearest_place() {
         let whole = put_place(At { main: 7, sub: 9 });
         assert_eq!(read_place(&whole[..10]), Err(Malformed::Number));
         assert_eq!(nearest_place(&whole[..10]), At { main: 7, sub: 0 });

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_once_reads_as_etcd_would_have_written_it() {
+    fn a_pre_encoded_event_decodes_as_an_etcd_event() {
         let event = Event::new(row(3, "new", 2), &Pool::new(0));
         assert!(event.keep_prev(|_| Ok::<_, ()>(Some(row(2, "old", 1)))).unwrap());
         assert!(!event.keep_prev(|_| Err("it is looked up again")).unwrap());

@@ -336,7 +336,7 @@ impl HubState {
         let mut full = Vec::new();
         let mut with_prev = Vec::new();
         synced.find(&event.row.key, |key| {
-            let watcher = watchers.get_mut(&key).expect("the synced are watchers");
+            let watcher = watchers.get_mut(&key).expect("every key in `synced` is in `watchers`");
             if !watcher.options.wants(&event.row) {
                 return;
             }

@@ -110,7 +110,7 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     assert!(matches!(session.take()[..], [Item::Progress { revision: 2, .. }]));
     hub.prompt(&keys("a/", "a0"), 3);
     hub.publish(vec![row(3, "a/1")], 3).unwrap();
-    assert!(matches!(session.take()[..], [Item::Events { .. }]), "the event says it");
+    assert!(matches!(session.take()[..], [Item::Events { .. }]), "the event makes a progress notification unnecessary");
     hub.publish(vec![row(4, "c")], 4).unwrap();
     assert!(session.take().is_empty());
 }
@@ -169,7 +169,7 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
 
 /// A deletion is small, but together with its previous version it is as large as that version.
 #[test]
-fn versions_before_are_counted_with_the_events_that_keep_them() {
+fn previous_versions_count_towards_the_size_of_events() {
     const BYTES: usize = 500 << 10;
     let mut world = World::new(Pool::new(usize::MAX));
     let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&world.hub));
