@@ -5,8 +5,8 @@
 //! oldest adapter does so at once, and the others only if that did not help.
 //!
 //! State hashes do not cover versions that were overwritten or deleted and can still be read. The content hashes that
-//! adapters report for each checkpoint do. They are compared in the same way, and a producer agrees only if both of its
-//! last hashes do.
+//! adapters report for each checkpoint cover these versions. They are compared in the same way, and a producer agrees
+//! only if its last state hash and its last content hash both match this replica's.
 //!
 //! Pure: time is an argument, and the applier acts on the verdict. A comparison that cannot be made, because the
 //! position is older than the remembered hashes, must never count as agreement or as disagreement.
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use etcd_state::command::StatusReport;
 
-/// Own state hashes that are remembered. Status reports about older positions cannot be compared.
+/// Number of this replica's state hashes that are remembered. Status reports about older positions cannot be compared.
 const HASHES_MAX: usize = 1 << 16;
 /// Time that a disagreement must last in a tie before an adapter that is not the oldest rebuilds its store.
 const TIE_WAIT: Duration = Duration::from_secs(30);
@@ -98,7 +98,7 @@ impl Agreement {
         self.classify(own, reporter, now, |compared| compared.state = agrees)
     }
 
-    /// Takes the comparison of a checkpoint's content with that of producer `reporter`.
+    /// Records whether producer `reporter` has the same content hash for a checkpoint as this replica.
     pub fn compare_content(&mut self, own: Option<Position>, reporter: Position, agrees: bool, now: Instant) -> Verdict {
         self.classify(own, reporter, now, |compared| compared.content = agrees)
     }
@@ -136,8 +136,8 @@ impl Agreement {
         self.votes().1 == 0
     }
 
-    /// Whether no majority of the adapters that were compared has this replica's state. Then this replica may be the
-    /// wrong one, and should not serve clients.
+    /// Whether at most half of the compared adapters, this one included, have this replica's state. Then this replica
+    /// may be the wrong one, and should not serve clients.
     pub fn is_doubtful(&self) -> bool {
         let (with_us, against) = self.votes();
         against >= with_us

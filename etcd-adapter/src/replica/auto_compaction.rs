@@ -1,8 +1,8 @@
 //! Auto-compaction: when an adapter compacts by itself, and to which revision, in etcd's two modes.
 //!
-//! Periodic: the schedule samples the revision every tenth of the retention. Every hour, or every retention if that
-//! is shorter, it compacts to the newest sample that is as old as the retention. By revision: every five minutes, it
-//! compacts to a fixed number of revisions below the current one.
+//! Periodic: the schedule samples the revision every tenth of the retention. Once an hour, or once per retention period
+//! if that is shorter, it compacts to the newest sample that is at least as old as the retention. By revision: every
+//! five minutes, it compacts to a fixed number of revisions below the current one.
 //!
 //! Pure: time is an argument. The caller decides whether this adapter is the one to propose the compaction.
 
@@ -18,7 +18,8 @@ use etcd_state::mvcc::Revision;
 const EVERY_MAX: Duration = Duration::from_secs(3600);
 /// Interval between two compactions by revision.
 const EVERY_BY_REVISION: Duration = Duration::from_secs(300);
-/// Samples of the revision in one retention. With ten, the retention is kept to within a tenth.
+/// Samples of the revision in one retention. With ten samples, a compaction keeps at most a tenth more history than the
+/// retention.
 const SAMPLES_PER_RETENTION: u32 = 10;
 
 /// The samples of the revision, and when the last compaction was due.

@@ -1,6 +1,6 @@
-//! Everything outside the program that a simulator replaces (dependency injection): the way to the journal, where the
-//! store is, randomness, the time of day, and whether there are threads. Durations are measured by tokio's clock,
-//! which can be paused.
+//! Everything outside the program that a simulator replaces (dependency injection): the connection to the journal,
+//! where the store is, randomness, the time of day, and whether there are threads. Durations are measured by tokio's
+//! clock, which can be paused.
 
 use std::io;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub struct Env {
     pub wall_clock: WallClock,
     pub drive: Drive,
     pub replays: Replays,
-    /// Shows the supervisor that the work of this process advances.
+    /// Reports to the supervisor that this process makes progress.
     pub liveness: Liveness,
 }
 
@@ -40,14 +40,14 @@ pub type WrapJournal = Arc<dyn Fn(Arc<dyn Journal>) -> Arc<dyn Journal> + Send +
 pub trait DataDirectory: Send + Sync {
     /// Opens the store that the last run left, or an empty one.
     fn open(&self) -> Result<Store, StoreError>;
-    /// Opens an empty store beside that one, to be filled from a checkpoint.
+    /// Opens an empty store beside the existing store, to be filled from a checkpoint.
     fn open_new(&self) -> Result<Store, StoreError>;
-    /// Puts the new store in the place of the other, which is deleted. Both must be closed.
+    /// Puts the new store in the place of the old store, which is deleted. Both must be closed.
     fn replace(&self) -> io::Result<()>;
     /// Deletes any existing store.
     fn discard(&self) -> io::Result<()>;
-    /// The identity that an earlier process left beside the store. If there is none, leaves `drawn` there, unless
-    /// nothing can be kept.
+    /// The identity that an earlier process left beside the store. If there is none, saves and returns `drawn`. The
+    /// default implementation saves nothing.
     fn identity(&self, drawn: Identity) -> io::Result<Identity> {
         Ok(drawn)
     }
@@ -137,8 +137,8 @@ impl Default for Random {
     }
 }
 
-/// The time of day. Entries contain it for people to read, the tokens of users end by it, and a restore raises the
-/// revision by it. Nothing else depends on it.
+/// The time of day. It has three uses: timestamps in entries for people to read, the expiry of users' tokens, and the
+/// amount by which a restore raises the revision. Nothing else depends on it.
 #[derive(Clone)]
 pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
 
@@ -166,7 +166,7 @@ impl Default for WallClock {
 pub struct Replays(Arc<AtomicU32>);
 
 impl Replays {
-    /// Counts another replay, unless there were `most` already.
+    /// Counts another replay and returns true, unless there were `most` already.
     pub fn begin(&self, most: u32) -> bool {
         let another = |replays: u32| (replays < most).then_some(replays + 1);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, another).is_ok()
@@ -220,7 +220,7 @@ impl Worker {
         }))
     }
 
-    /// Runs a task there. Dropping the handle ends the task as soon as it waits for something.
+    /// Runs a task on this worker. Dropping the handle ends the task as soon as it waits for something.
     pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
         AbortOnDropHandle::new(match &self.0 {
             Some(runtime) => runtime.spawn(task),

@@ -1,9 +1,9 @@
 //! Raises the revision on a restored journal, before an adapter serves it.
 //!
-//! A restore may lose the newest entries, and with them revisions that clients have seen. If the adapters went on from
-//! the last revision that is left, clients would take new objects for old ones. So each restore raises the journal's
-//! generation, and the first entry after it raises the revision far above the old ones and compacts the past
-//! ([`Command::Restored`](etcd_state::command::Command::Restored)). Clients then list anew.
+//! A restore may lose the newest entries, and with them revisions that clients have seen. If the adapters continued
+//! from the last remaining revision, they would reuse revisions, and clients would mistake new objects for old ones. So
+//! each restore raises the journal's generation, and the first entry after it raises the revision far above the old
+//! ones and compacts the past ([`Command::Restored`](etcd_state::command::Command::Restored)). Clients then relist.
 //!
 //! Every adapter that finds its state in an older generation appends that entry before it serves, because it cannot
 //! know whether another one has. Only the first of them has an effect.
@@ -15,15 +15,16 @@ use etcd_state::mvcc::Revision;
 
 /// How far the revision rises at least: more than a cluster writes in the time that a restore can lose.
 const RAISE: u64 = 1_000_000_000;
-/// The revision rises at least to this many for each millisecond since 1970, which is more than a cluster writes. So it
-/// is also above what clients saw after an earlier restore of the same past. It has 14 digits, the most that clients in
-/// Lua write exactly.
+/// The new revision is at least this number times the milliseconds since 1970. No cluster writes that fast, so the new
+/// revision is also above every revision that clients saw after an earlier restore of the same data. The result has 14
+/// digits, the most that Lua clients print exactly.
 const REVISIONS_PER_MS: u64 = 10;
 
 /// Appends the first entry of a generation. Returns false if the journal did not acknowledge it.
 pub async fn begin(generation: u64, revision: Revision, now_ms: u64, journal: &dyn Journal) -> bool {
     let raise = RAISE.max((REVISIONS_PER_MS * now_ms).saturating_sub(revision.unsigned_abs()));
-    // Urgent, because without it no adapter serves, also if the disks are nearly full.
+    // The entry is urgent, so that it is admitted even if the disks are nearly full, because no adapter serves without
+    // it.
     match journal.append(Entry::urgent(encode(&EntryBody::restored(generation, raise)))).await {
         Ok(_) => true,
         Err(AppendError::Unknown(_)) => false,

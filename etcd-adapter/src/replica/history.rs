@@ -1,16 +1,17 @@
 //! Detects a disputed replay: one that does not reach the state that adapters had when the entries were new.
 //!
-//! A program that interprets an old entry differently from the one that applied it first renumbers revisions. No
-//! client would notice, and each would go on from numbers that now name something else. The journal has the evidence,
-//! because each status report contains its adapter's state hash at a position.
+//! If this release interprets an old entry differently from the release that first applied it, a replay renumbers
+//! revisions. Clients would not notice, and would continue from revisions that now mean other changes. The journal has
+//! the evidence, because each status report contains its adapter's state hash at a position.
 //!
-//! Status reports are votes and no proof, because an adapter that was wrong reported its wrong state, too. So a
-//! replay is disputed only if it differs from a majority of the producers that were live then, each in two reports in
-//! a row. The dispute ends once a majority agrees in the same way, because then the adapters that differed have been
+//! Status reports count as votes and not as proof, because an adapter with a wrong state also reported its hash. So a
+//! replay is disputed only if it differs from a majority of the producers that were live then, each in two reports in a
+//! row. The dispute ends once a majority agrees in the same way, because then the adapters that differed have been
 //! replayed, or an operator has accepted this replay on one of them.
 //!
 //! State hashes do not cover versions that were overwritten or deleted and can still be read. Registered checkpoints
-//! do: where a replay passes the position of one, it must have the content hash that the adapters confirmed then.
+//! cover these versions. At the position of such a checkpoint, a replay must have the content hash that the adapters
+//! confirmed then.
 //!
 //! Pure: the applier passes in what it reads, and acts on the result.
 
@@ -19,7 +20,7 @@ use std::fmt;
 
 use proto::Position;
 
-/// Status reports in a row that make a vote.
+/// Number of consecutive status reports with the same result that count as a vote.
 const IN_A_ROW: u32 = 2;
 
 /// Where the state of a replay begins to differ from the state that adapters had at the time.
@@ -61,7 +62,7 @@ struct Vote {
 pub struct History {
     began: Position,
     live: BTreeMap<Position, Option<Vote>>,
-    /// The last registered checkpoint whose content the replay had.
+    /// The last registered checkpoint whose content hash the replay matched.
     confirmed: Position,
     dispute: Option<Dispute>,
 }

@@ -7,25 +7,26 @@
 //!
 //! # What is promised
 //!
-//! An **interruption** begins when this adapter sends the last entry that gets into the journal for two seconds or
-//! longer, or the last one before another node leads the journal. It ends when this adapter has applied the next one,
-//! or the new leader's first entry. Meanwhile, renewals may be lost at every adapter. So the expiry of a lease is
-//! proposed only if
+//! An **interruption** is a time of two seconds or longer in which none of this adapter's entries gets into the
+//! journal, or a change of the journal's leader. It begins when this adapter sends its last entry that gets in
+//! beforehand. It ends when this adapter has applied its next entry, or the new leader's first entry. Meanwhile,
+//! renewals may be lost at every adapter. So the expiry of a lease is proposed only if
 //!
-//! 1. a full TTL has passed since the last renewal, without the interruptions in between, and
+//! 1. a full TTL has passed since the last renewal, not counting the interruptions in between, and
 //! 2. the last interruption ended at least [`GRACE`] ago, so that an owner whose renewal was lost has sent another one.
 //!
 //! So interruptions delay a lease by their own length and [`GRACE`], and a lease of an hour ends although the journal
 //! stalls every few minutes. Only a journal that stalls more often than every [`GRACE`] keeps all leases alive.
 //!
-//! *Proof.* The clock runs while the last applied own entry is younger than two seconds. `confirmed` is its reading at the
-//! moment when that entry was sent, and nothing is proposed that ended after `confirmed`. At an interruption the clock is
-//! set back to `confirmed`, so that no part of the interruption counts (1), and it proposes nothing until `confirmed` has risen
-//! by [`GRACE`] (2). A lease that was renewed before the clock was set back lasts longer for it, and never shorter. A
-//! tick counts at most a second, so that a process that was stopped does not count that time, either.
+//! *Proof.* The clock runs while the last of this adapter's entries that it has applied is younger than two seconds.
+//! `confirmed` is the clock's reading at the moment when that entry was sent, and no expiry is proposed for a lease
+//! that ends after `confirmed`. At an interruption the clock is set back to `confirmed`, so that no part of the
+//! interruption counts (1), and it proposes nothing until `confirmed` has risen by [`GRACE`] (2). Setting the clock
+//! back can only lengthen a lease that was renewed before, and never shorten it. A tick counts at most a second, so
+//! that time in which the process was paused does not count, either.
 //!
-//! An idle adapter writes an entry once a second. If a proposal seems to be due and `confirmed` is too old to decide that,
-//! the clock asks for an entry.
+//! An idle adapter writes an entry once a second. If a proposal seems to be due and `confirmed` is too old to decide
+//! that, the clock asks for an entry.
 //!
 //! Pure: time is an argument.
 
@@ -39,7 +40,8 @@ use etcd_state::command::Command;
 
 /// Interval between two ticks.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Age of the last applied own entry at which the clock stops, because renewals may not get in either.
+/// The clock stops when this adapter's last applied entry is this old, because then renewals may also fail to reach the
+/// journal.
 const OWN_ENTRY_WITHIN: Duration = Duration::from_secs(2);
 /// Time that one tick adds at most, however late it comes.
 const TICK_COUNTS_MAX: Duration = Duration::from_secs(1);
@@ -51,7 +53,7 @@ pub const GRACE: Duration = Duration::from_secs(5);
 const OTHERS_WAIT: Duration = Duration::from_secs(1);
 /// Time after which a proposal that had no effect is made again.
 const PROPOSE_AGAIN: Duration = Duration::from_secs(3);
-/// Leases that one tick proposes to expire at most: a thousand a second, as in etcd.
+/// Maximum number of expiries that one tick proposes: a thousand a second, as in etcd.
 const EXPIRE_MAX: usize = 100;
 /// Longest time between two entries of the leader, if there are other adapters.
 pub const LEADER_ENTRY_EVERY: Duration = Duration::from_millis(300);
@@ -73,14 +75,14 @@ struct Contact {
     has_written: bool,
 }
 
-/// Leases and producers by this adapter's own clock.
+/// Times the leases, and the silence of producers, by this adapter's own clock.
 pub struct LeaseClock {
     /// The reading at the last tick.
     now: Duration,
     last_tick: Instant,
     /// The reading when the last applied own entry was sent.
     confirmed: Duration,
-    /// The last own entry is too old.
+    /// The clock is stopped, because this adapter's last applied entry is too old.
     stopped: bool,
     /// The reading before which nothing expires.
     quiet_until: Duration,
@@ -135,8 +137,8 @@ impl LeaseClock {
         }
     }
 
-    /// The clock's reading at `now`. The next tick also adds the time before `now`, which must not count for a lease
-    /// that begins in between.
+    /// The clock's reading at `now`. It includes the time since the last tick, because the next tick adds that time,
+    /// and it must not count against a lease that begins at `now`.
     fn reading(&self, now: Instant) -> Duration {
         self.now + now.saturating_duration_since(self.last_tick).min(TICK_COUNTS_MAX)
     }
@@ -156,8 +158,8 @@ impl LeaseClock {
         self.contacts.remove(&producer);
     }
 
-    /// How long ago the last entry of this producer was applied, in time of this clock. `None` if none was since the
-    /// last interruption.
+    /// How long ago the last entry of this producer was applied, in time of this clock. `None` if no entry of it was
+    /// applied since the last interruption.
     pub fn silent_for(&self, producer: Position) -> Option<Duration> {
         self.contacts
             .get(&producer)
@@ -165,7 +167,7 @@ impl LeaseClock {
             .map(|contact| self.now.saturating_sub(contact.since))
     }
 
-    /// The remaining time of a lease, in whole seconds. Not above zero once a full TTL has passed.
+    /// The remaining time of a lease, in whole seconds. It is zero or negative once a full TTL has passed.
     pub fn remaining(&self, id: i64, now: Instant) -> Option<i64> {
         let timer = self.leases.get(&id)?;
         let reading = self.reading(now);
@@ -211,8 +213,8 @@ impl LeaseClock {
         DueActions { proposals, leader_is_silent, needs_entry }
     }
 
-    /// An interruption has ended: an outage, or another node leads the journal now. Costs nothing for each lease,
-    /// because apply waits for it.
+    /// Called when an interruption has ended: an outage is over, or another node leads the journal now. Does no work
+    /// per lease, because apply waits for this call.
     pub fn on_interruption(&mut self, now: Instant) {
         (self.now, self.last_tick) = (self.confirmed, now);
         self.quiet_until = self.now + GRACE;
@@ -229,7 +231,8 @@ impl LeaseClock {
     fn leader_silent_at(&self) -> Option<Duration> {
         let (leader, since) = self.leader;
         let last = self.contacts.get(&leader?)?.since;
-        // The adapter that leads since a moment ago may have written its last entry a second before.
+        // Count from the change of leader at the earliest, because the new leader may have written its last entry a
+        // second before that change.
         Some(last.max(since) + LEADER_SILENT_MAX)
     }
 
@@ -252,7 +255,7 @@ impl LeaseClock {
         for (producer, contact) in &mut self.contacts {
             if confirmed.saturating_sub(contact.since) >= silent_max {
                 proposals.push(Command::Gone { producer: *producer, last_entry: contact.last_entry });
-                // Propose it again if it is still there after a while.
+                // Propose `Gone` again after `PROPOSE_AGAIN`, if the producer still exists then.
                 contact.since = (confirmed + PROPOSE_AGAIN).saturating_sub(silent_max);
             }
         }
@@ -342,7 +345,7 @@ mod tests {
         assert!(world.clock.remaining(1, world.time).unwrap() <= 0);
     }
 
-    /// Wherever it was renewed between two ticks, and between two entries of an idle adapter.
+    /// This must hold whenever the renewal falls between two ticks, and between two entries of an idle adapter.
     #[tokio::test]
     async fn ls_8_a_lease_of_two_seconds_ends_within_two_and_a_half() {
         let mut world = World::new();
@@ -426,7 +429,7 @@ mod tests {
         assert_eq!(world.advance(7.0), []);
     }
 
-    /// All pods of a node may go at once, and other clients write meanwhile.
+    /// All pods of a Kubernetes node may end at once, and other clients write meanwhile.
     #[tokio::test]
     async fn ls_8_a_thousand_leases_expire_in_a_second() {
         let mut world = World::new();

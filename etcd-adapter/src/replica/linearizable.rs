@@ -30,11 +30,12 @@ const RETRY: Duration = Duration::from_millis(50);
 const OUTAGE: Duration = Duration::from_secs(3);
 /// Time after which a read that waits for an entry sends a request of its own.
 const ENTRY_WAIT_MAX: Duration = Duration::from_millis(50);
-/// Reads in one answer above which the next request waits for `REST`, so that it serves many more of them: a request
-/// costs the nodes as much as dozens of reads cost here. A few readers are not delayed.
+/// If one answer confirms more reads than this, the next request waits for `REST`, so that it confirms many more reads
+/// at once. The reason is that a request costs the nodes as much as dozens of reads cost this adapter. With fewer
+/// reads, there is no delay.
 const MANY_READS: usize = 8;
 const REST: Duration = Duration::from_millis(1);
-/// Reads that may wait for the next request. Further ones are refused.
+/// Maximum number of reads that may wait for the next request. Further ones are refused.
 const WAITING_MAX: usize = 100_000;
 
 /// Why a read cannot be answered.
@@ -73,7 +74,7 @@ struct State {
     waiting: Vec<oneshot::Sender<()>>,
     /// Reads of the request that is under way.
     requested: Vec<oneshot::Sender<()>>,
-    /// Reads that wait for apply to reach their tail; tails rise.
+    /// Reads that wait for apply to reach their confirmed tail, in ascending order of tails.
     due: VecDeque<(Position, Vec<oneshot::Sender<()>>)>,
     applied: Position,
     /// The oldest reported tail that is not applied yet, and when it was reported.
@@ -230,7 +231,7 @@ impl ReadConfirmation {
                         sleep(REST).await;
                     }
                 }
-                // The journal was seen to reach further, whether or not that was applied.
+                // The journal client has seen a higher tail before, whether or not this adapter has applied that far.
                 Err(Error::Shorter { tail, seen }) => return Shorter { tail, seen },
                 Err(error) => {
                     metrics.reads_failed.add(1);
@@ -254,7 +255,7 @@ impl ReadConfirmation {
         if answer.tail > state.applied {
             state.behind.get_or_insert((answer.tail, now));
             if !readers.is_empty() {
-                // The oldest reads time out first. Drop them, so that only live ones stay while apply stands still.
+                // The oldest reads time out first. Drop them, so that only live ones stay while apply is stalled.
                 while state.due.front().is_some_and(|(_, readers)| readers.iter().all(oneshot::Sender::is_closed)) {
                     state.due.pop_front();
                 }

@@ -1,12 +1,12 @@
 //! An adapter's name belongs to one process at a time.
 //!
-//! A process takes its name by a `Hello`, which ends the producer that had the name before. After a crash that is
-//! right, and should happen at once. But a second machine with the same `--name` must not end an adapter that runs. So
-//! the data directory has an [`Identity`], which is part of every `Hello`. A process that finds its own identity in the
-//! journal is a restart of the same adapter, and takes the name at once. One that finds another identity first waits
-//! for a sign of life: a status report whose adapter has applied an entry that was written since. Entries that a dead
-//! process left in the network are no such sign. Silence frees the name only if the journal kept its leader meanwhile,
-//! because a failover of the journal silences every adapter.
+//! A process takes its name by a `Hello`, which ends the producer that had the name before. After a crash, the
+//! restarted process should do so at once. But a second machine with the same `--name` must not end an adapter that
+//! runs. So the data directory has an [`Identity`], which is part of every `Hello`. A process that finds its own
+//! identity in the journal is a restart of the same adapter, and takes the name at once. One that finds another
+//! identity first waits for a sign of life: a status report which proves that the name's holder has applied an entry
+//! written after the waiting process started. Delayed entries of a dead process cannot prove that. Silence frees the
+//! name only if the journal kept its leader meanwhile, because a failover of the journal silences every adapter.
 
 use std::time::Duration;
 
@@ -18,13 +18,14 @@ use tokio::time::{sleep, timeout};
 use etcd_state::command::{self, Command};
 
 /// How long another process waits for a sign of life before it takes the name. An adapter writes a status report at
-/// least every second, and the second one from now on names a position that is new now.
+/// least every second, and the second report after the wait begins covers an entry that was written during the wait.
 const SILENT_MAX: Duration = Duration::from_millis(3500);
 /// Longest time for the journal's answer. Silence proves nothing while the journal is unreachable.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Drawn when a data directory is first used. Two directories have the same by chance once in four billion times.
+/// Drawn when a data directory is first used. The chance that two directories get the same identity is one in four
+/// billion.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Identity(pub u32);
 
@@ -100,8 +101,8 @@ mod tests {
     use super::*;
     use etcd_state::command::{EntryBody, Hello, StatusReport};
 
-    /// Writes a status report every second, as an adapter that applies what it reads, or as one whose entries come
-    /// late.
+    /// Writes a status report every second. If `is_live`, the reports name the current tail. Otherwise they name an old
+    /// position, like the delayed entries of a dead process.
     async fn report(journal: MemoryJournal, producer: Position, is_live: bool) {
         for seq in 1.. {
             let applied = if is_live { journal.check_tail().await.unwrap().tail } else { Position(1) };

@@ -12,8 +12,8 @@ const STEP_ROWS: usize = 1000;
 #[derive(Debug)]
 pub struct History {
     pub rows: Vec<Row>,
-    /// Where the next piece begins: `rows` has everything from the requested place up to here. This place lies
-    /// within a revision only if that revision is larger than a piece.
+    /// The place (revision and sub-revision) where the next piece begins. `rows` has everything from the requested
+    /// place up to this one. It lies within a revision only if that revision is larger than a piece.
     pub next: At,
 }
 
@@ -32,7 +32,8 @@ impl View {
         if scan(next, revision, 1)?.is_empty() {
             return Ok(History { rows, next: At::start_of(revision + 1) });
         }
-        // The scan stopped within a revision. The next piece begins with it, unless this one has nothing else.
+        // The scan stopped within a revision. Leave that revision to the next piece, unless it is the only revision in
+        // this piece.
         let before = rows.partition_point(|row| row.at.main < revision);
         if before > 0 {
             rows.truncate(before);

@@ -77,7 +77,7 @@ impl Step {
         progress_bar::ProgressLine { step, done, total, took, unit }
     }
 
-    /// The trouble of an adapter in this step.
+    /// The trouble (the name of a condition, for operators) that an adapter reports while it is in this step.
     pub fn trouble(&self) -> Trouble {
         match self {
             Step::Waiting(_) => Trouble::NO_JOURNAL,

@@ -3,8 +3,8 @@
 //!
 //! The result is compared with the journal's own history ([`super::history`]). A replay that differs is made once
 //! more, because this machine's memory may be to blame. If it still differs, the adapter is not ready and proposes
-//! nothing, because its own status reports would count as votes for a state that may be wrong. It goes on reading,
-//! and becomes ready once an operator has accepted the replay, here or on another adapter, or once there is a
+//! nothing, because its own status reports would count as votes for a state that may be wrong. It keeps applying
+//! entries, and becomes ready once an operator has accepted the replay, here or on another adapter, or once there is a
 //! checkpoint beyond the difference.
 
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::replica::progress::{Progress, Replay, Step};
 use crate::replica::store::Store;
 use etcd_state::mvcc::State;
 
-/// Times that a replay begins anew because the journal was trimmed beyond it.
+/// Maximum number of times that a replay restarts because the journal was trimmed past the replay's position.
 const GAPS_MAX: u32 = 5;
 /// Interval at which an adapter whose replay is disputed checks whether others agree with it now, and interval between
 /// two log lines about the dispute.
@@ -87,7 +87,7 @@ pub async fn replay(
                 tracing::error!(trouble = %Trouble::DISAGREES, "{dispute}: replaying once more");
                 boot::drop_store(config, env, &*journal).await?;
             }
-            // A newer checkpoint leads beyond the gap.
+            // The journal was trimmed up to a newer checkpoint, which the next attempt loads.
             Err(error) if matches!(error.downcast_ref(), Some(Fatal::Gap { .. })) && gaps < GAPS_MAX => {
                 tracing::warn!("the replay begins anew: {error}");
                 gaps += 1;
@@ -143,8 +143,8 @@ async fn enter_generation(
     Ok((applier, tail))
 }
 
-/// Applies what the journal has, and goes on while the result is disputed. Fails with the dispute if another replay may
-/// lead to another state.
+/// Applies the journal up to its tail, and keeps applying new entries while the result is disputed. Returns the dispute
+/// as the inner error if another replay may lead to a different state.
 async fn catch_up_until_undisputed(
     applier: Applier,
     config: &Config,
@@ -173,8 +173,9 @@ async fn catch_up_until_undisputed(
             applier.resume(None);
             break;
         }
-        // One more replay shows whether this machine's memory was to blame. Another one helps if there is a checkpoint
-        // beyond the difference by then, because most adapters had its state.
+        // One more replay shows whether this machine's memory was to blame. A second replay is allowed once there is a
+        // checkpoint beyond the difference, because it starts from that checkpoint, whose state most adapters
+        // confirmed.
         if let Some(newest) = boot::newest(&**journal).await.ok().flatten()
             && env.replays.begin(if newest < dispute.differs { 1 } else { 2 })
         {
@@ -188,7 +189,7 @@ async fn catch_up_until_undisputed(
             );
             logged = Some(Instant::now());
         }
-        // Go on applying, because others may have this state soon.
+        // Keep applying, because other adapters may soon report the same state, which ends the dispute.
         sleep(DISPUTED_EVERY).await;
         tail = tail_of(&**journal).await;
         applier = catch_up(applier, entries, tail.tail, worker).await?;

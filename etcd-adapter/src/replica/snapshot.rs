@@ -1,13 +1,14 @@
 //! Snapshots: everything that can be read at one position, for readers that take long (checkpoints, backups, hashes).
 //!
-//! Opening one copies nothing. Apply opens it between two batches: it notes the scalars and has the store keep its
-//! present content, whatever is dropped later. The index is versioned, so the walk that lists which versions belong to
-//! the snapshot is exact while apply goes on. The index forgets nothing during that walk, which is a part of opening,
-//! so that no reader can hold it up for longer. No sweep begins while a snapshot is open, because what it drops would
-//! take its space twice.
+//! Opening one copies nothing. Apply opens it between two batches: it records the position, revisions and hashes, and
+//! makes the store keep its present content, whatever is dropped later. The index is versioned, so the walk that lists
+//! which versions belong to the snapshot is exact while apply continues. The index drops no compacted versions during
+//! that walk. The walk is a part of opening, so a slow reader cannot prolong this pause. No sweep (deletion of
+//! compacted rows) begins while a snapshot is open, because the snapshot would keep the old files beside the rewritten
+//! ones.
 //!
-//! A snapshot takes space, so it can be revoked: the oldest is closed when the store runs short, and its reader gets
-//! an error. Short reads and watchers never hold one.
+//! A snapshot takes space, so it can be revoked: the oldest is closed when the store runs short of space, and its
+//! reader gets an error. Short reads and watchers never hold one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +25,8 @@ use etcd_state::mvcc::{At, Key, Revision, Row, etcd_row};
 
 /// Keys that one step visits while it locks the index.
 const STEP_KEYS: usize = 1000;
-/// Rows, and bytes, of one piece. Few, because a reader keeps a core busy for some milliseconds with each piece, and
-/// rests between them. Pieces of 4 MiB doubled the 99th percentile of puts on two cores.
+/// Maximum rows, and bytes, of one piece. Small, because a reader keeps a core busy for some milliseconds with each
+/// piece, and rests between them. Pieces of 4 MiB doubled the 99th percentile of puts on two cores.
 const PIECE_ROWS: usize = 1024;
 pub const PIECE_BYTES: usize = 1 << 20;
 
@@ -47,7 +48,7 @@ pub struct Snapshots(Arc<Mutex<Registry>>);
 #[derive(Default)]
 struct Registry {
     requests: Vec<Request>,
-    /// By number, in the order in which they were opened.
+    /// The open snapshots by their numbers, which follow the order in which they were opened.
     open: BTreeMap<u64, Content>,
     next: u64,
     walks: IndexHold,
@@ -202,7 +203,7 @@ pub struct Snapshot {
     /// [`State::records_hash`](etcd_state::mvcc::State::records_hash)
     pub records_hash: u128,
     content: Content,
-    /// The versions that belong to it, whether they are in order, and how many of them are read.
+    /// The versions that belong to the snapshot, whether they are in order, and how many of them are read.
     places: Vec<Place>,
     is_sorted: bool,
     read: usize,
@@ -230,8 +231,8 @@ impl Snapshot {
         }
     }
 
-    /// Puts the versions in order. There may be millions of them, so this is left to the reader, which blocks anyway:
-    /// the thread that opens a snapshot also sends writes or serves clients.
+    /// Puts the versions in order. There may be millions of them, so this is left to the reader, which blocks anyway.
+    /// The thread that opens a snapshot must not sort, because it also sends writes or serves clients.
     fn sort(&mut self) {
         if !std::mem::replace(&mut self.is_sorted, true) {
             self.places.sort_unstable();
@@ -289,7 +290,7 @@ mod tests {
     use super::*;
     use crate::replica::store::{Memory, Store};
 
-    /// The adapter sends no writes while its thread sorts.
+    /// Sorting when the snapshot is opened would block the thread that sends the adapter's writes.
     #[test]
     fn versions_are_sorted_when_they_are_read() {
         let row = |main, key: &str| {

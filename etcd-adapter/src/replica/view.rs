@@ -38,7 +38,8 @@ const PAGES_MAX: usize = 4096;
 /// [`PAGES_MAX`] of them.
 const PAGE_KEY_BYTES_MAX: usize = 4 << 10;
 
-/// Interval of the checks whether entries that are applied are published. That takes one write to the store.
+/// Interval at which a reader checks whether the applied entries are published yet. Publishing takes one write to the
+/// store.
 const PUBLISHED_EVERY: Duration = Duration::from_millis(1);
 /// Longest wait until applied entries are published. An entry that takes long also holds back those that were applied
 /// just before it.
@@ -128,7 +129,7 @@ struct Inner {
     learners: AtomicBool,
     auth: AtomicBool,
     term: AtomicU64,
-    /// Versions that no read at or above this revision can see may be deleted already.
+    /// Versions that are visible only below this revision may be deleted already.
     forgotten: AtomicI64,
     /// Cached key counts for pagination: how many keys remain from a key on, at a revision.
     pages: Mutex<Pages>,
@@ -173,15 +174,15 @@ impl View {
         // Store this before the revision, so that data that permissions protect is never shown without a check.
         self.0.auth.store(published.auth, Ordering::Release);
         self.0.term.store(published.term, Ordering::Release);
-        // The revision is stored before the compact revision, because a reader that sees the new compact revision
-        // must also see a current revision that is not compacted. The current revision never is.
+        // The revision is stored before the compact revision, because a reader that saw the new compact revision with
+        // the old current revision could conclude that the current revision is compacted.
         self.0.revision.store(published.revision, Ordering::Release);
         self.0.compact_revision.store(published.compact_revision, Ordering::Release);
         self.0.applied.store(published.applied.0, Ordering::Release);
     }
 
-    /// Announces that versions which no read at or above `floor` can see are about to be deleted. Call it before
-    /// deleting them, because reads check this floor to tell a deleted version from a lost one.
+    /// Announces that versions which are visible only below `floor` are about to be deleted. Call it before deleting
+    /// them, because reads check this floor to tell a deleted version from a lost one.
     pub fn will_forget(&self, floor: Revision) {
         self.0.forgotten.fetch_max(floor, Ordering::AcqRel);
     }
@@ -235,7 +236,8 @@ impl View {
     }
 
     /// Like [`View::with_state`], but returns only once what was read is published, or after a second at most.
-    /// Otherwise a client could be shown what the served position does not cover, and miss it after a failover.
+    /// Otherwise a client could see data beyond the recorded served position, and a standby adapter might lack that
+    /// data after a failover.
     pub async fn published<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
         let (seen, applied) = self.with_state(|state| (inspect(state), state.applied()));
         let is_published = async {
@@ -270,7 +272,8 @@ impl View {
         read
     }
 
-    /// Answers a range request. If the claim is refused, the page has no keys and is no answer.
+    /// Answers a range request. `claim` reserves memory for the response. If that memory is refused, the page has no
+    /// keys and must not be sent.
     pub async fn range(&self, request: &Range, claim: &mut Claim) -> Result<Page, ReadError> {
         loop {
             claim.restart();
@@ -402,8 +405,8 @@ impl View {
         if places.is_empty() {
             return Ok(Vec::new());
         }
-        // Claimed before it is allocated, because a delete may have replaced millions of versions. If the claim is
-        // refused, the rows are only counted.
+        // Claim the memory before allocating it, because a delete may have replaced millions of versions. If the claim
+        // is refused, the rows are only counted.
         let len = if claim.grow(KEY_BYTES * places.len()) { places.len() } else { 0 };
         // Filled by index, because the store visits the places in an order of its own.
         let mut kvs = vec![mvccpb::KeyValue::default(); len];
@@ -444,7 +447,8 @@ impl View {
         }
         let mut claimed = 0;
         while !scan.step(self.0.state.read().index(), STEP_KEYS) {
-            // Claimed before the scan goes on, because it may find millions of keys, and so may many others meanwhile.
+            // Claim the memory before the scan continues, because this scan and many concurrent ones may each find
+            // millions of keys.
             let found = scan.found_bytes();
             if !claim.grow(found - claimed) {
                 return Ok(Selection::default());

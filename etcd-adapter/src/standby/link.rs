@@ -48,7 +48,7 @@ pub enum Order {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct Report {
-    /// Number of `Accept` and `SendAway` orders carried out so far.
+    /// Number of `Accept` and `SendAway` orders executed so far.
     pub orders: u64,
     /// The adapter process accepts clients.
     pub accepts: bool,
@@ -115,7 +115,7 @@ impl<Message: DeserializeOwned> Link<Message> {
             let line = self.lines.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             match serde_json::from_str(&line) {
                 Ok(message) => return Ok(message),
-                // Not an error, because a restarted process would receive the same message.
+                // Ignore the message instead of failing, because a restarted process would receive the same message.
                 Err(error) => tracing::debug!("ignoring a message of another release: {error}"),
             }
         }

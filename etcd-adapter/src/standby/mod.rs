@@ -168,8 +168,9 @@ impl Supervisor {
                 Next::After(why) => why,
             };
             let code = why.downcast_ref().map_or(Some(0), |AdapterExited(status)| status.code());
-            // If no adapter process has been ready yet, this one has logged the problem, and an operator has to correct
-            // it. A process that was killed by a signal has no exit code, and is restarted.
+            // Do not restart a process that exits before any adapter process has been ready, because an operator has to
+            // correct the problem that it logged. A process that was killed by a signal has no exit code, and is
+            // restarted.
             if code == Some(FOR_GOOD.into()) || (code.is_some() && !self.was_ready) {
                 return Err(why);
             }

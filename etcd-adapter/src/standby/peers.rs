@@ -23,7 +23,7 @@ use crate::process::tunnel::{Answer, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Interval between probes of all standby adapters: `PROBE_EVERY_IDLE` while no standby adapter is needed, `PROBE_EVERY_NEEDED` otherwise.
+/// Interval between probes of all standby adapters: while none is needed, and while one is needed.
 const PROBE_EVERY_IDLE: Duration = Duration::from_secs(30);
 const PROBE_EVERY_NEEDED: Duration = Duration::from_secs(1);
 /// Failures in a row after which a standby adapter is logged as unusable. Fewer may only mean that it is starting.

@@ -113,7 +113,7 @@ impl SupervisionPolicy {
         if let Some(stuck) = &self.report.stuck {
             return Step::Kill(format!("its work does not advance: {stuck}"));
         }
-        // The last order is not carried out yet.
+        // The adapter process has not executed the last order yet.
         if self.report.orders != self.orders {
             return Step::Nothing;
         }
@@ -169,7 +169,7 @@ pub struct Restarts {
     pause: Duration,
     /// The highest served position of any process of this adapter.
     reached: Position,
-    /// Processes in a row that ended at that position.
+    /// Number of consecutive processes that ended at that position.
     pub at_one_place: u64,
 }
 
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
     use crate::standby::link::Inside;
 
-    /// An adapter process that carries out orders at once, and a clock in milliseconds.
+    /// An adapter process that executes orders at once, and a clock in milliseconds.
     struct Scene {
         begun: Instant,
         policy: SupervisionPolicy,
@@ -243,7 +243,7 @@ mod tests {
         let mut scene = Scene::begin();
         assert_eq!(scene.at(0, false), Step::Forward);
         assert_eq!(scene.at(5000, true), Step::Accept);
-        // Nothing else is decided until the order is carried out.
+        // Nothing else is decided until the order is executed.
         let report = Report { ready: true, ..Report::default() };
         scene.policy.receive(report, scene.after(5100));
         assert_eq!(scene.policy.decide(scene.after(5100), None), Step::Nothing);

@@ -11,7 +11,8 @@ const PRINT_EVERY: Duration = Duration::from_secs(2);
 /// Prints the progress of one step to stderr: as a bar if that is a terminal, else line by line.
 pub struct Line<W: Write = Stderr> {
     step: &'static str,
-    /// The estimated total. It is inexact because a file contains more than its rows, and a log adds further rows.
+    /// The estimated total. It is inexact because a file contains more than its rows, and etcd's write-ahead log adds
+    /// further rows.
     total_bytes: u64,
     began: Instant,
     printed: Instant,

@@ -96,7 +96,8 @@ impl Content {
         Ok(content)
     }
 
-    /// Applies the commands of a log. Each is an entry of a producer that exists only here.
+    /// Applies the commands of a log. Each command is wrapped in an entry of a temporary producer that exists only
+    /// during the import.
     async fn follow<R: Read>(
         &mut self,
         log: &mut Tail<R>,
@@ -116,7 +117,8 @@ impl Content {
             let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
             let position = state.applied();
             let applied = apply(state, position, &body, &Staged { store, batch: &batch })?;
-            // etcd has neither of these refusals, so etcd has applied the command that is refused here.
+            // etcd never refuses a command for these two reasons. So if one of them occurs here, etcd has applied the
+            // command, and the states would differ.
             let differs = |refusal: &&Refusal| matches!(refusal, Refusal::Panicked(_) | Refusal::TooManyKeys);
             let refusal = applied.replies.iter().find_map(|reply| reply.result.as_ref().err().filter(differs));
             ensure!(

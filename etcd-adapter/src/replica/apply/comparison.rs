@@ -10,8 +10,8 @@ use crate::replica::history::Dispute;
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 
-/// Replays in a row that this adapter tries in order to end a disagreement about the state. More would not help
-/// either.
+/// Maximum number of replays in a row that this adapter tries in order to end a disagreement about the state. If these
+/// do not end it, further replays would not.
 const REPLAYS_MAX: u32 = 2;
 
 impl Applier {
@@ -54,7 +54,7 @@ impl Applier {
             self.update_agreement_status();
         }
         for (body, applied) in all {
-            // Status reports from before this process's own `Hello` are history: see `compare_with_history`.
+            // Status reports from before this process's own `Hello` are compared by `compare_with_history` instead.
             if let (Some(status_report), Outcome::Taken) = (applied.status_report, applied.outcome)
                 && self.own.is_some_and(|own| own != body.producer)
             {
@@ -99,8 +99,9 @@ impl Applier {
             apply_status.disagrees = Some(position);
         }
         self.update_agreement_status();
-        // Agreement proves nothing before all others were compared. One adapter that agrees may run this program's
-        // version, and the others another one, and then this adapter would replay for ever.
+        // Reset the count of replays only after all other adapters were compared. The first adapter to report may agree
+        // because it runs the same release, while the others run a different release. Resetting the count then would
+        // make this adapter replay for ever.
         if self.agreement.is_unanimous()
             && self.agreement.compared_producers() + 1 >= self.state.read().producers().len()
         {

@@ -26,11 +26,11 @@ use etcd_state::mvcc::State;
 /// Unflushed bytes, and time since the last flush, after which the store is flushed.
 const FLUSH_BYTES: u64 = 64 << 20;
 const FLUSH_EVERY: Duration = Duration::from_secs(60);
-/// Steps that the index forgets at once, while it is locked.
+/// Steps of forgetting, of about one version each, that the index takes under one hold of its lock.
 pub(super) const FORGET_STEPS: usize = 256;
 /// Interval between two rounds of background maintenance.
 pub(super) const FORGET_EVERY: Duration = Duration::from_millis(20);
-/// Forgetting takes at most one part in this many of the apply task's time.
+/// Forgetting takes at most `1 / FORGET_SHARE` of the apply task's time.
 const FORGET_SHARE: u32 = 8;
 /// Longest time that one round of forgetting takes while no entries arrive, because no write waits for it then.
 const FORGET_AT_ONCE: Duration = Duration::from_millis(2);
@@ -61,7 +61,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Whether a replay has grown so much that compacted data could fill the store.
+    /// Whether the store has grown so much during a replay that compacted data could fill the store.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
         self.subscribers.is_none() && grown > GROWN_BYTES.max(self.cleared / 2)
@@ -93,7 +93,7 @@ impl Applier {
         if self.subscribers.is_none() {
             return Ok(());
         }
-        // Serve snapshots here, because everything that was applied is written to the store at this point.
+        // Open requested snapshots here, because everything that was applied is written to the store at this point.
         self.snapshots.serve(None, &self.view)?;
         if self.snapshots.may_forget() {
             self.forget()?;

@@ -2,7 +2,7 @@
 //! hashes that adapters report.
 //!
 //! A batch ends after a marker, so that the store then holds exactly the state of the marker's position. The content
-//! hash is computed on another thread, because it visits every key. Nothing is forgotten meanwhile.
+//! hash is computed on another thread, because it visits every key. The index drops no compacted versions meanwhile.
 
 use journal_client::Description;
 use proto::JournalId;
@@ -25,14 +25,16 @@ pub(super) fn marker(body: &EntryBody, applied: &Applied) -> Option<JournalId> {
 }
 
 impl Applier {
-    /// Compares the replay with the checkpoints that are registered now, where it passes their positions.
+    /// Remembers the checkpoints that are registered now, so that the replay is compared with each of them when it
+    /// reaches that checkpoint's position.
     pub fn check_against(&mut self, journal: &Description) {
         let registered = journal.checkpoints.iter().filter_map(|checkpoint| checkpoint.registered);
         self.registered = registered.map(|checkpoint| (checkpoint.position, checkpoint.hash.0)).collect();
     }
 
-    /// Called after a marker while the adapter catches up, before the batch is written, so that a difference is written
-    /// with it. It may block for long, because no client is served yet.
+    /// Compares the replayed content with the checkpoint that is registered at this marker, if there is one. Called
+    /// before the batch is written, so that a dispute is stored with the batch. Blocking for long does no harm, because
+    /// the comparison is made only before the adapter serves clients.
     pub(super) fn compare_with_checkpoint(&mut self, marker: Position) {
         let Some(registered) = self.registered.get(&marker).filter(|_| self.subscribers.is_none()) else { return };
         let mut hash = self.view.with_state(ContentHash::new);
@@ -44,7 +46,8 @@ impl Applier {
         self.history.on_checkpoint(marker, agrees);
     }
 
-    /// Called after a marker, when everything up to it is written.
+    /// Opens the snapshot for a checkpoint, if one is requested, and starts computing the content hash. Called when
+    /// everything up to the checkpoint's marker is written.
     pub(super) fn pass_marker(&mut self, checkpoint: JournalId, marker: Position) -> Result<(), Fatal> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
         self.snapshots.serve(Some(checkpoint), &self.view)?;

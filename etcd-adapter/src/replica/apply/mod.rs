@@ -47,7 +47,7 @@ use etcd_state::mvcc::{
     Answer, Application, Applied, MetaKey, Outcome, Refusal, Revision, Skipped, State, Step, ValueLost,
 };
 
-/// Runs that are applied and written together at most, if they are ready.
+/// Maximum number of runs (parts of the tail stream) that are applied and written together, if they have arrived.
 const RUNS_MAX: usize = 64;
 /// Bytes after which a batch is written, although more entries are ready. Counts written bytes, because an entry may
 /// write much more than its own length.
@@ -93,9 +93,9 @@ pub struct ApplyStatus {
     pub dispute: Option<Dispute>,
     /// The last position at which another live adapter's state hash differed from ours.
     pub disagrees: Option<Position>,
-    /// No majority of the adapters that were compared has our state.
+    /// At most half of the compared adapters, this one included, have our state.
     pub doubtful: bool,
-    /// Status reports of other adapters that were compared, and those whose state hash differed.
+    /// Number of other adapters' status reports that were compared, and number of those whose state hash differed.
     pub compared: u64,
     pub disagreed: u64,
     pub terms: u64,
@@ -127,12 +127,12 @@ pub struct Applier {
     drive: Drive,
     pub apply_status: SharedApplyStatus,
     pub metrics: Arc<Metrics>,
-    /// Progress within a long entry, so that the supervisor does not take it for a hang.
+    /// Reports progress within a long entry, so that the supervisor does not mistake that entry for a hang.
     pub work: Work,
     pub snapshots: Snapshots,
     /// The content hashes that adapters report after the markers of checkpoints.
     pub votes: Arc<Mutex<Votes>>,
-    /// The running computation of this adapter's own content hash. Dropping it cancels that.
+    /// The running computation of this adapter's own content hash. Dropping the guard cancels the computation.
     hashing: Option<DropGuard>,
     /// Content hashes of the checkpoints that were registered at the start, by the positions of their markers.
     registered: BTreeMap<Position, u128>,
@@ -233,8 +233,8 @@ impl Applier {
         while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
             self.follow(journal, Some(target)).await?;
         }
-        // A replay that was long enough to be cleared on the way is cleared again, so that serving begins with a
-        // clean store.
+        // If the replay was so long that compacted data was dropped during it, drop the rest now, so that serving
+        // begins with a clean store.
         if self.store.swept() > 0 {
             self.clear().await?;
         }
@@ -256,8 +256,8 @@ impl Applier {
         followed.unwrap_or(Ok(()))
     }
 
-    /// Keeps the adapter up before an entry that only a newer program can apply. Until the upgrade, the existing state
-    /// stays readable and the store is maintained.
+    /// Keeps the adapter running while apply is stopped at an entry that only a newer program can apply. Until the
+    /// upgrade, the existing state stays readable and the store is maintained.
     async fn wait_for_upgrade(&mut self) -> Result<(), Fatal> {
         let mut ticks = tokio::time::interval(FORGET_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -538,8 +538,9 @@ impl Applier {
     /// Collects the effects of an entry on this adapter's own proposals.
     fn collect_own_entries(&mut self, body: EntryBody, applied: Applied, own_entries: &mut Vec<AppliedEntry>) -> Result<(), Fatal> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
-        // Read from the entry that ended the producer, because entries applied before it must still be answered. The
-        // state does not have this information, because it shows only the result of the whole batch.
+        // Report the end of the producer with the entry that ended it, because the producer's earlier entries must
+        // still be answered. The state cannot tell which entry that was, because it holds only the result of the whole
+        // batch.
         let ended = self.own.filter(|own| applied.ended.contains(own));
         if let [Command::Hello(hello)] = &body.commands[..]
             && body.producer == Position::NONE
@@ -592,7 +593,7 @@ struct PendingBatch {
     all: Vec<(EntryBody, Applied)>,
     /// The last entry, and the checksum of its payload.
     origin: Option<(Position, u32)>,
-    /// The next position.
+    /// The next position to apply.
     applied: Position,
     term: u64,
 }

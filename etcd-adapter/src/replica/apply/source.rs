@@ -1,6 +1,5 @@
-//! Reads the journal for the apply task, which runs on a thread of its own. The journal's connections stay on the
-//! runtime of all other tasks, because apply may be busy with one entry for long, and nothing would drive them
-//! meanwhile.
+//! Reads the journal for the apply task, which runs on a thread of its own. The journal's connections stay on the main
+//! runtime, because apply may be busy with one entry for long, and its thread would not poll them meanwhile.
 
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Runs that are read ahead of apply. While apply is busy, the journal's own flow control holds back the rest
+/// Number of runs that are read ahead of apply. While apply is busy, the journal's own flow control holds back the rest
 /// (backpressure).
 const RUNS_AHEAD: usize = 16;
 

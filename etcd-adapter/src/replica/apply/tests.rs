@@ -92,7 +92,7 @@ async fn a_large_run_of_entries_is_written_in_parts() {
     assert_eq!((memory.len(), observations(&applier.metrics.commit)), (40, 5));
 }
 
-/// Each sweep passes over the whole store.
+/// One sweep should cover all of them, because each sweep reads the whole store.
 #[tokio::test(start_paused = true)]
 async fn compactions_due_together_are_swept_once() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("sweeping")));
@@ -244,7 +244,7 @@ async fn a_producer_that_left_no_longer_disputes() {
         level: 1,
         ready: true,
     };
-    // It does not matter which producer declares it gone.
+    // The producer declares itself gone here. Any other producer could do so with the same effect.
     let gone = Command::Gone { producer, last_entry: Position(2) };
     let (status_report, gone) = (entry(1, Some(wrong), Vec::new()), entry(2, None, vec![gone]));
     applier.apply(vec![run(producer, &payloads([]))]).unwrap();
@@ -358,7 +358,7 @@ async fn a_dispute_is_saved_in_the_store() {
     assert_eq!(applier.dispute(), dispute);
 }
 
-/// State hashes do not cover old versions, so only this comparison finds a wrong one.
+/// State hashes do not cover old versions, so only the comparison with a checkpoint detects a wrong old version.
 #[tokio::test]
 async fn a_replay_is_compared_with_registered_checkpoints() {
     let journal = MemoryJournal::new("proving");
@@ -518,7 +518,7 @@ async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     assert!(proposer.propose(put("admitted"), None).await.is_ok());
 }
 
-/// Each refused write raises the alarm again, which must not be logged again.
+/// Each refused write raises the alarm again, but only the first time must be logged.
 #[tokio::test]
 async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("alarms")));

@@ -1,15 +1,16 @@
-//! Chooses the state that an adapter starts from. Only this file decides which part of a journal is enough:
+//! Chooses the state that an adapter starts from. It takes the first of these sources that is usable:
 //!
 //! 1. the local store, if it is this journal's and the journal still has the entries that come next;
 //! 2. else the newest checkpoint that can be loaded;
 //! 3. else an empty store, if the journal still has its first entry.
 //!
-//! An unusable store is deleted when its successor is whole, or when the first entry is there to fill it anew. A store
-//! that is ahead of the journal is never deleted, because either the journal lost entries or it is another one, and an
-//! operator must examine the store and the journal.
+//! An unusable store is deleted only when it can be replaced: a checkpoint was read completely, or the journal still
+//! has its first entry. A store that is ahead of the journal is never deleted, because either the journal lost entries
+//! or it is a different journal, and an operator must examine the store and the journal.
 //!
 //! The list of checkpoints comes from any node and may be old. Checkpoints are also replaced, and the journal trimmed
-//! up to them, while one is loaded. So if something is gone, the journal is asked again, for a limited number of times.
+//! up to them, while one is loaded. So if a checkpoint or the entries after it are gone, the list is fetched again, a
+//! limited number of times.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -241,8 +242,8 @@ impl Sources<'_> {
     }
 
     /// Opens a store. This may block for long, so it does not run on the thread that answers probes and systemd
-    /// meanwhile. Retries after an I/O error, because the store's previous user (a process that ends, or background
-    /// work of an adapter that began anew) may be about to release its lock.
+    /// meanwhile. Retries after an I/O error, because the store's previous user may be about to release its lock. That
+    /// user is an exiting process, or background work left from before the adapter restarted within this process.
     async fn open<T: Send + 'static>(
         &self,
         open: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,

@@ -77,7 +77,7 @@ fn exists(dir: &Path) -> bool {
 fn remove(dir: &Path) -> io::Result<()> {
     use io::ErrorKind::NotFound;
     let done = |removed: io::Result<()>| removed.or_else(|e| if e.kind() == NotFound { Ok(()) } else { Err(e) });
-    // Delete this file first, so that nothing is left of a store if the process ends half-way.
+    // Delete this file first, so that the remaining files do not count as a store if the process ends half-way.
     done(std::fs::remove_file(dir.join(CURRENT)))?;
     done(std::fs::remove_dir_all(dir))
 }

@@ -6,7 +6,7 @@
 //! last, because a store without them counts as empty.
 //!
 //! Memory is bounded by the index, because values are written as they come. The pieces arrive on the runtime's threads
-//! and are read ahead; everything else happens beside them, so the process counts as alive however large the state is.
+//! and are read ahead; all other work runs on other threads, so the process counts as alive however large the state is.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ pub enum CheckpointError {
     Mismatch(#[from] Mismatch),
     #[error("it was not loaded to its end")]
     Interrupted,
-    /// The checkpoint was read to its end and is whole, but the store does not take it.
+    /// The checkpoint was read to its end and is whole, but writing it to the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -126,7 +126,7 @@ impl Pieces {
                     }
                 }
                 Some(Err(error)) if is_deleted(&error) => return Err(CheckpointError::Deleted),
-                // Some pieces are lost, because a checkpoint is never trimmed.
+                // A checkpoint is never trimmed, so a gap means that pieces are lost.
                 Some(Err(TailError::Gap { .. })) => break,
                 ended => {
                     if let Some(Err(error)) = ended {
@@ -224,8 +224,8 @@ impl NewStore {
     }
 }
 
-/// Writes rows beside the thread that reads them. After a failure it drops the rest, so that the checkpoint can be
-/// verified to its end.
+/// Writes rows on a second thread, while the first one decodes further rows. After a failure it discards further rows,
+/// so that the checkpoint can be verified to its end.
 enum Writer {
     Thread {
         parts: SyncSender<Vec<Row>>,

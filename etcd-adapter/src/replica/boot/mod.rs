@@ -36,9 +36,9 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Attempts to open or delete a store that its previous user may still hold, and the pause between them.
 const RELEASE_TRIES: u32 = 50;
 const RELEASE_RETRY: Duration = Duration::from_millis(100);
-/// Longest wait for the journal to answer whether a store may be dropped.
+/// Longest wait for the journal to confirm that it can fill a new store, before the old store is dropped.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// Bytes that an entry of an ephemeral journal may have: as many as any request is allowed.
+/// Maximum size in bytes of an entry of an ephemeral journal: enough for the largest request that can be allowed.
 const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
 
 /// The result of the bootstrap: the adapter's store, and the state that the store holds.
@@ -114,7 +114,7 @@ pub async fn open_journal(
 }
 
 /// Refuses to begin a cluster on a journal that its users may trim, because the journal holds the only copy and a
-/// trimmed one cannot fill a new store. A cluster that exists already goes on.
+/// trimmed one cannot fill a new store. For a cluster that exists already, only logs an error.
 pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<()> {
     let name = &description.name;
     if description.policy == TrimPolicy::Checkpointed {
@@ -133,7 +133,8 @@ pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<
     Ok(())
 }
 
-/// Opens a store with the state to begin with. The store is in the data directory: that of `env`, if it has one.
+/// Opens a store with the state to begin with. The store is in the data directory of `env` if that has one, and else in
+/// the configured data directory.
 pub async fn boot(
     config: &Config,
     env: &Env,
@@ -191,8 +192,8 @@ pub fn journal_key(description: &Description) -> u64 {
     xxh3_64(format!("{}/{}", description.cluster_id, description.id.0).as_bytes())
 }
 
-/// Deletes the local store, so that the next start fills another one. Does so only if the journal confirms that this
-/// is still possible.
+/// Deletes the local store, so that the next start fills another one. Fails without deleting it unless the journal
+/// confirms that it still has a checkpoint or its first entry.
 pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> anyhow::Result<()> {
     let newest = tokio::time::timeout(ANSWER_MAX, newest(journal)).await;
     if newest.context("the journal did not report its checkpoints and start in time")??.is_none() {

@@ -297,7 +297,7 @@ async fn a_checkpoint_deleted_while_loading_leads_to_the_newest() {
     assert_eq!(begins(data_directory, &journal).await, Ok(found.recv().unwrap()));
 }
 
-/// A store in a directory. At one step, its process dies or its file system is full.
+/// A data directory on disk that simulates, at one step, the death of the process or a full file system.
 struct Failing {
     directory: Directory,
     /// Runs once, after a new store was opened.
@@ -393,8 +393,8 @@ async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     assert_eq!(begins(Arc::new(full), &journal).await, Ok(newest));
 }
 
-/// The process was killed while it loaded a checkpoint, after the old store had been deleted for lack of space. A file
-/// system that is too small for two stores would then hold the rows of the first load for ever.
+/// The process was killed while it loaded a checkpoint, after the old store had been deleted for lack of space. If the
+/// rows of that load stayed, no later load would fit on a file system that is too small for two stores.
 #[tokio::test]
 async fn the_rows_of_an_interrupted_load_are_deleted_before_the_next() {
     let dir = tempfile::tempdir().unwrap();

@@ -2,7 +2,8 @@
 //!
 //! A checkpoint is due when the entries after the last checkpoint take as many bytes as that checkpoint (and at least
 //! `--checkpoint-tail-bytes`), so that checkpoints write no more than clients do, and disks hold a bounded multiple of
-//! the state. It is also due when a start would take long, because many small entries are few bytes and much work.
+//! the state. It is also due when replaying these entries at a start would take long, because many small entries take
+//! little space but much time to apply.
 //!
 //! After an upload there is a pause of three times its duration, so that an adapter which begins to load the newest
 //! checkpoint can finish before the entries after that checkpoint are trimmed. So no list of readers is needed. There
@@ -24,14 +25,15 @@ pub const ENTRIES_PER_SECOND: f64 = 50_000.0;
 const LOAD_PER_SECOND: f64 = 50e6;
 /// The pause after an upload, or after an attempt that failed, in multiples of its duration.
 const PAUSE_FACTOR: u32 = 3;
-/// Longest duration of an upload that counts for the pause, if no adapter has seen it begin. It is computed from the
-/// clocks of two nodes, which may be wrong.
+/// Upper limit on the upload duration from which the pause is computed. The duration needs a limit because it comes
+/// from the clocks of two nodes, which may be wrong.
 const UPLOAD_MAX: Duration = Duration::from_secs(3600);
 /// Shortest and longest pause after an attempt that failed. It doubles with each failure in a row.
 const RETRY_MIN: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// The newest registered checkpoint, and the journal after it. Without a checkpoint, all of the journal.
+/// The newest registered checkpoint, and the size of the journal after it. Without a checkpoint, the size is that of
+/// the whole journal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SinceCheckpoint {
     newest: Option<JournalId>,
@@ -79,11 +81,11 @@ pub struct Schedule {
     idle_max: Duration,
     /// When this adapter last checked the journal.
     last_check: Option<Instant>,
-    /// The last unfinished checkpoint that this adapter has seen, and a time at which it was not begun yet.
+    /// The last unfinished checkpoint that this adapter has seen, and the time of the last check before it appeared.
     begun: Option<(JournalId, Option<Instant>)>,
     /// The newest registered checkpoint, and until when the next one must wait.
     newest: Option<(JournalId, Instant)>,
-    /// The unfinished checkpoint, the tail of its journal, and since when this has been the tail.
+    /// The unfinished checkpoint, the tail of its journal, and when that tail last changed.
     unfinished: Option<(JournalId, Position, Instant)>,
     /// The unfinished checkpoint that this adapter gave up. It may be replaced at once.
     given_up: Option<JournalId>,
@@ -119,7 +121,8 @@ impl Schedule {
                 Some((begun, before)) if begun == newest => before,
                 _ => self.last_check,
             };
-            // The clocks of the nodes may differ by hours, and the journal would fill the disks meanwhile.
+            // Limit the duration by this adapter's own measurement, because the clocks of the nodes may differ by
+            // hours, and the journal would fill the disks during so long a pause.
             let upload = before.map_or(since.upload, |before| since.upload.min(now - before));
             self.newest = Some((newest, now + PAUSE_FACTOR * upload));
         }
@@ -133,7 +136,7 @@ impl Schedule {
         may_begin && since.is_long(self.bytes_min, self.entries_per_second)
     }
 
-    /// Whether this adapter may begin a checkpoint that is due, after its own failures.
+    /// Whether the pause after this adapter's last failed attempt is over.
     pub fn is_ready(&self, now: Instant) -> bool {
         self.pause_until.is_none_or(|until| until <= now)
     }
@@ -156,7 +159,7 @@ impl Schedule {
         (self.failures, self.pause_until, self.given_up) = (0, None, None);
     }
 
-    /// An attempt of this adapter has failed after this time.
+    /// Records that an attempt of this adapter has failed after running for `took`.
     pub fn failed(&mut self, checkpoint: JournalId, took: Duration, now: Instant) {
         let pause = RETRY_MIN * 2u32.saturating_pow(self.failures.min(16));
         self.failures += 1;

@@ -4,9 +4,9 @@
 //! 1. Each adapter checks periodically whether a checkpoint is due ([`due`]). The first adapter that finds one due
 //!    begins it in the journal's catalogue. That is a leader election: there is one unfinished checkpoint at most, and
 //!    one whose adapter has died is replaced.
-//! 2. The winner proposes a marker ([`note`]). The checkpoint holds the state after the marker's entry. There the
-//!    winner opens a snapshot, and every adapter computes its content hash and reports it in another note.
-//! 3. The winner writes the pieces, slowly, into a journal of the checkpoint's own.
+//! 2. The winner proposes a marker ([`note`]). The checkpoint holds the state after the marker's entry. At that entry
+//!    the winner opens a snapshot, and every adapter computes its content hash and reports it in another note.
+//! 3. The winner writes the pieces, slowly, into a separate journal that holds only this checkpoint.
 //! 4. It registers the checkpoint once the majority of the live adapters has reported the hash of what was written
 //!    ([`votes`]). If two adapters differ, in that hash or in the state hash, the checkpoint is given up.
 //!
@@ -27,12 +27,13 @@ use crate::replica::proposal;
 use crate::replica::snapshot::Closed;
 use etcd_state::checkpoint::Unreadable;
 
-/// Counters of this adapter's work on checkpoints, for metrics. The journal's nodes show the checkpoints themselves.
+/// Counters of this adapter's work on checkpoints, for metrics. Metrics about the checkpoints themselves come from the
+/// journal's nodes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Progress {
     /// Bytes written so far of the checkpoint that is being written here.
     pub written_bytes: u64,
-    /// Attempts of this adapter that ended with a registered checkpoint, and all others.
+    /// Number of this adapter's attempts that ended with a registered checkpoint, and number of those that did not.
     pub registered: u64,
     pub given_up: u64,
 }

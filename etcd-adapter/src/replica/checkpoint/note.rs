@@ -1,4 +1,4 @@
-//! The notes that adapters write into the journal about checkpoints. Apply decides nothing from them.
+//! The notes that adapters write into the journal about checkpoints. They do not change the replicated state.
 
 use proto::{JournalId, Position};
 

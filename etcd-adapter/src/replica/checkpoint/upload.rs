@@ -23,7 +23,7 @@ use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
 use etcd_state::mvcc::{ContentHash, Restore, Unusable};
 
 /// Rest after each piece of work, in multiples of its duration, and the longest such rest. The limit is far below the
-/// time after which another adapter would take this one for dead.
+/// time after which another adapter would treat the checkpoint as abandoned.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(10);
 /// Longest wait for the next part of a checkpoint that is read back.
@@ -70,7 +70,8 @@ impl SnapshotPieces {
         self.snapshot.versions()
     }
 
-    /// Makes pieces of the next rows. There may be none yet. `None` after the last row. Blocks.
+    /// Encodes the next rows, and returns the pieces that they complete, which may be none. Returns `None` after the
+    /// last row. Blocks.
     fn next(&mut self) -> Result<Option<Vec<Bytes>>, GivenUp> {
         let rows = self.snapshot.rows()?;
         if rows.is_empty() {
@@ -130,8 +131,8 @@ impl Upload {
         Ok(manifest.content_hash)
     }
 
-    /// An append with an unknown outcome is an error, too: the piece could be there, and sent again it would be there
-    /// twice.
+    /// Appends one piece. An unknown outcome is an error and is not retried, because the piece may be in the journal
+    /// already, and a retry would duplicate it.
     async fn append(&mut self, piece: Bytes) -> Result<(), GivenUp> {
         let began = Instant::now();
         let bytes = piece.len() as u64;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use proto::Position;
 
-/// Markers that are remembered. More than one, because a replaced attempt may still write its marker after that of the
-/// next one.
+/// Number of markers that are remembered. More than one, because an attempt that was replaced may still write its
+/// marker after the marker of the attempt that replaced it.
 const MARKERS_MAX: usize = 4;
 
 /// The reported content hashes by marker.
@@ -51,8 +51,8 @@ impl Votes {
         }
     }
 
-    /// Takes the report of a producer. Returns the other producers that can be compared with `own` since then, and
-    /// whether they agree.
+    /// Records the report of a producer. Returns the other producers that this report makes comparable with `own`, and
+    /// whether each of them agrees.
     pub fn on_report(
         &mut self,
         marker: Position,
@@ -80,7 +80,7 @@ impl Votes {
         }
     }
 
-    /// `own` is this adapter's producer, and `live` are all that live now.
+    /// `own` is this adapter's producer, and `live` lists all producers that are live now.
     pub fn verdict(&self, marker: Position, own: Position, live: &[Position]) -> Verdict {
         let Some(reports) = self.0.get(&marker) else { return Verdict::Open };
         // Reports of ended producers count here, because an adapter in the minority ends its producer in order to
@@ -161,7 +161,8 @@ mod tests {
         assert_eq!(votes.verdict(MARKER, C, &[C, D, E]), Verdict::Disputed);
     }
 
-    /// The adapter may have rebuilt its store since, and a disagreement with it would prevent all later checkpoints.
+    /// The adapter may have rebuilt its store since, and a false disagreement with its new producer would prevent all
+    /// later checkpoints.
     #[test]
     fn no_producer_is_compared_by_the_report_of_an_earlier_one() {
         let mut votes = votes(&[(B, 7)]);

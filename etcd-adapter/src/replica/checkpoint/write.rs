@@ -35,8 +35,9 @@ const REGISTER_EVERY: Duration = Duration::from_secs(1);
 /// before the marker.
 const MARGIN_BYTES: u64 = 16 << 20;
 
-/// The most bytes that a checkpoint of this state can have. A row takes less in a checkpoint than it counts in the
-/// logical size, which leaves out users, roles and logins. Bytes that cannot be compressed grow by less than 1 %.
+/// The most bytes that a checkpoint of this state can have. A row takes fewer bytes in a checkpoint than it adds to the
+/// logical size. Users, roles and logins are added separately, because the logical size leaves them out. Bytes that
+/// cannot be compressed grow by less than 1 %.
 pub fn bytes_max(state: &State) -> u64 {
     let bytes = state.logical_bytes() + state.auth().record_bytes();
     bytes + bytes / 64 + MARGIN_BYTES
@@ -53,7 +54,7 @@ pub struct Writer {
     pub progress: Arc<Mutex<Progress>>,
     /// Whether the store has disk space to spare, because a snapshot keeps it from dropping old rows.
     pub has_space: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Whether no other adapter is known to have another state.
+    /// Returns false if another adapter is known to have a different state.
     pub agrees: Box<dyn Fn() -> bool + Send + Sync>,
     pub drive: Drive,
     pub random: Random,
@@ -181,7 +182,7 @@ impl Writer {
         }
     }
 
-    /// Registers the checkpoint. A call without an answer is repeated, which changes nothing if it had an effect.
+    /// Registers the checkpoint. A call without an answer is repeated, which is safe because registering is idempotent.
     async fn register(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
         let began = Instant::now();
         loop {

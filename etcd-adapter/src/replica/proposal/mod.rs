@@ -37,7 +37,7 @@ const QUEUED_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
 /// Time after which a command from [`Proposer::submit`] is dropped if it is not sent yet.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after a refusal for lack of space during which [`Proposer::is_out_of_space`] is true, unless the journal
-/// accepts an ordinary command before.
+/// accepts an ordinary command earlier.
 const OUT_OF_SPACE_MAX: Duration = Duration::from_secs(60);
 /// Bytes that a command costs beside its contents.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
@@ -175,9 +175,9 @@ impl Proposer {
         }
     }
 
-    /// Proposes a command of this adapter's own, and does not wait. A command that cannot be sent soon is dropped,
-    /// because the caller checks again later, with newer information. A lease that ended before an outage must not be
-    /// expired at the first moment after it, before its owner could renew it.
+    /// Proposes a command of this adapter's own, and does not wait. A command that cannot be sent soon is dropped, and
+    /// the caller checks again later, with newer information. Otherwise an expiry that was proposed before an outage
+    /// would end its lease right after the outage, before the owner could renew it.
     pub fn submit(&self, command: Command) {
         let bytes = size_of(&command);
         let waiter = Waiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
@@ -199,7 +199,7 @@ impl Proposer {
     }
 
     /// Sends a status report now. The receiver resolves once the report is applied and published, and fails if its
-    /// stream breaks before.
+    /// append stream breaks first.
     pub fn report(&self) -> oneshot::Receiver<()> {
         let (reader, arrived) = oneshot::channel();
         let mut inbox = self.shared.inbox.lock();
@@ -210,8 +210,8 @@ impl Proposer {
         arrived
     }
 
-    /// Ends this process's producer, so that the others need not find out that it has stopped. No command can be sent
-    /// after that.
+    /// Ends this process's producer, so that the other adapters need not wait for a timeout to learn that it has
+    /// stopped. No command can be sent after that.
     pub async fn leave(&self) {
         let Some(producer) = self.producer() else { return };
         self.shared.inbox.lock().leaving = true;
@@ -299,7 +299,7 @@ impl Proposer {
     }
 
     /// Refuses new commands and drops the waiting ones, because this adapter would never see them applied. Status
-    /// reports go on, and commands that were sent may still take effect.
+    /// reports are still sent, and commands that were sent may still take effect.
     pub fn refuse(&self) {
         let mut inbox = self.shared.inbox.lock();
         inbox.stopped = true;
@@ -308,7 +308,7 @@ impl Proposer {
     }
 
     /// Sets whether clients are served by another adapter. If so, unsent commands of clients fail with
-    /// [`ProposeError::FailedOver`]. Callers of commands that were sent go on waiting.
+    /// [`ProposeError::FailedOver`]. Callers of commands that were sent keep waiting.
     pub fn set_failed_over(&self, failed_over: bool) {
         let mut inbox = self.shared.inbox.lock();
         inbox.failed_over = failed_over;
@@ -340,8 +340,8 @@ fn is_final(action: Action) -> bool {
 }
 
 /// Whether a command is admitted when space is short. These are the commands that free space or that a cluster cannot
-/// do without: all that cost nothing of the quota. A Txn that only deletes is one of them, because an API server
-/// deletes that way.
+/// do without: all commands that use no quota. A Txn that only deletes is one of them, because a Kubernetes API server
+/// deletes with such Txns.
 fn is_urgent(command: &Command) -> bool {
     quota_cost(command) == 0
 }
@@ -352,7 +352,7 @@ fn of_caller(caller: &Caller) -> usize {
     NUMBERS_BYTES + caller.user.len()
 }
 
-/// Estimates the bytes that a command takes in an entry: never too few, and not many more. A put that keeps its value
+/// Estimates the bytes that a command takes in an entry: never too few, and not many more. A put with `ignore_value`
 /// counts like a whole batch, because the length of what it writes is not known here.
 fn size_of(command: &Command) -> usize {
     use etcd_state::command::{Compare, CompareTarget, Op, Put, Txn};

@@ -5,8 +5,10 @@
 //! of entries. Both hold its lock for a moment only.
 //!
 //! - A sequence number belongs to one entry, for ever. An entry is sent again with the same bytes.
-//! - Only the tail answers a caller. The outcome of an append decides when to send again, nothing else.
-//! - Once a new `Hello` is applied, it is certain that no unresolved entry ever took effect.
+//! - A caller is answered only when its entry comes back through the journal's tail and is applied. The outcome of an
+//!   append decides when to send again, nothing else.
+//! - Once a new `Hello` is applied, it is certain that the unresolved entries (sent, but not seen applied) never took
+//!   effect.
 
 use std::collections::VecDeque;
 
@@ -118,16 +120,17 @@ pub struct Outbox {
     pub unresolved: VecDeque<SentEntry>,
     /// Bytes of the unresolved entries.
     bytes: usize,
-    /// Own entries that were skipped: suspicious if they were acknowledged on the stream that first
-    /// carried them.
+    /// Own entries that apply skipped. An entry that is also in `acknowledged` is a contradiction.
     skipped: VecDeque<(u64, Position)>,
-    /// Own entries that the stream that first carried them acknowledged, like all before them on it.
+    /// Own entries that were acknowledged when they were first sent. All earlier entries of the same stream were
+    /// acknowledged, too.
     acknowledged: VecDeque<(u64, Position)>,
     /// This process's `Hello` was applied, and the entries that were unresolved before it are not taken away yet.
     unsettled: bool,
 }
 
-/// Skipped entries that are remembered, and as many acknowledged ones. Older ones explain nothing any more.
+/// Maximum length of each of the lists `skipped` and `acknowledged`. Older entries are no longer checked for a
+/// contradiction.
 const SKIPPED_MAX: usize = 1024;
 
 impl Outbox {
@@ -264,8 +267,8 @@ impl Outbox {
         }
     }
 
-    /// The stream that first carried this entry acknowledged it, and everything before it on that stream. Apply then
-    /// takes the entry, as long as its producer lives, so a skip is a contradiction.
+    /// Records that this entry was acknowledged when it was first sent, as were all earlier entries of its stream.
+    /// Apply must execute such an entry as long as its producer lives, so a skip is a contradiction.
     pub fn acknowledge(&mut self, seq: u64, position: Position) -> Action {
         remember(&mut self.acknowledged, (seq, position));
         if self.skipped.contains(&(seq, position)) { Action::Contradiction { seq, position } } else { Action::None }
@@ -333,7 +336,7 @@ mod tests {
         assert!(answered.is_empty());
     }
 
-    /// Apply reports many entries at once, and the end of a producer after the start of the one that replaces it.
+    /// Apply reports many entries at once, and it reports the end of the old producer after the start of the new one.
     #[tokio::test]
     async fn a_late_end_of_the_previous_producer_is_ignored() {
         let mut outbox = started();
@@ -397,7 +400,7 @@ mod tests {
         let mut outbox = started();
         assert_eq!(outbox.acknowledge(1, Position(5)), Action::None);
         assert_eq!(outbox.on_applied(skipped(), &mut Vec::new()), contradiction);
-        // Another copy of it, at another position, is skipped as it must be.
+        // A duplicate of the entry at another position must be skipped, so that skip is no contradiction.
         let mut outbox = started();
         outbox.acknowledge(1, Position(5));
         let copy = AppliedEntry::Skipped { producer: Position(3), seq: 1, position: Position(6) };

@@ -20,22 +20,22 @@ use crate::metrics::Metrics;
 use crate::replica::name::Identity;
 use etcd_state::command::{self, EntryBody, Hello, StatusReport};
 
-/// Bytes of a batch at most, unless it is a single command. Less if the journal takes less.
+/// Maximum size of a batch in bytes, unless it is a single command. The journal's limit on entries may lower it.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Bytes that an entry holds beside its commands, at most.
 const ENVELOPE_BYTES_MAX: usize = 4 << 10;
 /// The feature level that every command known to this program needs.
 const COMMANDS_LEVEL: u32 = 1;
-/// Entries under way at once: one that the nodes are syncing, and one on its way to them. More would make batches
-/// smaller, and each batch costs every node.
+/// Entries under way at once: one that the nodes are syncing, and one in transit to them. More would make batches
+/// smaller, and each batch costs work on every node.
 const IN_FLIGHT_MAX: usize = 2;
 /// Interval between two status reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// Shortest and longest pause between attempts to reach a leader (exponential backoff).
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Time for which ordinary commands are refused after the journal reported a lack of space, unless another node leads
-/// before ([`Proposer::on_new_leader`]).
+/// Time for which ordinary commands are refused after the journal reported a lack of space, unless the journal's leader
+/// changes first ([`Proposer::on_new_leader`]).
 const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
 /// Interval between two log lines about a lack of space, because it may last for days.
 const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
@@ -157,7 +157,8 @@ impl Proposals {
         self.shared.command_bytes_max.store(bytes_max, Ordering::Relaxed);
     }
 
-    /// Makes no more entries that are as long as this one, whether it holds one command or many.
+    /// Lowers the size limits, so that later entries are shorter than the entry `seq`, whether that entry holds one
+    /// command or many.
     fn fit_below(&mut self, seq: u64) {
         let outbox = self.shared.outbox.lock();
         let length = outbox.unresolved.iter().find(|sent| sent.seq == seq).map(|sent| sent.entry.payload.len());
@@ -213,7 +214,8 @@ impl Proposals {
                 Break::Stream => {}
             }
             self.drop_readers();
-            // Restart the backoff after a stream that carried something, because the reason for its end may be over.
+            // Reset the backoff if the stream acknowledged an entry, because the failure that ended it may be over
+            // already.
             pause = if self.acknowledged { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
             sleep(pause).await;
         }
@@ -342,7 +344,7 @@ impl Proposals {
         outbox.producer().is_none() || oldest.is_some_and(|oldest| oldest.elapsed() > self.shared.timeout)
     }
 
-    /// Makes a new `Hello`, unless one is under way and was not refused.
+    /// Makes a new `Hello`, unless an earlier one still awaits its outcome.
     fn prepare_hello(&mut self) {
         let mut outbox = self.shared.outbox.lock();
         if self.hello.is_some() && outbox.pending_hello().is_some() {
@@ -397,8 +399,8 @@ impl Proposals {
         let producer = outbox.ready_producer()?;
         let (batch, readers, reports) = {
             let mut inbox = self.shared.inbox.lock();
-            // Sent commands stay in the outbox, even if their callers give up. While apply does not show them and the
-            // outbox is full, only status reports are sent.
+            // Sent commands stay in the outbox until they are applied, even if their callers give up. While the outbox
+            // is full, only status reports are sent.
             let batch = if outbox.bytes() >= WAITING_BYTES_MAX || inbox.stopped {
                 Vec::new()
             } else {
@@ -500,7 +502,7 @@ mod tests {
         (proposer, proposals)
     }
 
-    /// Otherwise it would end a lease at the first moment after an outage, ahead of every renewal that waits.
+    /// Otherwise the expiry would end a lease right after an outage, ahead of every renewal that waits.
     #[tokio::test(start_paused = true)]
     async fn an_expiry_that_could_not_be_sent_is_dropped() {
         let (proposer, proposals) = alone();
@@ -572,7 +574,8 @@ mod tests {
         }
     }
 
-    /// Thousands of such puts would fit, and each may write more than a megabyte on every adapter.
+    /// Thousands of puts with `ignore_value` would fit into one entry, and each may write more than a megabyte on every
+    /// adapter.
     #[tokio::test]
     async fn a_put_that_keeps_its_value_has_an_entry_for_itself() {
         let (proposer, proposals) = alone();
@@ -614,8 +617,8 @@ mod tests {
         assert!(futures::poll!(put()).is_pending(), "a caller that gives up frees its place in the queue");
     }
 
-    /// Such reads soon send their own request. Their senders would pile up while a write waits for an unreachable
-    /// journal.
+    /// A read that stops waiting for an entry sends its own request. The channels that such reads leave behind would
+    /// pile up while a write waits for an unreachable journal.
     #[tokio::test]
     async fn abandoned_reads_are_dropped_before_an_entry_is_sent() {
         let (proposer, proposals) = alone();
@@ -628,7 +631,7 @@ mod tests {
         assert_eq!(proposals.shared.inbox.lock().readers.len(), 1);
     }
 
-    /// Callers give up after some seconds, but sent commands stay in memory until apply shows them.
+    /// Callers give up after some seconds, but sent commands stay in memory until they are applied.
     #[tokio::test(start_paused = true)]
     async fn while_apply_stalls_only_status_reports_are_sent() {
         let (proposer, mut proposals) = started();

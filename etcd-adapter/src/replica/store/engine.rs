@@ -8,8 +8,8 @@ use super::sweep::Sweeps;
 use etcd_state::command::wire::Malformed;
 use etcd_state::mvcc::{At, Key, Revision, Row, RowRef, State, Unusable};
 
-/// Why the store cannot go on. The process must end. [`StoreError::is_damage`] tells whether the store should be
-/// deleted and filled anew.
+/// A failure of the store. The process must end. [`StoreError::is_damage`] tells whether the store should be deleted
+/// and filled anew.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("the store's engine failed: {0}")]
@@ -44,8 +44,8 @@ const KEYS_AT_ONCE: usize = 256;
 
 /// The store's view of the index: which rows must not be dropped.
 pub trait KnownRows: Send + Sync {
-    /// All known places up to `floor`, in any order. The index never learns of further ones, because versions are
-    /// only added at newer places.
+    /// The places (revision and sub-revision) of all versions in the index up to `floor`, in any order. This set never
+    /// grows, because versions are only added at newer places.
     fn known(&self, floor: Revision) -> Vec<At>;
 }
 

@@ -1,5 +1,5 @@
-//! The adapter's store (MVCC storage): `log` holds the versions of all keys by their place, `meta` holds the records
-//! of the state.
+//! The adapter's store (MVCC storage): `log` holds the versions of all keys by their place (revision and sub-revision).
+//! `meta` holds the records of the state: leases, members and everything else that has no revisions.
 //!
 //! A batch takes effect when its records in `meta` are written. They are written in one write, and never before the
 //! rows. The journal serves as the write-ahead log: when the process dies, the writes that were not flushed are
@@ -8,11 +8,11 @@
 //! they are ignored and written again. Values are read by place, so the store must hold every version that the index
 //! knows.
 //!
-//! Rows that the index no longer knows are dropped when the engine compacts. A tombstone is dropped later than
-//! everything that it hides: it is kept until a whole sweep has passed over what was forgotten before it, because a
-//! rebuilt index would otherwise show a deleted key again ([`Store::sweep`]).
+//! Rows that the index no longer knows are dropped when the engine compacts. A tombstone is kept until a complete sweep
+//! (a compaction of `log` from its start) has dropped the older versions of its key, because a rebuilt index would
+//! otherwise contain the deleted key again ([`Store::sweep`]).
 //!
-//! This module is the only place that names RocksDB. A store error is never a command's result: the process ends.
+//! This module is the only place that calls RocksDB. A store error is never a command's result: the process ends.
 
 mod engine;
 mod memory;
@@ -157,8 +157,8 @@ impl Store {
         Ok(Store { engine: Arc::new(Rocks::open(dir, options, sweeps.clone())?), sweeps })
     }
 
-    /// Rebuilds the state that was last flushed (or written, if the process went on). `None` if the
-    /// store is empty.
+    /// Rebuilds the state that was last flushed (or last written, if this process wrote it). `None` if the store is
+    /// empty.
     pub fn load(&self) -> Result<Option<(Origin, State)>, StoreError> {
         let records = self.engine.records()?;
         if records.is_empty() {
@@ -259,8 +259,8 @@ impl Store {
         self.engine.compact(from, to, &self.sweeps).map(drop)
     }
 
-    /// Lets the engine drop what the index has forgotten by now, up to `floor`, whenever it compacts. This holds
-    /// until the end of a sweep. A sweep calls it by itself.
+    /// Lets the engine drop what the index has forgotten by now, up to `floor`, whenever it compacts. The permission
+    /// lasts until the end of a sweep. Each sweep calls this function when it begins.
     pub fn forgot(&self, floor: Revision) {
         self.sweeps.forgot(floor);
     }

@@ -2,7 +2,8 @@
 //!
 //! `log` is written in the order of its keys and its rows never change, so its memtables and files hardly overlap.
 //! `meta` is small and rewritten. There is no write-ahead log; `atomic_flush` makes both column families survive a
-//! crash together or not at all. Files are read through mmap, because on tmpfs that is the memory they lie in.
+//! crash together or not at all. Files are read through mmap, because on tmpfs they are in memory already, and mmap
+//! avoids a copy.
 //!
 //! RocksDB's own snapshots are never used: rows do not change, and the compaction filter would not respect a
 //! snapshot. [`Engine::hold`] uses iterators instead, which keep their files alive.
@@ -47,8 +48,8 @@ const META: &str = "meta";
 const PIECE: Revision = 1 << 16;
 /// Maximum size in bytes up to which a piece of a sweep is extended beyond [`PIECE`] revisions.
 const PIECE_BYTES: u64 = 64 << 20;
-/// Maximum number of revisions per wanted place at which an iterator walks to the places instead of looking up each,
-/// because passing over a few rows costs less than a lookup. The iterator seeks after passing twice as many rows,
+/// If the wanted places are on average at most this many revisions apart, one iterator reads them instead of a lookup
+/// for each, because skipping a few rows costs less than a lookup. The iterator seeks after skipping `2 * DENSE` rows,
 /// because a revision may have any number of rows.
 const DENSE: usize = 4;
 /// Maximum number of rows in one lookup, because all of them are in memory at once. RocksDB itself looks up as many at

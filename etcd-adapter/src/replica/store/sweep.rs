@@ -26,8 +26,8 @@ pub(super) struct Sweeps {
     running: Mutex<Option<Sweep>>,
 }
 
-/// The places up to a floor that the index knows, sorted. The index never learns of further ones, because versions
-/// are only added at newer places.
+/// The places up to a floor that the index knows, sorted. This set never grows, because versions are only added at
+/// newer places.
 struct Known {
     floor: Revision,
     places: Vec<At>,
@@ -87,8 +87,8 @@ impl Sweeps {
         at.main <= swept.min(*floor) && places.binary_search(&at).is_err()
     }
 
-    /// The next piece of the running sweep, or of a new one up to `floor`. All callers get the same piece until it
-    /// is done. `piece_end(from, end)` returns where the piece that begins at `from` ends, which is `end` at the latest.
+    /// The next piece of the running sweep, or of a new one up to `floor`. All callers get the same piece until it is
+    /// done. `piece_end(from, end)` returns where the piece that begins at `from` ends, which is `end` at the latest.
     ///
     /// Pieces are not a fixed number of revisions, because few rows are left of old revisions and such pieces would
     /// be almost empty.

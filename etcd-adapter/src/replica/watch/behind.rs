@@ -1,9 +1,9 @@
 //! Which watchers are behind, and from where the log is read next.
 //!
-//! Reading from the lowest place on lets one pass serve everyone on its way. But a watcher that begins millions of
-//! revisions in the past would then hold up those that only missed the last second. So watchers are grouped by how far
-//! they are behind, and the groups take turns. A watcher changes its group as it advances. A row is read once for a
-//! group, and there are few groups.
+//! If the log is read from the lowest place (revision and sub-revision) that a watcher needs, one pass serves all
+//! watchers. But a watcher that begins millions of revisions in the past would then hold up those that only missed the
+//! last second. So watchers are grouped by how far they are behind, and the groups take turns. A watcher changes its
+//! group as it advances. A row is read once for a group, and there are few groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,8 @@ use etcd_state::mvcc::{At, Revision};
 /// A watcher belongs to the first group whose distance it is within, in revisions.
 const GROUPS: [Revision; 5] = [1 << 16, 1 << 20, 1 << 24, 1 << 28, Revision::MAX];
 
-/// A session whose queue has room, and the only watcher of it that may be served, if there is one.
+/// A session whose queue has space. The watcher ID is set while that watcher receives a revision in parts, and then
+/// only that watcher may be served.
 pub type Ready = (u64, Option<i64>);
 
 #[derive(Debug, Default)]
@@ -59,7 +60,7 @@ impl Behind {
         })
     }
 
-    /// The lowest place before `end` of the next group.
+    /// Moves on to the next group in turn, and returns the lowest place before `end` that one of its watchers needs.
     pub fn next(&mut self, ready: &[Ready], newest: Revision, end: At) -> Option<At> {
         let (turn, lowest) = (1..=GROUPS.len()).find_map(|step| {
             let group = (self.turn + step) % GROUPS.len();

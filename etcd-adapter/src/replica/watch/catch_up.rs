@@ -1,8 +1,8 @@
 //! The catch-up reader: one task that serves all watchers that are behind.
 //!
-//! It has a thread of its own, reads the log in pieces, and reads each row once for all watchers on its way, with the
-//! version before it. It puts the events into the queues of the sessions. A session whose queue is full is left out
-//! until its client has read on, so a slow client holds up only itself.
+//! It has a thread of its own, reads the log in pieces, and reads each row once for all watchers that need it, together
+//! with the key's previous version. It puts the events into the queues of the sessions. A session whose queue is full
+//! is skipped until its client has read more, so a slow client holds up only itself.
 //!
 //! # Why there is no gap and no repetition
 //!
@@ -10,12 +10,13 @@
 //! there on. Only three steps move a place, each under the hub's lock, together with the queueing of the events.
 //!
 //! 1. *From the log.* Apply writes a revision to the store before it publishes it here. So the store has every row up
-//!    to the hub's revision, and none above it is read. The watcher takes what was found from its place on, and its
-//!    place becomes the end of the piece. If its place has changed since the piece was begun, or if it is another
-//!    watcher by now, it takes nothing.
-//! 2. *From the ring.* The ring has all events from one revision on. While it is walked nothing can be published.
+//!    to the hub's revision, and none above it is read. The watcher gets the events that were found from its place on,
+//!    and its place becomes the end of the piece. It gets nothing if its place has changed since the read began, or if
+//!    its ID belongs to another watcher by now.
+//! 2. *From the ring.* The ring (the buffer of recent events) has all events from one revision on. While it is walked
+//!    nothing can be published.
 //! 3. *To the live stream.* If the new place is above the hub's revision, the watcher is synced in the same step. The
-//!    next publication is the first that it does not have.
+//!    next batch that apply publishes holds the first events that the watcher lacks.
 //!
 //! A compaction may delete rows while they are read. So the compact revision is checked after the read. A watcher whose
 //! place is below it gets no events, and is canceled.
@@ -36,15 +37,15 @@ use crate::replica::past::History;
 use crate::replica::view::ReadError;
 use etcd_state::mvcc::{At, Revision, Row};
 
-/// Watchers that are served at once. Limited because they are listed under the hub's lock.
+/// Maximum number of watchers that are served at once. Limited because they are listed under the hub's lock.
 const MEMBERS_MAX: usize = 1000;
 /// Limit on the events and watchers that one walk of the ring visits. The walk holds the hub's lock, and takes about a
 /// millisecond at this limit.
 const WALK_COST_MAX: usize = 10_000;
 /// Cost of looking up the previous version of an event, in the units of [`WALK_COST_MAX`].
 const LOOKUP_COST: usize = 100;
-/// Least and most bytes of one piece of the log. Between them it is a quarter of the free memory of watches. The
-/// previous versions of its rows may double the size of a piece.
+/// Least and most bytes of one piece of the log. Within these limits, a piece takes a quarter of the free memory of
+/// watches. The previous versions of its rows may double the size of a piece.
 const PIECE_BYTES: RangeInclusive<usize> = 1 << 20..=16 << 20;
 /// Interval of the checks whether there is memory for another piece.
 const MEMORY_EVERY: Duration = Duration::from_millis(100);
@@ -103,7 +104,7 @@ pub enum ReadRound {
     Advanced,
     /// There is no memory for more.
     Full,
-    /// No watcher is behind that can take more.
+    /// No watcher is behind, or the queues of all that are behind are full.
     Idle,
 }
 
@@ -131,7 +132,7 @@ impl CatchUpReader {
         Ok(if recent { ReadRound::Advanced } else { turn })
     }
 
-    /// Hands recent events to the watchers that need no older ones. Returns whether there was one.
+    /// Hands recent events to the watchers that need no older ones. Returns whether there was such a watcher.
     fn deliver_recent(&mut self) -> Result<bool, ReadError> {
         let members = {
             let state = self.hub.state.lock();
@@ -177,7 +178,8 @@ impl CatchUpReader {
             let Some(from) = state.next_place() else { return Ok(ReadRound::Idle) };
             (from, state.revision, state.memory.clone())
         };
-        // Either the clients that hold the memory read on, or their streams are ended.
+        // Wait for memory for at most `READ_TIMEOUT`. By then the clients that hold it have read their events, or their
+        // streams have been ended.
         if memory.is_full() && self.full_since.get_or_insert_with(Instant::now).elapsed() < READ_TIMEOUT {
             return Ok(ReadRound::Full);
         }

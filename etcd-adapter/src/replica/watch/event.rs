@@ -22,7 +22,7 @@ pub struct Event {
     pub row: Row,
     share: PoolShare,
     without_prev: OnceLock<Bytes>,
-    /// With the version before. This may make a deletion, which is as small as its key, as large as a value.
+    /// The encoding with the previous version. It is as large as that version's value, even for a deletion.
     with_prev: OnceLock<Bytes>,
 }
 
@@ -38,7 +38,7 @@ impl Event {
         size_of_row(&self.row) + self.with_prev.get().map_or(0, Bytes::len)
     }
 
-    /// The event as a field of a watch response. The version before is in it only if that was kept.
+    /// The event as a field of a watch response. It includes the previous version only after [`Event::keep_prev`].
     pub fn encoded(&self, with_prev: bool) -> Bytes {
         if with_prev && let Some(bytes) = self.with_prev.get() {
             return bytes.clone();

@@ -1,5 +1,6 @@
-//! Interval tree: finds the watchers that want a key. The ranges are in a sorted array that also has the furthest end
-//! of each of its parts, so that a lookup takes logarithmic time, however many ranges there are.
+//! Interval tree: finds the watchers that want a key. The ranges are in a sorted array that is searched as a binary
+//! tree. Each node also stores the highest range end in its subtree, so that a lookup takes logarithmic time, however
+//! many ranges there are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -121,8 +122,8 @@ impl<T: Copy + Ord> Intervals<T> {
         }
         let changes = self.added.len() + self.removed;
         // Do not rebuild after each change, because apply waits for the rebuild, and clients may create and cancel
-        // watchers all the time. With the square root, rebuilds and the walks over `added` cost about the same, however
-        // many ranges there are.
+        // watchers all the time. Rebuild once the number of changes exceeds the square root of the tree's size. Then
+        // rebuilds and the walks over `added` cost about the same, however many ranges there are.
         if changes * changes > self.tree.len() {
             self.rebuild();
         }
@@ -263,7 +264,7 @@ mod tests {
         assert!(began.elapsed() < std::time::Duration::from_secs(3), "{:?}", began.elapsed());
     }
 
-    /// Watchers are removed while nothing can be published.
+    /// Removal must be fast, because it holds the hub's lock, which blocks publishing.
     #[test]
     fn removing_many_watchers_of_one_key_is_fast() {
         let of = |end: &'static str| Keys::of_request(Bytes::from_static(b"a"), Bytes::from(end)).unwrap();

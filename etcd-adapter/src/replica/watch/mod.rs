@@ -43,11 +43,12 @@ use etcd_state::mvcc::{At, Key, Revision, Row};
 /// of watches, because an event takes twice as much once it is encoded.
 const RING_BYTES_MAX: usize = 16 << 20;
 
-/// Changes of one revision, and about their bytes with the versions before them, that are queued for watchers at most.
-/// A larger revision is read from the store, because apply would otherwise have to hold all of it in memory at once.
+/// Limits on a revision that is queued for watchers: its number of changes, and their approximate bytes including
+/// previous versions. A larger revision is read from the store, because apply would otherwise have to hold all of it in
+/// memory at once.
 const REVISION_ROWS_MAX: usize = 4096;
 const REVISION_BYTES_MAX: usize = 4 << 20;
-/// Changes of one revision that may have any size.
+/// A revision with at most this many changes is queued whatever its size in bytes.
 const FEW_ROWS: usize = 16;
 
 /// Names a watcher among all sessions.
@@ -71,7 +72,8 @@ pub struct WatchOptions {
     pub compacted: Revision,
     pub progress: bool,
     pub fragment: bool,
-    /// The watcher never falls behind. Its events are dropped instead, because its stream reads missed data elsewhere.
+    /// The watcher never falls behind. Its events are dropped instead, and its stream is notified, so that it can read
+    /// the current state.
     pub newest_only: bool,
 }
 
@@ -155,12 +157,13 @@ struct HubState {
     ring: Ring,
     /// Watchers that asked for progress, by their keys.
     prompted: BTreeMap<Keys, BTreeSet<WatcherKey>>,
-    /// Keys whose readers saw a revision that is not handed out yet.
+    /// Key ranges that a client has listed at a revision whose events are not queued yet. Their watchers get a progress
+    /// notification once these events are queued.
     awaited: BTreeMap<Keys, Revision>,
 }
 
-/// A session in the middle of a large revision. It gets nothing else until the end of that, because clients take the
-/// parts for one response only if they follow each other.
+/// A session that is receiving a large revision in parts. It gets nothing else until the last part, because clients
+/// join the parts into one response only if they follow each other.
 struct UnfinishedRevision {
     /// The watcher that gets the parts.
     id: i64,
@@ -271,10 +274,10 @@ impl Hub {
         parts
     }
 
-    /// Reports progress at once to the watchers of exactly these keys that asked for it. A consistent list of an API
-    /// server was shown `revision`, and waits until the cache that watches these keys has caught up with it. A revision
-    /// is readable a moment before its events are handed out. In that moment, the progress waits and comes with the
-    /// events.
+    /// Reports progress at once to the watchers of exactly these keys that asked for it. A Kubernetes API server needs
+    /// this for a consistent list: it has read `revision`, and waits until its watch cache for these keys has reached
+    /// that revision. A revision is readable a moment before its events are handed out. During that moment, the
+    /// notification is deferred until the events are queued.
     pub fn prompt(&self, keys: &Keys, revision: Revision) {
         let mut state = self.state.lock();
         let mut woken = Vec::new();
@@ -359,7 +362,8 @@ impl HubState {
         with_prev
     }
 
-    /// Queues a revision for no session. Every synced watcher of one of its keys reads it from the store.
+    /// Skips a revision that is too large to be queued. Every synced watcher of one of its keys falls behind, and gets
+    /// the revision from the store.
     fn pass_over(&mut self, revision: Revision, keys: &[Key], staged: &mut BTreeMap<u64, StagedEvents>) {
         let wants = |watcher: &Watcher| {
             let WatchOptions { keys: range, from, .. } = &*watcher.options;
@@ -431,7 +435,8 @@ impl HubState {
         }
     }
 
-    /// Changes the sync state of a watcher. Only this keeps the two indexes of watchers right.
+    /// Changes the sync state of a watcher. Every change must go through this function, because it also updates
+    /// `synced` and `behind`.
     fn set_sync_state(&mut self, key: WatcherKey, sync_state: SyncState) {
         let Some(watcher) = self.watchers.get_mut(&key) else { return };
         match std::mem::replace(&mut watcher.sync_state, sync_state) {
@@ -485,7 +490,8 @@ impl HubState {
         }
     }
 
-    /// Queues that a watcher ended. If it got parts of a revision, this follows them.
+    /// Queues the item that ends a watcher. If the watcher was receiving a revision in parts, the item follows the
+    /// parts that are queued.
     fn end(&mut self, key: WatcherKey, item: Item) {
         match self.unfinished.get_mut(&key.session) {
             Some(one) if one.id == key.id => {
@@ -509,7 +515,7 @@ impl HubState {
 }
 
 impl StagedEvents {
-    /// Appends an event, joined to those of the same watcher if they come last.
+    /// Appends an event, and adds it to the last item if that item holds events of the same watcher.
     fn join(&mut self, id: i64, options: &Arc<WatchOptions>, event: Arc<Event>) {
         match self.items.last_mut() {
             Some(Item::Events { watcher, events, .. }) if *watcher == id => events.push(event),

@@ -27,8 +27,8 @@ pub enum Item {
         /// The newest revision at the time when they were read for a watcher that was behind. `None` if they were
         /// handed out as they were published.
         caught_up: Option<Revision>,
-        /// The last revision is so large that more of its events follow later, in the next item. All others are queued
-        /// whole, but the items of several watchers may alternate.
+        /// The last revision is so large that more of its events follow in the next item. All other revisions are
+        /// queued whole, but the items of several watchers may alternate.
         unfinished: bool,
     },
     Created {
@@ -89,7 +89,7 @@ struct Content {
 #[derive(Debug)]
 pub struct Taken {
     pub items: Vec<Item>,
-    /// Events were dropped that the stream finds elsewhere.
+    /// Events for a `newest_only` watcher were dropped.
     pub missed: bool,
     /// The catch-up reader waits for space in this queue.
     pub awaited: bool,
@@ -100,8 +100,8 @@ impl Queue {
         self.content.lock().items.push(item);
     }
 
-    /// Queues progress. Between two events only the last progress of each watcher is kept, so that a client that does
-    /// not read is owed no more of them than it has watchers.
+    /// Queues progress. Between two events only the last progress of each watcher is kept, so that at most one
+    /// notification per watcher waits there for a client that does not read.
     pub fn push_progress(&self, mut of: BTreeSet<i64>, upto: Revision) {
         let items = &mut self.content.lock().items;
         let after_events =
@@ -129,7 +129,7 @@ impl Queue {
         }
     }
 
-    /// Notes that events were dropped, for a stream that finds elsewhere what it misses.
+    /// Records that events for a `newest_only` watcher were dropped.
     pub fn miss(&self) {
         self.content.lock().missed = true;
     }
@@ -138,7 +138,7 @@ impl Queue {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether the catch-up reader may queue more. If not, the stream wakes it when it takes what is queued.
+    /// Whether the catch-up reader may queue more. If not, the stream wakes the reader after it has emptied the queue.
     pub fn has_space(&self) -> bool {
         let mut content = self.content.lock();
         content.awaited = self.bytes() >= QUEUE_BYTES_MAX;

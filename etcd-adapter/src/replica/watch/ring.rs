@@ -12,7 +12,7 @@ pub struct Ring {
     /// The sum of [`Event::size`], and the most that it may be.
     bytes: usize,
     bytes_max: usize,
-    /// The lowest revision of which it has all events, and of all later ones.
+    /// The ring has all events of this revision and of all later revisions.
     from: Revision,
 }
 
@@ -22,7 +22,7 @@ impl Ring {
         Ring { events: VecDeque::new(), bytes: 0, bytes_max, from }
     }
 
-    /// Drops all events. Those from this revision on are added.
+    /// Drops all events. The ring then collects the events from revision `from` on.
     pub fn restart(&mut self, from: Revision) {
         *self = Ring::new(from, self.bytes_max);
     }
@@ -38,7 +38,7 @@ impl Ring {
         self.grow(bytes);
     }
 
-    /// Counts this much more for its events, and drops the oldest ones if that is too much.
+    /// Adds `bytes` to the size of the ring, and drops the oldest events while the size is above the limit.
     pub fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
         while self.bytes > self.bytes_max {

@@ -8,7 +8,7 @@ use super::queue::{Item, Queue, Taken};
 use super::{Hub, HubState, SyncState, WatchOptions, Watcher, WatcherKey};
 use etcd_state::mvcc::At;
 
-/// Watchers that are removed under one lock of the hub. Then a waiting publisher gets its turn.
+/// Number of watchers that are removed under one lock of the hub. Then a waiting publisher gets its turn.
 const ENDED_AT_ONCE: usize = 256;
 
 /// The result of a request to watch.
@@ -130,7 +130,7 @@ impl Session {
         self.take_newest().0
     }
 
-    /// Takes the queued items. Also returns whether events were dropped, of watchers that want only the newest.
+    /// Takes the queued items. Also returns whether events for a `newest_only` watcher were dropped.
     pub fn take_newest(&self) -> (Vec<Item>, bool) {
         let Taken { items, missed, awaited } = self.queue.take();
         if awaited {

@@ -298,7 +298,7 @@ fn a_blocked_session_is_skipped_and_resumes() {
     }
 }
 
-/// What may happen while watchers catch up.
+/// An action that the property test takes while watchers catch up.
 #[derive(Debug, Clone)]
 enum Act {
     /// Puts the keys from `a` on, in one revision.
