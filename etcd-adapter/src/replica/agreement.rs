@@ -99,7 +99,13 @@ impl Agreement {
     }
 
     /// Records whether producer `reporter` has the same content hash for a checkpoint as this replica.
-    pub fn compare_content(&mut self, own: Option<Position>, reporter: Position, agrees: bool, now: Instant) -> Verdict {
+    pub fn compare_content(
+        &mut self,
+        own: Option<Position>,
+        reporter: Position,
+        agrees: bool,
+        now: Instant,
+    ) -> Verdict {
         self.classify(own, reporter, now, |compared| compared.content = agrees)
     }
 
@@ -110,7 +116,8 @@ impl Agreement {
         now: Instant,
         update: impl FnOnce(&mut LastComparison),
     ) -> Verdict {
-        let compared = self.compared.entry(reporter).or_insert(LastComparison { state: true, content: true, since: now });
+        let compared =
+            self.compared.entry(reporter).or_insert(LastComparison { state: true, content: true, since: now });
         let before = compared.agrees();
         update(compared);
         if compared.agrees() != before {

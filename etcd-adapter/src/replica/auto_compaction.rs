@@ -103,7 +103,11 @@ mod tests {
     fn kv_c5_revision_mode_keeps_a_number_and_runs_every_5_min() {
         let due = compactions_due(AutoCompaction::Revisions(1100), 1, 900);
         assert_eq!(due, [(300, 200), (600, 500), (900, 800)]);
-        assert_eq!(compactions_due(AutoCompaction::Revisions(5000), 1, 900), [], "fewer revisions exist than are to be kept");
+        assert_eq!(
+            compactions_due(AutoCompaction::Revisions(5000), 1, 900),
+            [],
+            "fewer revisions exist than are to be kept"
+        );
         assert_eq!(compactions_due(AutoCompaction::Off, 1, 900), []);
     }
 }

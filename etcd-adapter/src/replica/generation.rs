@@ -29,7 +29,10 @@ pub async fn begin(generation: u64, revision: Revision, now_ms: u64, journal: &d
         Ok(_) => true,
         Err(AppendError::Unknown(_)) => false,
         Err(AppendError::Rejected(refusal)) => {
-            tracing::warn!(generation, "the journal was restored, but refuses the entry that raises the revision: {refusal}");
+            tracing::warn!(
+                generation,
+                "the journal was restored, but refuses the entry that raises the revision: {refusal}"
+            );
             false
         }
     }

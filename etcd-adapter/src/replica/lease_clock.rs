@@ -209,7 +209,8 @@ impl LeaseClock {
         let is_due = |at: Option<Duration>, reading: Duration| at.is_some_and(|at| at <= reading);
         let (silent_at, ends_at) = (self.leader_silent_at(), self.next_end());
         let leader_is_silent = is_due(silent_at, self.confirmed);
-        let needs_entry = [silent_at, ends_at].into_iter().any(|at| is_due(at, self.now) && !is_due(at, self.confirmed));
+        let needs_entry =
+            [silent_at, ends_at].into_iter().any(|at| is_due(at, self.now) && !is_due(at, self.confirmed));
         DueActions { proposals, leader_is_silent, needs_entry }
     }
 

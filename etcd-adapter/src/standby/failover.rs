@@ -132,7 +132,9 @@ impl Failover {
         let mut served_position = self.served_position.lock();
         match &mut *served_position {
             Some(last) if last.journal == journal => last.show(position),
-            _ => served_position.insert(ServedPosition::open(&self.data_dir, journal, Writer::Supervisor)?).show(position),
+            _ => served_position
+                .insert(ServedPosition::open(&self.data_dir, journal, Writer::Supervisor)?)
+                .show(position),
         }
     }
 }

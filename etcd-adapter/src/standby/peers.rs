@@ -110,7 +110,9 @@ impl StandbyAdapters {
                 join_all(urls.iter().map(|url| all.probe(url))).await;
                 let is_new = |known: &StandbyState| known.ready.is_none() && known.failures < WARN_AFTER;
                 let unsure = all.known.lock().values().any(is_new);
-                let _ = timeout(if is_needed || unsure { PROBE_EVERY_NEEDED } else { PROBE_EVERY_IDLE }, needed.changed()).await;
+                let _ =
+                    timeout(if is_needed || unsure { PROBE_EVERY_NEEDED } else { PROBE_EVERY_IDLE }, needed.changed())
+                        .await;
             }
         }))
     }
@@ -175,8 +177,8 @@ impl StandbyAdapters {
             (None, true) => return Err(io::Error::other("its URL needs TLS: set --peer-cert-file")),
             (_, false) => &self.plain,
         };
-        let (journal, _) = served::read(&self.data_dir)
-            .ok_or_else(|| io::Error::other("this adapter's journal is not known yet"))?;
+        let (journal, _) =
+            served::read(&self.data_dir).ok_or_else(|| io::Error::other("this adapter's journal is not known yet"))?;
         Tunnel::open(connector.connect(address).await?, TunnelRequest::by(&self.name, journal)).await
     }
 }

@@ -138,7 +138,9 @@ impl SupervisionPolicy {
             }
             Some(_) => Step::End,
             None => match (accepts, ready) {
-                (false, true) if !self.sent_away || !others_serve || now.duration_since(self.since) >= TRUSTED_AFTER => {
+                (false, true)
+                    if !self.sent_away || !others_serve || now.duration_since(self.since) >= TRUSTED_AFTER =>
+                {
                     Step::Accept
                 }
                 (true, false) if now.duration_since(self.since) >= SEND_AWAY_AFTER && others_are_better => {
@@ -254,7 +256,11 @@ mod tests {
         let mut scene = Scene::serving();
         scene.other = Some(900);
         assert_eq!(scene.at(1000, false), Step::Nothing);
-        assert_eq!(scene.at(60_000, false), Step::Nothing, "an answer from before this adapter became unready does not count");
+        assert_eq!(
+            scene.at(60_000, false),
+            Step::Nothing,
+            "an answer from before this adapter became unready does not count"
+        );
         scene.other = Some(59_900);
         assert_eq!(scene.at(60_100, false), Step::Nothing, "once is not enough");
         scene.other = Some(60_900);
@@ -282,7 +288,11 @@ mod tests {
                 &[(5100, false, Some(5050)), (5200, false, Some(5150)), (5400, true, None)],
                 false,
             ),
-            ("it is back when the second probe is answered", &[(5100, false, Some(5050)), (6050, true, Some(6000))], false),
+            (
+                "it is back when the second probe is answered",
+                &[(5100, false, Some(5050)), (6050, true, Some(6000))],
+                false,
+            ),
             (
                 "another one was ready, and is not",
                 &[(5100, false, Some(5050)), (6100, false, None), (7100, false, Some(7050))],
@@ -319,7 +329,11 @@ mod tests {
         let mut scene = Scene::serving();
         scene.other = Some(50);
         scene.policy.renew(scene.after(1000));
-        assert_eq!(scene.at(1000, true), Step::Nothing, "an earlier answer does not count: that adapter may restart, too");
+        assert_eq!(
+            scene.at(1000, true),
+            Step::Nothing,
+            "an earlier answer does not count: that adapter may restart, too"
+        );
         scene.other = Some(1200);
         assert_eq!(scene.at(1300, true), Step::SendAway);
         scene.other = Some(9000);

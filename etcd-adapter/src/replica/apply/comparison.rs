@@ -45,7 +45,12 @@ impl Applier {
     }
 
     /// Remembers this adapter's state hashes, and compares them with the status reports of other adapters.
-    pub(super) fn compare_with_others(&mut self, all: &[(EntryBody, Applied)], end: Position, hash: u128) -> Result<(), Fatal> {
+    pub(super) fn compare_with_others(
+        &mut self,
+        all: &[(EntryBody, Applied)],
+        end: Position,
+        hash: u128,
+    ) -> Result<(), Fatal> {
         for (_, applied) in all {
             self.agreement.record_hash(applied.position.next(), applied.hash);
         }

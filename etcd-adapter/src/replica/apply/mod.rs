@@ -345,7 +345,10 @@ impl Applier {
         let quiet = self.apply_status.lock().since.elapsed().min(opened.elapsed());
         // Each new tail stream gets as much time as all earlier ones together, because the next run may be large and
         // the network slow.
-        subscribers.reads.behind_for().is_some_and(|behind| behind > STARVED_AFTER && quiet > STARVED_AFTER.max(behind / 2))
+        subscribers
+            .reads
+            .behind_for()
+            .is_some_and(|behind| behind > STARVED_AFTER && quiet > STARVED_AFTER.max(behind / 2))
     }
 
     /// Applies the runs and publishes them, in as many batches as needed.
@@ -536,7 +539,12 @@ impl Applier {
     }
 
     /// Collects the effects of an entry on this adapter's own proposals.
-    fn collect_own_entries(&mut self, body: EntryBody, applied: Applied, own_entries: &mut Vec<AppliedEntry>) -> Result<(), Fatal> {
+    fn collect_own_entries(
+        &mut self,
+        body: EntryBody,
+        applied: Applied,
+        own_entries: &mut Vec<AppliedEntry>,
+    ) -> Result<(), Fatal> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
         // Report the end of the producer with the entry that ended it, because the producer's earlier entries must
         // still be answered. The state cannot tell which entry that was, because it holds only the result of the whole
@@ -564,7 +572,8 @@ impl Applier {
                 _ => {
                     let state = self.state.read();
                     let current = state.member_named(&hello.name).and_then(|member| member.producer);
-                    own_entries.push(AppliedEntry::Refused { nonce: hello.nonce, current: current.unwrap_or(Position::NONE) });
+                    own_entries
+                        .push(AppliedEntry::Refused { nonce: hello.nonce, current: current.unwrap_or(Position::NONE) });
                 }
             }
         } else if Some(body.producer) == self.own {

@@ -127,7 +127,11 @@ async fn a_damaged_or_foreign_store_is_filled_anew() {
     let journal_now = journal("a", 9).await;
     let foreign = filled(&journal("b", 3).await).await;
     assert_eq!(begins(foreign.clone(), &journal_now).await, Ok(1));
-    assert_eq!(foreign.open().unwrap().load().unwrap().map(|(origin, _)| origin), None, "the foreign store was not deleted");
+    assert_eq!(
+        foreign.open().unwrap().load().unwrap().map(|(origin, _)| origin),
+        None,
+        "the foreign store was not deleted"
+    );
     let damaged = filled(&journal_now).await;
     *damaged.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
     assert_eq!(begins(damaged, &journal_now).await, Ok(1));

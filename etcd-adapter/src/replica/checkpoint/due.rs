@@ -240,7 +240,10 @@ mod tests {
             schedule.is_abandoned(JournalId(id), tail.map(Position), began + Duration::from_secs(seconds))
         };
         assert!(!is_abandoned(7, Some(5), 0) && !is_abandoned(7, Some(5), 59) && is_abandoned(7, Some(5), 60));
-        assert!(!is_abandoned(7, Some(6), 61) && !is_abandoned(7, None, 120) && is_abandoned(7, None, 121), "an unknown tail is no progress");
+        assert!(
+            !is_abandoned(7, Some(6), 61) && !is_abandoned(7, None, 120) && is_abandoned(7, None, 121),
+            "an unknown tail is no progress"
+        );
         assert!(!is_abandoned(8, Some(6), 122), "another checkpoint has a timeout of its own");
     }
 

@@ -269,7 +269,9 @@ impl Store {
     /// index must have forgotten everything up to `floor`; a higher floor given during a sweep waits for the next
     /// one. If a piece cannot be compacted, the sweep stops there, and a later call tries that piece again.
     pub fn sweep(&self, floor: Revision) -> Result<bool, StoreError> {
-        let Some(piece) = self.sweeps.next(floor, |from, end| self.engine.piece_end(from, end)) else { return Ok(false) };
+        let Some(piece) = self.sweeps.next(floor, |from, end| self.engine.piece_end(from, end)) else {
+            return Ok(false);
+        };
         if !self.engine.compact(piece.from, piece.to, &self.sweeps)? {
             tracing::warn!("the store could not be compacted: obsolete rows still take space");
             return Ok(false);

@@ -97,7 +97,12 @@ impl Rocks {
 
     /// Visits places with one iterator, for places so close together that passing over the rows between them is
     /// cheaper than looking up each.
-    fn walk(&self, places: &[At], order: &[usize], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
+    fn walk(
+        &self,
+        places: &[At],
+        order: &[usize],
+        visitor: &mut dyn FnMut(usize, RowRef<'_>),
+    ) -> Result<(), StoreError> {
         let (Some(first), Some(last)) = (order.first(), order.last()) else { return Ok(()) };
         let mut cursor = self.cursor(places[*first], At::end_of(places[*last].main));
         for i in order {

@@ -397,7 +397,8 @@ impl Client {
                 Item::Refused { .. } => unreachable!("nothing was refused"),
             }
         }
-        for (id, Received { got, .. }) in self.received.iter().filter(|(id, received)| !received.ended && self.unfinished != Some(**id))
+        for (id, Received { got, .. }) in
+            self.received.iter().filter(|(id, received)| !received.ended && self.unfinished != Some(**id))
         {
             let next = self.received[id].wanted(rows).get(got.len()).copied();
             assert!(next.zip(got.last().copied()).is_none_or(|(next, last)| next.main > last.main), "half a revision");
