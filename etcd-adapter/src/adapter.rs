@@ -195,9 +195,9 @@ impl Adapter {
             until_stop(&mut tasks, &stop, trim_applied(shared.clone(), journal.clone()));
         }
         let services = Services::new(shared.clone());
-        let none = Drain::within(&closing);
-        none.end();
-        let drain = Arc::new(Mutex::new(none));
+        let not_accepting = Drain::within(&closing);
+        not_accepting.end();
+        let drain = Arc::new(Mutex::new(not_accepting));
         for listener in peer_listeners {
             let front = Front {
                 pages: Pages::new(Arc::new(TunnelPages(config.name.clone()))),
@@ -476,7 +476,7 @@ async fn begin(
             progress: shared.checkpoints.clone(),
             has_space: {
                 let shared = shared.clone();
-                Box::new(move || !shared.is_tight())
+                Box::new(move || !shared.is_below_reserve())
             },
             agrees: {
                 let apply_status = shared.apply_status.clone();

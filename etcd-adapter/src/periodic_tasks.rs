@@ -104,7 +104,7 @@ pub async fn auto_disarm(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(DISARM_TICK).await;
         // Disarm only well below the quota, so that the next write does not raise the alarm again.
-        if shared.view.logical_bytes() > quota / 10 * 9 || shared.is_tight() {
+        if shared.view.logical_bytes() > quota / 10 * 9 || shared.is_below_reserve() {
             continue;
         }
         // Disarm only the alarms of this member and of members without a live adapter, because any other live adapter
@@ -153,10 +153,10 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
                 true
             });
         }
-        let was = store_space.is_tight();
-        match store_space.look() {
+        let was_below_reserve = store_space.is_below_reserve();
+        match store_space.refresh() {
             Ok(true) => {
-                if !was {
+                if !was_below_reserve {
                     tracing::error!(
                         trouble = %Trouble::NO_SPACE,
                         "free disk space is below the reserve, refusing writes"
@@ -171,7 +171,7 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
                     shared.raise_no_space();
                 }
             }
-            Ok(false) if was => tracing::info!("the store has room again; the NOSPACE alarm is to be disarmed"),
+            Ok(false) if was_below_reserve => tracing::info!("the store has room again; the NOSPACE alarm is to be disarmed"),
             Ok(false) => {}
             Err(error) => tracing::warn!("cannot measure the free disk space: {error}"),
         }

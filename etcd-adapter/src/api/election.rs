@@ -53,7 +53,7 @@ impl ElectionService {
         if response.succeeded { Ok(response.header) } else { Err(status::ELECTION_NOT_LEADER.into()) }
     }
 
-    async fn give_up(&self, client: &Credentials, leader: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
+    async fn delete_leader_key(&self, client: &Credentials, leader: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
         let delete = DeleteRangeRequest { key: leader.key.clone(), ..Default::default() };
         let response = self.0.txn(client, while_leading(leader, Op::RequestDeleteRange(delete))).await?.message;
         Ok(response.header)
@@ -128,7 +128,7 @@ impl Election for ElectionService {
             let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
             if let Err(status) = self.propose_while_leading(&client, &leader, put).await {
                 // A candidate whose value cannot be written must not win the election with its old value.
-                let _ = self.give_up(&client, &leader).await;
+                let _ = self.delete_leader_key(&client, &leader).await;
                 return Err(status);
             }
         }
@@ -184,7 +184,7 @@ impl Election for ElectionService {
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let client = Credentials::of(&request);
         let leader = request.into_inner().leader.ok_or(status::LEADER_KEY_MISSING)?;
-        let header = self.give_up(&client, &leader).await?;
+        let header = self.delete_leader_key(&client, &leader).await?;
         Ok(Response::new(ResignResponse { header }))
     }
 }

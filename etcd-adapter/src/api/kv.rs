@@ -16,7 +16,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::{Attempt, BuiltResponse, Shared, answer_of, convert, status, status_of_invalid, unexpected};
 use crate::auth::Credentials;
-use crate::memory::answers::paid_alike;
+use crate::memory::answers::with_current_payer;
 use crate::memory::{Claim, ResponseMemory, Sending};
 use crate::metrics::Kind;
 use crate::metrics::slow_requests;
@@ -48,7 +48,7 @@ impl From<ReadError> for Status {
 /// Detects the read that a Kubernetes API server sends before it serves a consistent list from its watch cache, and
 /// returns the keys that this cache watches. That read has a limit of 1 and asks for the name of the folder, which is
 /// never a key. The name ends with a slash since Kubernetes 1.37, and without one in earlier versions.
-fn listed(range: &command::Range, page: &Page) -> Option<Keys> {
+fn watch_cache_keys(range: &command::Range, page: &Page) -> Option<Keys> {
     if !range.range_end.is_empty() || range.limit != 1 || range.revision != 0 || !page.kvs.is_empty() {
         return None;
     }
@@ -105,7 +105,7 @@ impl Shared {
         let page = &response.message;
         if !serializable
             && self.config.prompt_progress
-            && let Some(keys) = listed(&range, page)
+            && let Some(keys) = watch_cache_keys(&range, page)
         {
             self.hub.prompt(&keys, page.revision);
         }
@@ -125,7 +125,7 @@ impl Shared {
         match answer_of(self.propose(client, Command::Put(convert::put(request)), bytes).await?)? {
             (revision, Answer::Put { prev }) => {
                 let header = Some(self.header(revision));
-                let mut attempt = self.done();
+                let mut attempt = self.attempt_after_apply();
                 loop {
                     let prev_kv = self.view.replaced(prev.as_slice(), revision, attempt.claim()).await?.pop();
                     if let Some(response) = attempt.finish(PutResponse { header, prev_kv }).await? {
@@ -147,7 +147,7 @@ impl Shared {
         match answer_of(self.propose(client, command, bytes).await?)? {
             (revision, Answer::DeleteRange { deleted, prev }) => {
                 let header = Some(self.header(revision));
-                let mut attempt = self.done();
+                let mut attempt = self.attempt_after_apply();
                 loop {
                     let prev_kvs = self.view.replaced(&prev, revision, attempt.claim()).await?;
                     if let Some(response) = attempt.finish(DeleteRangeResponse { header, deleted, prev_kvs }).await? {
@@ -166,7 +166,7 @@ impl Shared {
         if !is_read_only(&txn) {
             return match answer_of(self.propose(client, Command::Txn(txn), bytes).await?)? {
                 (revision, Answer::Txn(answer)) => {
-                    let mut attempt = self.done();
+                    let mut attempt = self.attempt_after_apply();
                     loop {
                         let response = self.txn_response(revision, &answer, attempt.claim()).await?;
                         if let Some(response) = attempt.finish(response).await? {
@@ -209,7 +209,7 @@ impl Shared {
         Ok(response.map(|TxnRead { revision, succeeded, pages }| TxnResponse {
             header: Some(self.header(revision)),
             succeeded,
-            responses: pages.into_iter().map(|page| ranged(revision, page)).collect(),
+            responses: pages.into_iter().map(|page| range_op_response(revision, page)).collect(),
         }))
     }
 
@@ -230,7 +230,7 @@ impl Shared {
 
     /// Starts building the response to an applied command. If the wait for memory times out, the client gets a timeout
     /// error, which means that the outcome is unknown.
-    fn done(&self) -> Attempt {
+    fn attempt_after_apply(&self) -> Attempt {
         self.attempt(self.memory.answers.claim(), status::TIMEOUT)
     }
 
@@ -273,7 +273,7 @@ impl Shared {
         let response = match &answer.result {
             OpResult::Range { request, bound } => {
                 let page = self.view.range_in_txn(request.clone(), *bound, claim).await?;
-                return Ok(ranged(answer.revision, page));
+                return Ok(range_op_response(answer.revision, page));
             }
             OpResult::Put { prev } => {
                 let prev_kv = self.view.replaced(prev.as_slice(), revision, claim).await?.pop();
@@ -295,7 +295,7 @@ impl Shared {
 }
 
 /// The response of a range in a Txn.
-fn ranged(revision: Revision, Page { kvs, more, count, .. }: Page) -> ResponseOp {
+fn range_op_response(revision: Revision, Page { kvs, more, count, .. }: Page) -> ResponseOp {
     let header = Some(ResponseHeader { revision, ..Default::default() });
     ResponseOp { response: Some(OpResponse::ResponseRange(RangeResponse { header, kvs, more, count })) }
 }
@@ -347,7 +347,7 @@ impl Kv for KvService {
         let sending = Arc::<Sending>::default();
         let mut response = Response::new(Pieces { pieces, held: None });
         response.extensions_mut().insert(ResponseMemory::by_pieces(&sending));
-        tokio::spawn(paid_alike(async move {
+        tokio::spawn(with_current_payer(async move {
             let served = tokio::select! {
                 biased;
                 // The client has disconnected, perhaps during the wait for memory.
@@ -474,10 +474,10 @@ async fn stream_range(
         if pieces.send(Ok((piece, memory))).await.is_err() || last {
             return Ok(());
         }
-        let room = shared.config.limits.request_bytes;
-        if bytes < room / 2 {
+        let piece_bytes_max = shared.config.limits.request_bytes;
+        if bytes < piece_bytes_max / 2 {
             keys = keys.saturating_mul(2);
-        } else if bytes > room {
+        } else if bytes > piece_bytes_max {
             keys = (keys / 2).max(1);
         }
     }

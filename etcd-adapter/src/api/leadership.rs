@@ -12,7 +12,7 @@ const LEADER_LOST_AFTER: u32 = 3;
 /// Interval between checks for a journal leader.
 const LEADER_EVERY: Duration = Duration::from_millis(500);
 /// Consecutive checks without a leader after which streams that require a leader end.
-const LEADER_LOOKS: u32 = 5;
+const LEADERLESS_CHECKS: u32 = 5;
 
 impl Shared {
     /// Whether this adapter is the leader of the adapters, which does the work that exactly one adapter must do.
@@ -36,13 +36,13 @@ impl Shared {
     /// One check is not enough, because a process that has just resumed from a pause has no recent answer from the
     /// journal yet.
     pub(super) async fn leader_lost(&self) {
-        let mut looks = tokio::time::interval(LEADER_EVERY);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut in_vain = 0;
-        while in_vain < LEADER_LOOKS {
-            looks.tick().await;
+        let mut checks = tokio::time::interval(LEADER_EVERY);
+        checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut failed_checks = 0;
+        while failed_checks < LEADERLESS_CHECKS {
+            checks.tick().await;
             // During a failover, the drain ends the streams instead, each at its own time.
-            in_vain = if self.has_leader() || self.proposer.is_away() { 0 } else { in_vain + 1 };
+            failed_checks = if self.has_leader() || self.proposer.is_away() { 0 } else { failed_checks + 1 };
         }
     }
 }

@@ -25,7 +25,7 @@ const TTL_MAX: i64 = 9_000_000_000;
 /// applies backpressure to the client.
 const RENEWALS_MAX: usize = 256;
 /// Polling interval while waiting for apply to finish a half-applied command.
-const HALF_WAY_EVERY: Duration = Duration::from_millis(20);
+const APPLY_POLL_EVERY: Duration = Duration::from_millis(20);
 /// Maximum number of leases that are read, or whose keys are checked, in one step. Apply is blocked during a step.
 const LEASES_AT_ONCE: usize = 1000;
 /// Memory per lease in the list of all leases, in bytes. It covers the expiry time and the ID during sorting, and the
@@ -88,20 +88,20 @@ impl Shared {
         let caller = self.caller(client).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         loop {
-            match self.what_is_left(&caller, &request, attempt.claim()).await {
+            match self.read_time_to_live(&caller, &request, attempt.claim()).await {
                 Some(answer) => match attempt.finish(answer?).await? {
                     Some(response) => return Ok(response),
                     None => continue,
                 },
                 None if Instant::now() >= until => return Err(status::TIMEOUT.into()),
-                None => sleep(HALF_WAY_EVERY).await,
+                None => sleep(APPLY_POLL_EVERY).await,
             }
         }
     }
 
     /// The remaining TTL and the keys of a lease. `None` while apply is half-way through a command that changes the
     /// keys of leases, because that state has no revision.
-    async fn what_is_left(
+    async fn read_time_to_live(
         &self,
         caller: &Caller,
         request: &LeaseTimeToLiveRequest,
@@ -150,7 +150,7 @@ impl Shared {
         }
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         loop {
-            let mut ends = self.ends_of_leases(attempt.claim()).await;
+            let mut ends = self.lease_expiries(attempt.claim()).await;
             ends.sort_unstable();
             let leases = ends.into_iter().map(|(_, id)| LeaseStatus { id }).collect();
             let header = Some(self.header(self.view.revision()));
@@ -163,7 +163,7 @@ impl Shared {
     /// The expiry time of each lease, on this adapter's lease clock. Copied in steps, because the copy holds the
     /// clock's lock, which apply needs. If the memory claim is refused, this only adds up the memory that the list
     /// needs.
-    async fn ends_of_leases(&self, claim: &mut Claim) -> Vec<(Duration, i64)> {
+    async fn lease_expiries(&self, claim: &mut Claim) -> Vec<(Duration, i64)> {
         let (mut ends, mut next) = (Vec::new(), Some(i64::MIN));
         while let Some(from) = next {
             let some = self.leases.lock().ends(from, LEASES_AT_ONCE);
@@ -197,7 +197,7 @@ impl Shared {
 }
 
 type Answers = mpsc::Sender<Result<LeaseKeepAliveResponse, Status>>;
-type Place = mpsc::OwnedPermit<Result<LeaseKeepAliveResponse, Status>>;
+type ResponseSlot = mpsc::OwnedPermit<Result<LeaseKeepAliveResponse, Status>>;
 
 /// Renews one lease. Reserves a channel slot for the response before proposing, so that a renewal in progress never
 /// waits for a client that has stopped reading. The channel has one slot per concurrent renewal, so a renewal never
@@ -207,14 +207,14 @@ async fn renew(
     client: Credentials,
     answers: Answers,
     request: Result<LeaseKeepAliveRequest, Status>,
-) -> Result<(Place, LeaseKeepAliveResponse), Status> {
+) -> Result<(ResponseSlot, LeaseKeepAliveResponse), Status> {
     let request = request.inspect_err(|error| {
         if error.code() != tonic::Code::Cancelled {
             shared.metrics.keep_alive_receive_failures.add(1);
         }
     })?;
-    let place = answers.reserve_owned().await.map_err(|_| Status::cancelled("the caller has left"))?;
-    Ok((place, shared.keep_alive(&client, request.id).await?))
+    let slot = answers.reserve_owned().await.map_err(|_| Status::cancelled("the caller has left"))?;
+    Ok((slot, shared.keep_alive(&client, request.id).await?))
 }
 
 #[tonic::async_trait]
@@ -250,8 +250,8 @@ impl Lease for LeaseService {
                 let renew = |request| renew(shared.clone(), client.clone(), answers.clone(), request);
                 let mut renewed = requests.map(renew).buffered(RENEWALS_MAX);
                 while let Some(renewed) = renewed.next().await {
-                    let (place, answer) = renewed?;
-                    place.send(Ok(answer));
+                    let (slot, answer) = renewed?;
+                    slot.send(Ok(answer));
                 }
                 Ok::<_, Status>(())
             };

@@ -45,7 +45,7 @@ impl Shared {
 
     /// Like `permitted`, for calls that go through the journal. The entry that grants the permission may be committed
     /// but not yet applied here, so a refusal is final only after this adapter has applied all acknowledged entries.
-    async fn permitted_by_now<E: Into<Refusal>>(
+    async fn permitted_after_catch_up<E: Into<Refusal>>(
         &self,
         client: &Credentials,
         check: impl Fn(&State, &Caller) -> Result<(), E>,
@@ -66,7 +66,7 @@ impl Shared {
 
     /// Refuses a client without the role `root`.
     pub async fn check_root(&self, client: &Credentials) -> Result<(), Status> {
-        self.permitted_by_now(client, |state, caller| state.auth().check_root(caller)).await.map(drop)
+        self.permitted_after_catch_up(client, |state, caller| state.auth().check_root(caller)).await.map(drop)
     }
 
     /// Checks after a read that users and roles have not changed since the read began. Otherwise the client might see
@@ -79,6 +79,6 @@ impl Shared {
     /// Refuses a command that apply would refuse, because of an alarm or for lack of permission. Returns the caller on
     /// whose behalf the command is to be proposed.
     pub(super) async fn may_propose(&self, client: &Credentials, command: &Command) -> Result<Caller, Status> {
-        self.permitted_by_now(client, |state, caller| state.check_command(Some(caller), command)).await
+        self.permitted_after_catch_up(client, |state, caller| state.check_command(Some(caller), command)).await
     }
 }

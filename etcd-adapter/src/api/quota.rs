@@ -27,12 +27,12 @@ impl Shared {
                 return Err(status::NO_SPACE.into());
             }
         }
-        if self.is_tight() { Err(status::NO_SPACE.into()) } else { Ok(()) }
+        if self.is_below_reserve() { Err(status::NO_SPACE.into()) } else { Ok(()) }
     }
 
     /// Whether the store has less disk space left than its reserve.
-    pub fn is_tight(&self) -> bool {
-        self.store_space.as_ref().is_some_and(StoreSpace::is_tight)
+    pub fn is_below_reserve(&self) -> bool {
+        self.store_space.as_ref().is_some_and(StoreSpace::is_below_reserve)
     }
 
     /// This member's NOSPACE alarm while the journal refuses its writes for lack of space. This alarm clears

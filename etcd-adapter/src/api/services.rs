@@ -102,7 +102,7 @@ impl Services {
             request.map(|body| Body::new(RequestMessage::new(body, self.shared.message_bytes_max())))
         };
         let service = request.uri().path().trim_start_matches('/').split('/').next().unwrap_or_default();
-        let through_a_client = matches!(service, "v3lockpb.Lock" | "v3electionpb.Election");
+        let is_lock_or_election = matches!(service, "v3lockpb.Lock" | "v3electionpb.Election");
         let answered = match service {
             "etcdserverpb.KV" => self.kv.clone().call(request).await,
             "etcdserverpb.Watch" => return self.watch.clone().call(request).await,
@@ -116,7 +116,7 @@ impl Services {
             _ => return unknown(request.uri().path()).into_http(),
         };
         match answered {
-            Ok(response) if through_a_client => as_of_a_client(response),
+            Ok(response) if is_lock_or_election => as_internal_client_error(response),
             Ok(response) => response,
             Err(never) => match never {},
         }
@@ -154,7 +154,7 @@ const KNOWN_SERVICES: [&str; 9] = [
 /// Gives an error of the Lock and Election services the code that etcd gives it. etcd implements both services through
 /// an internal client, which drops the codes of errors. Also removes the marker that lets clients retry the call,
 /// because a call to these services consists of several requests, and some of them may have taken effect.
-fn as_of_a_client(mut response: Response<Body>) -> Response<Body> {
+fn as_internal_client_error(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().remove::<Status>();
     let headers = response.headers_mut();
     if headers.get("grpc-message").is_some_and(|text| text.as_bytes().starts_with(b"etcdserver:")) {

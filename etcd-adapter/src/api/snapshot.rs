@@ -22,7 +22,7 @@ use tonic::{Response, Status};
 
 use super::{Shared, status};
 use crate::config::STORAGE_VERSION;
-use crate::memory::answers::paid_alike;
+use crate::memory::answers::with_current_payer;
 use crate::memory::{Claim, ResponseMemory, Sending};
 use crate::replica::snapshot::{Closed, PIECE_BYTES, Place, Snapshot};
 use crate::replica::store::StoreError;
@@ -44,7 +44,7 @@ pub fn stream(shared: Arc<Shared>) -> Response<ReceiverStream<Message>> {
     let sending = Arc::<Sending>::default();
     let mut response = Response::new(ReceiverStream::new(messages));
     response.extensions_mut().insert(ResponseMemory::by_pieces(&sending));
-    tokio::spawn(paid_alike(async move {
+    tokio::spawn(with_current_payer(async move {
         let sent = tokio::select! {
             biased;
             // The client has disconnected.
@@ -64,7 +64,7 @@ async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<M
     let snapshot = shared.snapshots.open().await.map_err(|closed| status_of(shared, closed))?;
     let mut file = {
         let term = shared.raft_term();
-        apart(shared, move || File::begin(snapshot, term))
+        run_blocking(shared, move || File::begin(snapshot, term))
     }
     .await?;
     let bytes = file.bytes;
@@ -88,7 +88,7 @@ async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<M
             break;
         }
         file.written = written.into();
-        file = apart(shared, || file.go_on()).await?;
+        file = run_blocking(shared, || file.write_next_piece()).await?;
     }
     shared.metrics.snapshots.observe(began.elapsed());
     tracing::info!("a client has saved a snapshot of {bytes} bytes within {:.1} s", began.elapsed().as_secs_f64());
@@ -122,7 +122,7 @@ async fn claim(shared: &Shared, sending: &Arc<Sending>) -> Result<Claim, Status>
 }
 
 /// Runs blocking work on a separate thread.
-async fn apart<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     shared: &Shared,
     work: impl FnOnce() -> Result<T, Closed> + Send + 'static,
 ) -> Result<T, Status> {
@@ -179,7 +179,7 @@ impl File {
     }
 
     /// Writes the next piece.
-    fn go_on(mut self) -> Result<File, Closed> {
+    fn write_next_piece(mut self) -> Result<File, Closed> {
         let rows = self.snapshot.rows()?;
         match self.writer.take() {
             Some(writer) if rows.is_empty() => {

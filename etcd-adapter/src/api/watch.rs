@@ -122,7 +122,7 @@ type QueuedResponse = (Result<Frame, Status>, OwnedSemaphorePermit, PoolShare);
 #[derive(Clone)]
 struct Outbound {
     queue: mpsc::Sender<QueuedResponse>,
-    room: Arc<Semaphore>,
+    byte_permits: Arc<Semaphore>,
     memory: Arc<Pool>,
     sending: Arc<Sending>,
     /// Notified when a response is queued.
@@ -133,18 +133,18 @@ impl Outbound {
     /// Returns the queue and the stream of responses that the client reads from it.
     fn new(memory: Arc<Pool>, sending: Arc<Sending>) -> (Outbound, BoxStream<'static, Result<Frame, Status>>) {
         let (queue, queued) = mpsc::channel(OUTBOUND_MAX);
-        let room = Arc::new(Semaphore::new(OUTBOUND_BYTES_MAX));
+        let byte_permits = Arc::new(Semaphore::new(OUTBOUND_BYTES_MAX));
         let responses = ReceiverStream::new(queued).map(|(response, ..): QueuedResponse| response);
-        (Outbound { queue, room, memory, sending, queued: Arc::default() }, responses.boxed())
+        (Outbound { queue, byte_permits, memory, sending, queued: Arc::default() }, responses.boxed())
     }
 
     /// Queues a response. Waits until the queue has space for it.
     async fn send(&self, response: Result<Frame, Status>) -> Result<(), End> {
         let bytes = response.as_ref().map_or(0, |frame| frame.encoded_len()).min(OUTBOUND_BYTES_MAX);
         let bytes = u32::try_from(bytes).expect("capped");
-        let room = self.room.clone().acquire_many_owned(bytes).await.expect("it is never closed");
+        let byte_permits = self.byte_permits.clone().acquire_many_owned(bytes).await.expect("it is never closed");
         let counted = self.memory.count(bytes as usize);
-        self.queue.send((response, room, counted)).await.map_err(|_| End::Gone)?;
+        self.queue.send((response, byte_permits, counted)).await.map_err(|_| End::Gone)?;
         self.queued.notify_one();
         Ok(())
     }
@@ -279,7 +279,7 @@ impl Stream {
         if !matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)) | None) {
             // Answer earlier progress requests first, because this request may change the watchers that they asked
             // about.
-            self.look_at_progress();
+            self.answer_progress_requests();
         }
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.on_create(request).await?,
@@ -300,7 +300,7 @@ impl Stream {
         Ok(())
     }
 
-    fn look_at_progress(&mut self) {
+    fn answer_progress_requests(&mut self) {
         let requests = std::mem::take(&mut self.progress_requests);
         if requests > 0 {
             self.session.progress_of_all(requests);
@@ -375,7 +375,7 @@ impl Stream {
     }
 
     async fn pump_unmeasured(&mut self) -> Result<(), End> {
-        self.look_at_progress();
+        self.answer_progress_requests();
         let mut live = Live::new();
         for item in self.session.take() {
             self.unfinished = item.is_unfinished();
@@ -536,9 +536,9 @@ impl Stream {
     }
 }
 
-/// Returns once there are events to send, or at once if `their_turn` is set.
-async fn events(session: &Session, their_turn: bool) {
-    if !their_turn {
+/// Returns once there are events to send, or at once if `skip_wait` is set.
+async fn events(session: &Session, skip_wait: bool) {
+    if !skip_wait {
         session.woken().await;
     }
 }

@@ -29,24 +29,24 @@ const fn flag(
     Flag { heading, name, value, default, help }
 }
 
-const WHO: &str = "Who this is";
+const IDENTITY: &str = "Who this is";
 const CLIENTS: &str = "Clients";
 const JOURNAL: &str = "The journal";
 const TLS: &str = "TLS towards clients";
 const USERS: &str = "Users, once authentication is enabled";
 const PEERS: &str = "Adapters of other machines, which serve this one's clients while it cannot";
 const LIMITS: &str = "Limits";
-const UPKEEP: &str = "Upkeep";
+const MAINTENANCE: &str = "Upkeep";
 const LOGS: &str = "Logs and metrics";
 
 /// The configuration file. If it is given, it replaces all other flags, except for those under [`JOURNAL`].
 const FILE: &str = "config-file";
 
 pub const FLAGS: &[Flag] = &[
-    flag(WHO, "name", "NAME", "default", "What people call this adapter; two must not have one name"),
-    flag(WHO, "data-dir", "DIR", "", "Where the store lives, on tmpfs best [default: NAME.etcd]"),
+    flag(IDENTITY, "name", "NAME", "default", "What people call this adapter; two must not have one name"),
+    flag(IDENTITY, "data-dir", "DIR", "", "Where the store lives, on tmpfs best [default: NAME.etcd]"),
     flag(
-        WHO,
+        IDENTITY,
         "config-file",
         "FILE",
         "",
@@ -179,11 +179,11 @@ pub const FLAGS: &[Flag] = &[
         "1000",
         "As etcd derives it: the least TTL of a lease, and how long requests wait",
     ),
-    flag(UPKEEP, "auto-compaction-mode", "periodic|revision", "periodic", "What auto-compaction-retention counts"),
-    flag(UPKEEP, "auto-compaction-retention", "TIME|N", "0", "What automatic compaction leaves; 0: it is off"),
-    flag(UPKEEP, "auto-disarm", "", "", "End a NOSPACE alarm once there is space again"),
+    flag(MAINTENANCE, "auto-compaction-mode", "periodic|revision", "periodic", "What auto-compaction-retention counts"),
+    flag(MAINTENANCE, "auto-compaction-retention", "TIME|N", "0", "What automatic compaction leaves; 0: it is off"),
+    flag(MAINTENANCE, "auto-disarm", "", "", "End a NOSPACE alarm once there is space again"),
     flag(
-        UPKEEP,
+        MAINTENANCE,
         "checkpoint-tail-bytes",
         "BYTES",
         "67108864",
@@ -191,13 +191,13 @@ pub const FLAGS: &[Flag] = &[
          more, they hold more and starts take longer. 0: this adapter writes none",
     ),
     flag(
-        UPKEEP,
+        MAINTENANCE,
         "accept-replay",
         "POSITION",
         "",
         "Go on with a replay that differs there from what adapters had; the log names the position",
     ),
-    flag(UPKEEP, "feature-gates", "NAME=BOOL,..", "", "etcd's names are known; none changes anything here"),
+    flag(MAINTENANCE, "feature-gates", "NAME=BOOL,..", "", "etcd's names are known; none changes anything here"),
     flag(LOGS, "log-level", "LEVEL", "info", "debug, info, warn, error, panic or fatal"),
     flag(LOGS, "log-format", "json|console", "json", "How lines are written"),
     flag(LOGS, "log-outputs", "PLACE,..", "default", "Where to: stderr, which is the default, stdout, or files"),

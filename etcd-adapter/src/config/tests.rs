@@ -212,7 +212,7 @@ fn retention_is_parsed_by_its_mode() {
 
 /// A file with all settings of the sample file in etcd 3.7.3, plus all other settings that its blocks allow.
 fn sample_file() -> String {
-    let say = |value: &str, names: &str| names.split(' ').map(|name| format!("{name}: {value}\n")).collect::<String>();
+    let settings = |value: &str, names: &str| names.split(' ').map(|name| format!("{name}: {value}\n")).collect::<String>();
     let block = |name: &str| {
         let unset = "cert-file: key-file: client-cert-file: client-key-file: trusted-ca-file: allowed-hostname:";
         let unset = unset.replace(' ', "\n  ");
@@ -220,19 +220,19 @@ fn sample_file() -> String {
         format!("{name}:\n  {unset}\n  {off}\n  allowed-cn: []\n")
     };
     [
-        say("", "data-dir wal-dir cors discovery discovery-proxy discovery-srv initial-cluster"),
-        say("1000", "snapshot-count heartbeat-interval election-timeout quota-backend-bytes max-snapshots max-wals"),
-        say("0", "proxy-failure-wait proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout"),
-        say("http://localhost:2380", "listen-peer-urls initial-advertise-peer-urls"),
-        say("http://localhost:2379", "listen-client-urls advertise-client-urls"),
-        say("'new'", "name discovery-fallback proxy initial-cluster-token initial-cluster-state"),
-        say("false", "strict-reconfig-check enable-pprof force-new-cluster"),
+        settings("", "data-dir wal-dir cors discovery discovery-proxy discovery-srv initial-cluster"),
+        settings("1000", "snapshot-count heartbeat-interval election-timeout quota-backend-bytes max-snapshots max-wals"),
+        settings("0", "proxy-failure-wait proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout"),
+        settings("http://localhost:2380", "listen-peer-urls initial-advertise-peer-urls"),
+        settings("http://localhost:2379", "listen-client-urls advertise-client-urls"),
+        settings("'new'", "name discovery-fallback proxy initial-cluster-token initial-cluster-state"),
+        settings("false", "strict-reconfig-check enable-pprof force-new-cluster"),
         block("client-transport-security"),
         block("peer-transport-security"),
-        say("\"1\"", "self-signed-cert-validity auto-compaction-retention"),
+        settings("\"1\"", "self-signed-cert-validity auto-compaction-retention"),
         "log-level: debug\nlogger: zap\nlog-outputs: [stderr]\nauto-compaction-mode: periodic\n".into(),
         "cipher-suites: [\n  TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,\n  TLS_AES_128_GCM_SHA256\n]\n".into(),
-        say("'TLS1.2'", "tls-min-version tls-max-version"),
+        settings("'TLS1.2'", "tls-min-version tls-max-version"),
     ]
     .concat()
 }

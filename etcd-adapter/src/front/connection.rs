@@ -126,7 +126,7 @@ impl Front {
     {
         let (transport, memory) = (self.transport, Account::new(self.memory.connections.clone()));
         let leaving = drain.leaving().clone();
-        let enough = async {
+        let drain_timeout = async {
             leaving.cancelled().await;
             tokio::time::sleep(LEAVE_MAX).await;
         };
@@ -157,7 +157,7 @@ impl Front {
         let served = tokio::select! {
             biased;
             served = served => served,
-            () = enough => Err(io::ErrorKind::TimedOut.into()),
+            () = drain_timeout => Err(io::ErrorKind::TimedOut.into()),
         };
         if let Err(error) = served {
             tracing::debug!("a connection ended: {error}");

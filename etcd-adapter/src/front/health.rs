@@ -53,7 +53,7 @@ impl Health {
             Some(shared) => {
                 let ApplyStatus { disagrees, stopped_by_level, .. } = *shared.apply_status.lock();
                 let has_alarm = |kind| shared.view.has_alarm(kind);
-                let is_full = has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() || shared.is_tight();
+                let is_full = has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() || shared.is_below_reserve();
                 let quota = shared.config.limits.quota_bytes;
                 // While the journal does not answer, no standby adapter can be ready.
                 let has_journal = shared.has_leader();
@@ -90,7 +90,7 @@ impl HealthSource for Health {
         let apply_status = *shared.apply_status.lock();
         match check {
             Check::Applying => match shared.stuck_for() {
-                Some(still) => Err(format!("{}: nothing was applied for {} s", Trouble::STALE, still.as_secs())),
+                Some(stuck_for) => Err(format!("{}: nothing was applied for {} s", Trouble::STALE, stuck_for.as_secs())),
                 None => Ok(()),
             },
             // An adapter that agrees with the majority passes, because otherwise one corrupt replica would make all

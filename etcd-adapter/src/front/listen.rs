@@ -36,12 +36,12 @@ const ASSIGNED_MAX: usize = 1024;
 const PAUSE: Duration = Duration::from_millis(50);
 /// TCP keepalive: silence after which the kernel probes a client, and interval of the probes. A client whose host died
 /// is detected within minutes.
-const ASK_EVERY: Duration = Duration::from_secs(30);
+const TCP_KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
 
 /// Number of attempts to bind an address that is in use, and the delay between them. Binding is retried because the
 /// previous process on this address may be about to exit.
-const LET_GO_TRIES: u32 = 50;
-const LET_GO_EVERY: Duration = Duration::from_millis(100);
+const BIND_TRIES: u32 = 50;
+const BIND_RETRY_EVERY: Duration = Duration::from_millis(100);
 
 /// Maximum number of concurrent client connections, each of which uses a file descriptor. The remaining descriptors are
 /// reserved for the store, the journal and health checks, because an adapter must exit if its store cannot open a file.
@@ -91,9 +91,9 @@ impl ClientListener {
             let mut tries = 0;
             listeners.extend(loop {
                 match ClientListener::open(url).await {
-                    Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries < LET_GO_TRIES => {
+                    Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries < BIND_TRIES => {
                         tries += 1;
-                        tokio::time::sleep(LET_GO_EVERY).await;
+                        tokio::time::sleep(BIND_RETRY_EVERY).await;
                     }
                     opened => break opened.with_context(|| format!("cannot listen on {}", url.text))?,
                 }
@@ -220,8 +220,8 @@ impl ClientListener {
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, ASK_EVERY)?;
-    Ok(sockopt::set_tcp_keepintvl(stream, ASK_EVERY)?)
+    sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE_EVERY)?;
+    Ok(sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_EVERY)?)
 }
 
 /// Deletes the socket file of a process that has died, because it would block the path forever.
@@ -417,6 +417,6 @@ mod tests {
         let (_client, accepted) = tokio::join!(TcpStream::connect(listener.address()), listener.accept());
         let Ok(Stream::Tcp(accepted)) = accepted else { panic!("it is another stream") };
         assert!(sockopt::socket_keepalive(&accepted).unwrap());
-        assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), ASK_EVERY);
+        assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), TCP_KEEPALIVE_EVERY);
     }
 }

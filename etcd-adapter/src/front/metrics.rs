@@ -118,7 +118,7 @@ impl Page {
     }
 
     /// An empty histogram, for operations of etcd that do not exist here.
-    fn never(&mut self, name: &str, labels: &str, bounds: &'static [f64]) {
+    fn empty_histogram(&mut self, name: &str, labels: &str, bounds: &'static [f64]) {
         self.histogram(name, &[(labels, &Histogram::new(bounds))]);
     }
 
@@ -208,7 +208,7 @@ fn store(page: &mut Page, shared: &Shared) {
     page.counter("etcd_disk_wal_write_bytes_total", &m.put_bytes.get());
     page.histogram("etcd_disk_backend_commit_duration_seconds", &[("", &m.commit)]);
     page.gauge("etcd_disk_defrag_inflight", &0);
-    page.never("etcd_disk_backend_defrag_duration_seconds", "", DEFRAGMENTATIONS);
+    page.empty_histogram("etcd_disk_backend_defrag_duration_seconds", "", DEFRAGMENTATIONS);
     page.histogram("etcd_disk_backend_snapshot_duration_seconds", &[("", &m.snapshots)]);
     page.histogram("etcd_mvcc_hash_duration_seconds", &[("", &m.hash)]);
     page.histogram("etcd_mvcc_hash_rev_duration_seconds", &[("", &m.hash_kv)]);
@@ -279,12 +279,12 @@ fn network(page: &mut Page, shared: &Shared, member: u64) {
     });
     page.labelled("counter", "etcd_network_server_stream_failures_total", &failures.collect::<Vec<_>>());
     // Always 0, because adapters send each other no snapshots: each builds its state from the journal.
-    for (way, label) in [("send", "To"), ("receive", "From")] {
-        let (name, line) = (format!("etcd_network_snapshot_{way}"), [(format!("{label}=\"journal\""), 0)]);
+    for (direction, label) in [("send", "To"), ("receive", "From")] {
+        let (name, line) = (format!("etcd_network_snapshot_{direction}"), [(format!("{label}=\"journal\""), 0)]);
         page.labelled("counter", &format!("{name}_success"), &line);
         page.labelled("counter", &format!("{name}_failures"), &line);
         page.labelled("gauge", &format!("{name}_inflights_total"), &line);
-        page.never(&format!("{name}_total_duration_seconds"), &format!("{label}=\"journal\","), TRANSFERS);
+        page.empty_histogram(&format!("{name}_total_duration_seconds"), &format!("{label}=\"journal\","), TRANSFERS);
     }
 }
 

@@ -156,19 +156,19 @@ impl Pages {
         let excluded = |check: &Check| query.iter().any(|(key, value)| key == "exclude" && value == check.name());
         let verbose = query.iter().any(|(key, _)| key == "verbose");
         let mut page = String::new();
-        let mut well = true;
+        let mut healthy = true;
         for check in checks.iter().filter(|check| !excluded(check)) {
             let checked = self.source.check(*check).await;
             self.counts.checked(page_name, *check, checked.is_ok());
             let _ = match checked {
                 Ok(()) => writeln!(page, "[+]{} ok", check.name()),
                 Err(why) => {
-                    well = false;
+                    healthy = false;
                     writeln!(page, "[-]{} failed: {why}", check.name())
                 }
             };
         }
-        match (well, verbose) {
+        match (healthy, verbose) {
             (true, true) => text(StatusCode::OK, page + "ok\n"),
             (true, false) => text(StatusCode::OK, "ok\n".into()),
             (false, _) => text(StatusCode::SERVICE_UNAVAILABLE, page),
@@ -179,7 +179,7 @@ impl Pages {
         let excluded = |alarm: &str| query.iter().any(|(key, value)| key == "exclude" && value == alarm);
         let serializable = query.iter().any(|(key, value)| key == "serializable" && value == "true");
         let reason = self.reason(&excluded, serializable).await;
-        let counts = if reason.is_empty() { &self.counts.well } else { &self.counts.ill };
+        let counts = if reason.is_empty() { &self.counts.healthy } else { &self.counts.unhealthy };
         counts.add(1);
         let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         let page = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
@@ -210,8 +210,8 @@ impl Pages {
 struct PageCounts {
     metrics: Count,
     /// Healthy and unhealthy answers of `/health`.
-    well: Count,
-    ill: Count,
+    healthy: Count,
+    unhealthy: Count,
     live: [CheckCounts; LIVE.len()],
     ready: [CheckCounts; READY.len()],
 }
@@ -222,7 +222,7 @@ struct CheckCounts {
     succeeded: Count,
     failed: Count,
     /// The most recent result.
-    well: AtomicBool,
+    healthy: AtomicBool,
 }
 
 impl PageCounts {
@@ -230,25 +230,25 @@ impl PageCounts {
         [("livez", LIVE, &self.live), ("readyz", READY, &self.ready)]
     }
 
-    fn checked(&self, page: &str, check: Check, well: bool) {
-        let tallies = self.pages().into_iter().filter(|(name, ..)| *name == page);
-        for (_, checks, tallies) in tallies {
-            let Some(counts) = checks.iter().position(|known| *known == check).map(|place| &tallies[place]) else {
+    fn checked(&self, page: &str, check: Check, healthy: bool) {
+        let check_counts = self.pages().into_iter().filter(|(name, ..)| *name == page);
+        for (_, checks, check_counts) in check_counts {
+            let Some(counts) = checks.iter().position(|known| *known == check).map(|place| &check_counts[place]) else {
                 return;
             };
-            let count = if well { &counts.succeeded } else { &counts.failed };
+            let count = if healthy { &counts.succeeded } else { &counts.failed };
             count.add(1);
-            counts.well.store(well, Ordering::Relaxed);
+            counts.healthy.store(healthy, Ordering::Relaxed);
         }
     }
 
     /// Writes the counts in Prometheus' text format.
     fn render(&self, page: &mut String) {
         let mut checks = (String::new(), String::new());
-        for (kind, known, tallies) in self.pages() {
-            for (check, counts) in known.iter().zip(tallies) {
+        for (kind, known, check_counts) in self.pages() {
+            for (check, counts) in known.iter().zip(check_counts) {
                 let labels = format!("type=\"{kind}\",name=\"{}\"", check.name());
-                let last = u8::from(counts.well.load(Ordering::Relaxed));
+                let last = u8::from(counts.healthy.load(Ordering::Relaxed));
                 let _ = writeln!(checks.0, "etcd_server_healthcheck{{{labels}}} {last}");
                 for (status, count) in [("success", &counts.succeeded), ("error", &counts.failed)] {
                     let labels = format!("{labels},status=\"{status}\"");
@@ -258,8 +258,8 @@ impl PageCounts {
         }
         let scraped = format!("promhttp_metric_handler_requests_total{{code=\"200\"}} {}\n", self.metrics.get());
         for (kind, name, lines) in [
-            ("counter", "etcd_server_health_success", format!("etcd_server_health_success {}\n", self.well.get())),
-            ("counter", "etcd_server_health_failures", format!("etcd_server_health_failures {}\n", self.ill.get())),
+            ("counter", "etcd_server_health_success", format!("etcd_server_health_success {}\n", self.healthy.get())),
+            ("counter", "etcd_server_health_failures", format!("etcd_server_health_failures {}\n", self.unhealthy.get())),
             ("gauge", "etcd_server_healthcheck", checks.0),
             ("counter", "etcd_server_healthchecks_total", checks.1),
             ("counter", "promhttp_metric_handler_requests_total", scraped),
@@ -357,15 +357,15 @@ mod tests {
 
     #[tokio::test]
     async fn srv_2_health_names_the_first_reason_with_etcds_text() {
-        let well = r#"{"health":"true","reason":""}"#;
-        assert_eq!(get(&[], "/health").await, (StatusCode::OK, well.into()));
-        let ill =
+        let healthy = r#"{"health":"true","reason":""}"#;
+        assert_eq!(get(&[], "/health").await, (StatusCode::OK, healthy.into()));
+        let unhealthy =
             |reason: &str| (StatusCode::SERVICE_UNAVAILABLE, format!(r#"{{"health":"false","reason":"{reason}"}}"#));
-        assert_eq!(get(&[Check::NoSpaceAlarm], "/health").await, ill("ALARM NOSPACE"));
+        assert_eq!(get(&[Check::NoSpaceAlarm], "/health").await, unhealthy("ALARM NOSPACE"));
         assert_eq!(get(&[Check::NoSpaceAlarm], "/health?exclude=NOSPACE").await.0, StatusCode::OK);
-        assert_eq!(get(&[Check::Leader], "/health").await, ill("RAFT NO LEADER"));
+        assert_eq!(get(&[Check::Leader], "/health").await, unhealthy("RAFT NO LEADER"));
         assert_eq!(get(&[Check::Leader, Check::LinearizableRead], "/health?serializable=true").await.0, StatusCode::OK);
-        assert_eq!(get(&[Check::LinearizableRead], "/health").await, ill("RANGE ERROR:so it is"));
+        assert_eq!(get(&[Check::LinearizableRead], "/health").await, unhealthy("RANGE ERROR:so it is"));
         assert_eq!(ask(Method::POST, &[], "/health").await.0, StatusCode::METHOD_NOT_ALLOWED);
     }
 

@@ -27,7 +27,7 @@ impl StandbyService {
 
     /// The drain state for the next forwarded client.
     pub fn drain(&self) -> Drain {
-        self.own.lock().of_one()
+        self.own.lock().for_one_connection()
     }
 }
 

@@ -229,8 +229,8 @@ impl<'de> Visitor<'de> for Value<'_> {
         Content { message, out: &mut *self.out }.visit_map(object)?;
         let length = self.out.len() - start;
         for (place, byte) in self.out[start - LENGTH_BYTES..start].iter_mut().enumerate() {
-            let goes_on = if place + 1 < LENGTH_BYTES { 0x80 } else { 0 };
-            *byte = (length >> (7 * place)) as u8 & 0x7f | goes_on;
+            let continuation_bit = if place + 1 < LENGTH_BYTES { 0x80 } else { 0 };
+            *byte = (length >> (7 * place)) as u8 & 0x7f | continuation_bit;
         }
         Ok(true)
     }

@@ -36,7 +36,7 @@ const ALONE_TIMES: usize = 4;
 /// length while it is built.
 const ALONE_BYTES: usize = 2 * i32::MAX as usize;
 /// Interval at which waiting responses check whether it is their turn, and whether an unread response must be dropped.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A waiting response that has not checked for this long is removed from the queue, because its connection may have a
 /// full output buffer and may no longer poll it.
 const ABSENT_AFTER: Duration = Duration::from_secs(1);
@@ -72,7 +72,7 @@ tokio::task_local! {
 }
 
 /// Charges the responses of a future that runs in another task to the connection whose call is being polled now.
-pub fn paid_alike<F: Future>(future: F) -> TaskLocalFuture<Payer, F> {
+pub fn with_current_payer<F: Future>(future: F) -> TaskLocalFuture<Payer, F> {
     PAYER.scope(PAYER.try_with(Clone::clone).unwrap_or_default(), future)
 }
 
@@ -94,14 +94,14 @@ struct State {
     holders: BTreeMap<u64, (Arc<Sending>, Option<Payer>)>,
     next: u64,
     /// Time of the last search for overdue holders. One search serves all waiting responses.
-    looked: Option<Instant>,
+    last_overdue_check: Option<Instant>,
 }
 
 struct Lane {
     bytes_max: usize,
     held: usize,
     /// Waiting responses by ticket: first come, first served.
-    line: BTreeMap<u64, Waiter>,
+    queue: BTreeMap<u64, Waiter>,
 }
 
 struct Waiter {
@@ -111,7 +111,7 @@ struct Waiter {
 
 impl Lane {
     fn new(bytes_max: usize) -> Lane {
-        Lane { bytes_max, held: 0, line: BTreeMap::new() }
+        Lane { bytes_max, held: 0, queue: BTreeMap::new() }
     }
 
     /// Whether a response fits into the lane. `own` is the bytes that the response already holds, and `paid` is the
@@ -129,7 +129,7 @@ impl Lane {
     }
 
     fn wake_first(&self) {
-        if let Some((_, first)) = self.line.first_key_value() {
+        if let Some((_, first)) = self.queue.first_key_value() {
             first.wake.notify_one();
         }
     }
@@ -144,7 +144,7 @@ impl AnswerMemory {
         let answer_max = ALONE_BYTES.min(bytes_max.saturating_mul(ALONE_TIMES));
         let small = bytes_max / SMALL_SHARE;
         let lanes = [Lane::new(small), Lane::new(bytes_max - small)];
-        let state = State { lanes, holders: BTreeMap::new(), next: 0, looked: None };
+        let state = State { lanes, holders: BTreeMap::new(), next: 0, last_overdue_check: None };
         AnswerMemory(Arc::new(Inner { state: Mutex::new(state), answer_max, lost: Count::default() }))
     }
 
@@ -155,7 +155,7 @@ impl AnswerMemory {
 
     /// Number of responses that wait for memory.
     pub fn waiting(&self) -> usize {
-        self.0.state.lock().lanes.iter().map(|lane| lane.line.len()).sum()
+        self.0.state.lock().lanes.iter().map(|lane| lane.queue.len()).sum()
     }
 
     pub fn bytes_max(&self) -> usize {
@@ -200,8 +200,8 @@ impl AnswerMemory {
         let own = share.as_ref().filter(|share| share.lane == lane).map_or(0, |share| share.bytes);
         let paid = payer.as_ref().map_or(0, |payer| payer.held(lane));
         let is_later = own == 0 && payer.as_ref().is_some_and(|payer| payer.first(lane).is_some());
-        let room = !is_later && state.lanes[lane].line.is_empty() && state.lanes[lane].fits(bytes, own, paid);
-        if bytes > self.0.answer_max || !room {
+        let fits = !is_later && state.lanes[lane].queue.is_empty() && state.lanes[lane].fits(bytes, own, paid);
+        if bytes > self.0.answer_max || !fits {
             return false;
         }
         match share {
@@ -236,21 +236,21 @@ impl AnswerMemory {
         if !is_fair {
             // The response must wait until its own client reads. It waits outside of the queue, so that it delays no
             // other connection.
-            lane.line.remove(&ticket);
+            lane.queue.remove(&ticket);
             lane.wake_first();
             return None;
         }
-        lane.line.insert(ticket, Waiter { seen: now, wake: wake.clone() });
-        while let Some(first) = lane.line.first_entry()
+        lane.queue.insert(ticket, Waiter { seen: now, wake: wake.clone() });
+        while let Some(first) = lane.queue.first_entry()
             && first.get().seen + ABSENT_AFTER < now
         {
             first.remove();
         }
-        let is_first = lane.line.first_key_value().is_some_and(|(first, _)| *first == ticket);
+        let is_first = lane.queue.first_key_value().is_some_and(|(first, _)| *first == ticket);
         if !is_first || !lane.fits(bytes, 0, paid) {
             return None;
         }
-        lane.line.remove(&ticket);
+        lane.queue.remove(&ticket);
         lane.wake_first();
         Some(self.admit(&mut state, bytes, sending, payer.cloned()))
     }
@@ -262,7 +262,7 @@ impl AnswerMemory {
             let _ = first.compare_exchange(ticket, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
         for lane in &mut state.lanes {
-            if lane.line.remove(&ticket).is_some() {
+            if lane.queue.remove(&ticket).is_some() {
                 lane.wake_first();
             }
         }
@@ -284,11 +284,11 @@ impl AnswerMemory {
         let now = Instant::now();
         let overdue: Vec<_> = {
             let mut state = self.0.state.lock();
-            if state.looked.is_some_and(|looked| now < looked + LOOK_EVERY) {
+            if state.last_overdue_check.is_some_and(|last_overdue_check| now < last_overdue_check + CHECK_EVERY) {
                 return;
             }
-            state.looked = Some(now);
-            let others_wait = state.lanes.iter().any(|lane| !lane.line.is_empty());
+            state.last_overdue_check = Some(now);
+            let others_wait = state.lanes.iter().any(|lane| !lane.queue.is_empty());
             let own_wait = |payer: &Payer| (0..payer.first.len()).any(|lane| payer.first(lane).is_some());
             let holders = state.holders.values().filter(|(sending, payer)| {
                 sending.is_overdue(now) && (others_wait || payer.as_ref().is_some_and(own_wait))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::answers::{AnswerMemory, LOOK_EVERY, PAYER, Payer, Share};
+use super::answers::{AnswerMemory, CHECK_EVERY, PAYER, Payer, Share};
 use super::sending::{ResponseMemory, Sending};
 
 /// Bytes up to which a response needs no claim, because it fits into one HTTP/2 frame.
@@ -102,7 +102,7 @@ impl Claim {
                     None => wake.notified().await,
                 }
             };
-            let _ = timeout_at(until.min(Instant::now() + LOOK_EVERY), woken).await;
+            let _ = timeout_at(until.min(Instant::now() + CHECK_EVERY), woken).await;
         }
     }
 

@@ -31,7 +31,7 @@ impl Drain {
     }
 
     /// The drain of one of these connections, which may have to leave before the others.
-    pub fn of_one(&self) -> Drain {
+    pub fn for_one_connection(&self) -> Drain {
         Drain { leaving: self.leaving.child_token(), ..self.clone() }
     }
 
@@ -72,7 +72,7 @@ mod tests {
     async fn a_drain_ends_long_streams_one_by_one_a_stop_all_at_once() {
         let over = CancellationToken::new();
         let drain = Drain::within(&over);
-        let one = drain.of_one();
+        let one = drain.for_one_connection();
         one.end();
         assert!(!drain.leaving().is_cancelled(), "one may leave before the others");
         let begun = Instant::now();

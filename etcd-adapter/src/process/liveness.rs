@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub const EVERY: Duration = Duration::from_secs(1);
 /// Consecutive checks without progress after which a loop counts as stuck. Checks are counted instead of seconds,
 /// because the loops cannot run while the whole machine is paused.
-const STUCK_LOOKS: u32 = 10;
+const STUCK_CHECKS: u32 = 10;
 
 /// The watched loops of a process, and the progress of apply. Cheap to clone.
 #[derive(Clone, Default)]
@@ -39,13 +39,13 @@ struct Loop {
 
 thread_local! {
     /// The loop that this thread runs.
-    static HERE: RefCell<Weak<Loop>> = const { RefCell::new(Weak::new()) };
+    static CURRENT_LOOP: RefCell<Weak<Loop>> = const { RefCell::new(Weak::new()) };
 }
 
 /// Reports progress from a long computation on this thread, which keeps the thread's loop from iterating.
 pub fn advanced() {
-    if let Some(here) = HERE.with_borrow(Weak::upgrade) {
-        here.moved.store(true, Ordering::Relaxed);
+    if let Some(current) = CURRENT_LOOP.with_borrow(Weak::upgrade) {
+        current.moved.store(true, Ordering::Relaxed);
     }
 }
 
@@ -54,7 +54,7 @@ impl Liveness {
     pub async fn watch(self, name: String) {
         let own = Arc::new(Loop { name, moved: AtomicBool::new(true) });
         self.loops.lock().push(WatchedTask { one: Arc::downgrade(&own), still: 0 });
-        HERE.set(Arc::downgrade(&own));
+        CURRENT_LOOP.set(Arc::downgrade(&own));
         loop {
             own.moved.store(true, Ordering::Relaxed);
             tokio::time::sleep(EVERY).await;
@@ -62,12 +62,12 @@ impl Liveness {
     }
 
     /// Checks all loops. To be called every [`EVERY`]. Returns the name of one that is stuck.
-    pub fn look(&self) -> Option<String> {
+    pub fn find_stuck(&self) -> Option<String> {
         let mut stuck = None;
         self.loops.lock().retain_mut(|watched| {
             let Some(one) = watched.one.upgrade() else { return false };
             watched.still = if one.moved.swap(false, Ordering::Relaxed) { 0 } else { watched.still + 1 };
-            if watched.still >= STUCK_LOOKS {
+            if watched.still >= STUCK_CHECKS {
                 stuck = Some(one.name.clone());
             }
             true
@@ -125,20 +125,20 @@ mod tests {
     async fn a_loop_that_stands_still_is_named() {
         let liveness = Liveness::default();
         let moving = tokio::spawn(liveness.clone().watch("moving".into()));
-        for _ in 0..3 * STUCK_LOOKS {
+        for _ in 0..3 * STUCK_CHECKS {
             tokio::time::sleep(EVERY).await;
-            assert_eq!(liveness.look(), None);
+            assert_eq!(liveness.find_stuck(), None);
         }
         let still = Arc::new(Loop { name: "still".into(), moved: AtomicBool::new(false) });
         liveness.loops.lock().push(WatchedTask { one: Arc::downgrade(&still), still: 0 });
-        let mut looks = 1;
-        while liveness.look().is_none() {
+        let mut checks = 1;
+        while liveness.find_stuck().is_none() {
             tokio::time::sleep(EVERY).await;
-            looks += 1;
+            checks += 1;
         }
-        assert_eq!((looks, liveness.look()), (STUCK_LOOKS, Some("still".into())));
+        assert_eq!((checks, liveness.find_stuck()), (STUCK_CHECKS, Some("still".into())));
         drop(still);
-        assert_eq!(liveness.look(), None, "a loop that has ended is none");
+        assert_eq!(liveness.find_stuck(), None, "a loop that has ended is none");
         moving.abort();
     }
 
@@ -148,10 +148,10 @@ mod tests {
         let liveness = Liveness::default();
         let _moving = tokio::spawn(liveness.clone().watch("reading".into()));
         tokio::task::yield_now().await;
-        for _ in 0..3 * STUCK_LOOKS {
+        for _ in 0..3 * STUCK_CHECKS {
             advanced();
-            assert_eq!(liveness.look(), None);
+            assert_eq!(liveness.find_stuck(), None);
         }
-        assert!((0..STUCK_LOOKS).any(|_| liveness.look().is_some()));
+        assert!((0..STUCK_CHECKS).any(|_| liveness.find_stuck().is_some()));
     }
 }

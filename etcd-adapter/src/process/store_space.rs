@@ -40,7 +40,7 @@ pub fn measure(path: &Path) -> io::Result<Space> {
 pub struct StoreSpace {
     dir: PathBuf,
     measure: Measure,
-    tight: AtomicBool,
+    below_reserve: AtomicBool,
 }
 
 impl StoreSpace {
@@ -50,22 +50,22 @@ impl StoreSpace {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        Ok(StoreSpace { dir: dir.to_owned(), measure, tight: AtomicBool::new(false) })
+        Ok(StoreSpace { dir: dir.to_owned(), measure, below_reserve: AtomicBool::new(false) })
     }
 
-    /// Whether the free space was below the reserve at the last [`StoreSpace::look`].
-    pub fn is_tight(&self) -> bool {
-        self.tight.load(Ordering::Relaxed)
+    /// Whether the free space was below the reserve at the last [`StoreSpace::refresh`].
+    pub fn is_below_reserve(&self) -> bool {
+        self.below_reserve.load(Ordering::Relaxed)
     }
 
     /// Measures the free space. Returns whether it is below the reserve now.
-    pub fn look(&self) -> io::Result<bool> {
-        let tight = self.falls_short(1)?;
-        self.tight.store(tight, Ordering::Relaxed);
-        Ok(tight)
+    pub fn refresh(&self) -> io::Result<bool> {
+        let below_reserve = self.falls_short(1)?;
+        self.below_reserve.store(below_reserve, Ordering::Relaxed);
+        Ok(below_reserve)
     }
 
-    /// Whether the free space is below the reserve divided by `part`. Does not change [`StoreSpace::is_tight`], so that
+    /// Whether the free space is below the reserve divided by `part`. Does not change [`StoreSpace::is_below_reserve`], so that
     /// writes continue.
     pub fn falls_short(&self, part: u64) -> io::Result<bool> {
         let space = (self.measure)(&self.dir)?;
@@ -103,8 +103,8 @@ impl StoreSpace {
         let mut biggest = 0;
         for entry in entries {
             // A file that a compaction has just deleted has no size.
-            if let Ok(about) = entry?.metadata() {
-                biggest = biggest.max(about.len());
+            if let Ok(metadata) = entry?.metadata() {
+                biggest = biggest.max(metadata.len());
             }
         }
         Ok(biggest)
@@ -163,11 +163,11 @@ mod tests {
     #[test]
     fn large_files_make_room_tight_that_would_do_otherwise() {
         let dir = tempfile::tempdir().unwrap();
-        let room = StoreSpace::begin(dir.path(), little).unwrap();
-        assert!(!room.look().unwrap());
+        let store_space = StoreSpace::begin(dir.path(), little).unwrap();
+        assert!(!store_space.refresh().unwrap());
         fs::create_dir(dir.path().join("store")).unwrap();
         fs::write(dir.path().join("store/1.sst"), vec![0; 50_000]).unwrap();
-        assert!(room.look().unwrap() && room.is_tight());
+        assert!(store_space.refresh().unwrap() && store_space.is_below_reserve());
     }
 
     #[test]

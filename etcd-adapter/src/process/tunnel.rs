@@ -121,12 +121,12 @@ impl Tunnel {
         recall: &CancellationToken,
     ) -> io::Result<()> {
         let (mut from_client, mut to_client) = split(client.io);
-        let (from_there, mut to_there) = split(self.0);
-        let mut there = pin!(async {
+        let (from_standby, mut to_standby) = split(self.0);
+        let mut requests = pin!(async {
             let name = client.name.as_deref().filter(|name| name.len() <= NAME_BYTES_MAX).unwrap_or_default();
             let length = name.len() as u16;
             let head = [&shown.0.to_be_bytes()[..], &length.to_be_bytes(), name.as_bytes()].concat();
-            to_there.write_all(&head).await?;
+            to_standby.write_all(&head).await?;
             let mut piece = vec![0; 4 + PIECE_BYTES];
             let mut recalled = false;
             loop {
@@ -137,23 +137,23 @@ impl Tunnel {
                         0
                     }
                     read = from_client.read(&mut piece[4..]) => match read? {
-                        0 => return to_there.shutdown().await,
+                        0 => return to_standby.shutdown().await,
                         length => length,
                     },
                 };
                 piece[..4].copy_from_slice(&(length as u32).to_be_bytes());
-                to_there.write_all(&piece[..4 + length]).await?;
-                to_there.flush().await?;
+                to_standby.write_all(&piece[..4 + length]).await?;
+                to_standby.flush().await?;
             }
         });
-        let mut back = pin!(async {
-            let mut from_there = BufReader::new(from_there);
+        let mut responses = pin!(async {
+            let mut from_standby = BufReader::new(from_standby);
             let mut piece = vec![0; PIECE_BYTES];
             // The end of the stream is the end of the answers.
-            while let Ok(length) = from_there.read_u32().await {
+            while let Ok(length) = from_standby.read_u32().await {
                 let piece = piece.get_mut(..length as usize).ok_or(io::ErrorKind::InvalidData)?;
-                let applied = from_there.read_u64().await?;
-                from_there.read_exact(piece).await?;
+                let applied = from_standby.read_u64().await?;
+                from_standby.read_exact(piece).await?;
                 show(Position(applied))?;
                 to_client.write_all(piece).await?;
                 to_client.flush().await?;
@@ -165,8 +165,8 @@ impl Tunnel {
             sleep(RECALL_MAX).await;
         };
         let (first, second): (io::Result<()>, _) = tokio::select! {
-            ended = &mut there => (ended, timeout(HALF_CLOSED_MAX, back).await),
-            ended = &mut back => (ended, timeout(HALF_CLOSED_MAX, there).await),
+            ended = &mut requests => (ended, timeout(HALF_CLOSED_MAX, responses).await),
+            ended = &mut responses => (ended, timeout(HALF_CLOSED_MAX, requests).await),
             () = overdue => return Err(io::ErrorKind::TimedOut.into()),
         };
         first.and(second.unwrap_or(Ok(())))
@@ -267,8 +267,8 @@ impl<I: AsyncRead + Unpin, H: Unpin> AsyncRead for ForwardedConnection<I, H> {
                 }
             }
         }
-        let room = this.left.min(into.remaining());
-        let mut piece = ReadBuf::new(into.initialize_unfilled_to(room));
+        let bytes_max = this.left.min(into.remaining());
+        let mut piece = ReadBuf::new(into.initialize_unfilled_to(bytes_max));
         ready!(Pin::new(&mut this.io).poll_read(context, &mut piece))?;
         let read = piece.filled().len();
         into.advance(read);

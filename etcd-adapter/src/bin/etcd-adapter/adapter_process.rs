@@ -27,12 +27,12 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Interval between checks for a change in readiness. A change is reported at once.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const READINESS_CHECK_EVERY: Duration = Duration::from_millis(200);
 /// Capacity of the queue of pending orders. It can be small, because the supervisor sends an order only after the
 /// previous one has been carried out, except for the order to stop.
 const ORDERS_MAX: usize = 4;
 /// An entry that takes longer to apply is reported.
-const LONG: Duration = Duration::from_secs(1);
+const LONG_APPLY: Duration = Duration::from_secs(1);
 
 /// Runs the adapter until the supervisor stops it.
 pub async fn run(config: Config) -> anyhow::Result<()> {
@@ -48,7 +48,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(status.liveness.clone().watch("main".into()));
     let mut process =
         AdapterProcess { orders: start_link(stream, status.clone())?, status, replays: Replays::default() };
-    while process.live(&config, &sockets).await? {}
+    while process.run_adapter(&config, &sockets).await? {}
     Ok(())
 }
 
@@ -77,13 +77,13 @@ impl Status {
 
     fn report(&self, stuck: Option<String>) -> Report {
         let State { orders, accepts, adapter } = self.state.lock().clone();
-        let stands_still = adapter.as_ref().is_some_and(|adapter| adapter.stuck_for().is_some());
-        let progress = self.liveness.work.progress().filter(|progress| progress.since.elapsed() > LONG);
+        let is_apply_stuck = adapter.as_ref().is_some_and(|adapter| adapter.stuck_for().is_some());
+        let progress = self.liveness.work.progress().filter(|progress| progress.since.elapsed() > LONG_APPLY);
         Report {
             orders,
             accepts,
             ready: adapter.as_ref().is_some_and(|adapter| adapter.is_ready()),
-            stuck: stuck.or_else(|| stands_still.then(|| "apply".into())),
+            stuck: stuck.or_else(|| is_apply_stuck.then(|| "apply".into())),
             inside: progress.map(|progress| Inside {
                 position: progress.position.0,
                 keys: progress.keys,
@@ -100,20 +100,20 @@ fn start_link(stream: UnixStream, status: Arc<Status>) -> io::Result<mpsc::Recei
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name("supervisor".into()).spawn(move || {
         // This drops the sender, so that the task that waits for orders ends, too.
-        if let Err(error) = runtime.block_on(converse(stream, status, orders)) {
+        if let Err(error) = runtime.block_on(run_link(stream, status, orders)) {
             tracing::error!("the supervisor is gone: {error}");
         }
     })?;
     Ok(arriving)
 }
 
-async fn converse(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<Order>) -> io::Result<()> {
+async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<Order>) -> io::Result<()> {
     let mut link: Link<Order> = Link::new(stream)?;
-    let mut ticks = interval(LOOK_EVERY);
+    let mut ticks = interval(READINESS_CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut looked, mut was_ready) = (Instant::now(), None);
+    let (mut last_check, mut was_ready) = (Instant::now(), None);
     loop {
-        let is_news = tokio::select! {
+        let has_changed = tokio::select! {
             biased;
             order = link.receive() => {
                 match order? {
@@ -126,13 +126,13 @@ async fn converse(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<
             () = status.changed.notified() => true,
             _ = ticks.tick() => false,
         };
-        let is_due = looked.elapsed() >= liveness::EVERY;
-        let stuck = if is_due { status.liveness.look() } else { None };
+        let is_due = last_check.elapsed() >= liveness::EVERY;
+        let stuck = if is_due { status.liveness.find_stuck() } else { None };
         let report = status.report(stuck);
         if is_due {
-            looked = Instant::now();
+            last_check = Instant::now();
         }
-        if is_news || is_due || was_ready != Some(report.ready) {
+        if has_changed || is_due || was_ready != Some(report.ready) {
             was_ready = Some(report.ready);
             match link.send(&report) {
                 // The supervisor is not reading. Drop this report, because a later one replaces it.
@@ -153,7 +153,7 @@ struct AdapterProcess {
 impl AdapterProcess {
     /// Runs one adapter. Returns true if its store was dropped and another adapter must replay the journal, false if
     /// the supervisor stopped it.
-    async fn live(&mut self, config: &Config, sockets: &[(OwnedFd, Url)]) -> anyhow::Result<bool> {
+    async fn run_adapter(&mut self, config: &Config, sockets: &[(OwnedFd, Url)]) -> anyhow::Result<bool> {
         let listeners: io::Result<OpenListeners> =
             sockets.iter().map(|(socket, url)| ClientListener::inherited(socket.try_clone()?, url.clone())).collect();
         let env = Env { liveness: self.status.liveness.clone(), replays: self.replays.clone(), ..Env::default() };

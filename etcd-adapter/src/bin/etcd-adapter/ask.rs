@@ -107,7 +107,7 @@ pub fn usage(args: impl Iterator<Item = String>) -> ExitCode {
 }
 
 /// The average rate per second over [`SAMPLED`]. Counters reset when the adapter process restarts.
-fn a_second(before: u64, now: u64) -> String {
+fn per_second(before: u64, now: u64) -> String {
     format!("{:.1}", now.saturating_sub(before) as f64 / SAMPLED.as_secs_f64())
 }
 
@@ -122,7 +122,7 @@ fn print_parts(mut before: Vec<Part>, mut now: Vec<Part>) {
     println!("{:>12} {:>10} {:>10} {:>12} {:>10}  PART", "BYTES", "KEYS", "VERSIONS", "CHANGES", "A SECOND");
     for Part { part, keys, bytes, versions, changes } in &now {
         let earlier = before.iter().find(|earlier| earlier.part == *part).and_then(|earlier| earlier.changes);
-        let columns = changes.map(|changes| (changes.to_string(), a_second(earlier.unwrap_or(changes), changes)));
+        let columns = changes.map(|changes| (changes.to_string(), per_second(earlier.unwrap_or(changes), changes)));
         let (changes, rate) = columns.unwrap_or_else(|| ("-".into(), "-".into()));
         let part = if part.is_empty() { "(other keys)" } else { part };
         println!("{bytes:>12} {keys:>10} {versions:>10} {changes:>12} {rate:>10}  {part}");
@@ -135,7 +135,7 @@ fn print_clients(before: &[Client], mut now: Vec<Client>) {
     println!("{:>12} {:>12} {:>10}  CLIENT", "WRITTEN", "WRITES", "A SECOND");
     for Client { client, writes, bytes } in &now {
         let earlier = before.iter().find(|earlier| earlier.client == *client).map_or(0, |earlier| earlier.writes);
-        println!("{bytes:>12} {writes:>12} {:>10}  {client}", a_second(earlier, *writes));
+        println!("{bytes:>12} {writes:>12} {:>10}  {client}", per_second(earlier, *writes));
     }
     let seconds = SAMPLED.as_secs();
     println!(
@@ -163,7 +163,7 @@ fn tls(matches: &ArgMatches) -> Option<Tls> {
 
 /// Reads a page of an adapter. With `tls`, an address without a scheme is contacted over TLS.
 fn ask(address: &str, tls: Option<&Tls>, path: &str) -> anyhow::Result<String> {
-    let (bare, secret) = match (address.strip_prefix("https://"), address.strip_prefix("http://")) {
+    let (bare, use_tls) = match (address.strip_prefix("https://"), address.strip_prefix("http://")) {
         (Some(bare), _) => (bare, true),
         (_, Some(bare)) => (bare, false),
         (None, None) => (address, tls.is_some()),
@@ -173,7 +173,7 @@ fn ask(address: &str, tls: Option<&Tls>, path: &str) -> anyhow::Result<String> {
     let stream = TcpStream::connect_timeout(&socket, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    match (secret, tls) {
+    match (use_tls, tls) {
         (false, _) => get(stream, bare, path),
         (true, None) => anyhow::bail!("say with --cacert whose certificates count"),
         (true, Some(tls)) => {
