@@ -60,11 +60,12 @@ pub struct Adapter {
     pub shared: Arc<Shared>,
     /// The client listeners, each with the `Front` that serves its connections.
     listeners: Vec<(Arc<ClientListener>, Front)>,
-    /// The drain of the current clients. While the adapter accepts no clients, this is the previous drain.
+    /// Ends the connections of the current clients at a failover. While the adapter accepts no clients, this holds a
+    /// drain that has already begun.
     drain: Arc<Mutex<Drain>>,
     /// Cancelled first at shutdown: no new connections, and long streams end.
     closing: CancellationToken,
-    /// Cancelled after that: all background tasks end.
+    /// Cancelled after `closing`: all background tasks end.
     stop: CancellationToken,
     tasks: JoinSet<anyhow::Result<()>>,
     threads: Arc<Threads>,
@@ -165,7 +166,7 @@ impl Adapter {
             serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
         }
 
-        // No other adapter reads this journal.
+        // An ephemeral journal that this adapter creates has no other reader, so this adapter may trim it.
         let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
         let (journal, description) = match journal {
             Some(journal) => {
@@ -226,9 +227,9 @@ impl Adapter {
         })
     }
 
-    /// Accepts this adapter's own clients, once it has applied everything that they may have seen on standby adapters.
-    /// If catching up times out, it accepts them only if they are not `served_elsewhere`. Returns whether it accepts
-    /// them.
+    /// Ends a failover: accepts this adapter's own clients again, once it has applied everything that they may have
+    /// seen on standby adapters. If catching up fails or times out, it still accepts them, unless `served_elsewhere`
+    /// says that a standby adapter is serving them. Returns whether it accepts them.
     pub async fn take_back(&mut self, served_elsewhere: bool) -> bool {
         self.shared.reads.set_failed_over(false);
         let confirmed = tokio::time::timeout(FOLLOW_MAX, self.shared.reads.confirm()).await;
@@ -273,8 +274,8 @@ impl Adapter {
     }
 
     /// Handles a failure. Returns `Ok` if the store has diverged or is too old: the caller must then start another
-    /// adapter, which rebuilds the store. Any other error is returned and ends the process, including the error that
-    /// the store cannot be rebuilt.
+    /// adapter, which rebuilds the store. Any other error is returned and ends the process. An error is also returned
+    /// if a diverged store cannot be dropped.
     pub async fn replace_store(self, config: &Config, error: anyhow::Error) -> anyhow::Result<()> {
         match error.downcast_ref() {
             Some(Fatal::Diverged { position }) => {
@@ -345,7 +346,7 @@ pub fn is_for_good(error: &anyhow::Error) -> bool {
         || error.is::<name::InUse>()
 }
 
-/// Waits until a task fails. Tasks that end without an error had nothing to do.
+/// Waits until a task fails. Ignores tasks that end without an error.
 async fn first_failure(tasks: &mut JoinSet<anyhow::Result<()>>) -> anyhow::Error {
     loop {
         match tasks.join_next().await {

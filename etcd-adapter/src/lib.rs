@@ -1,10 +1,10 @@
-//! An etcd that is a function of the journal: it holds no durable state of its own.
+//! An etcd server that computes its whole state from a journal, and holds no durable state of its own.
 //!
 //! The pure crate `etcd-state` defines the format and the meaning of entries. [`replica`] follows the journal, applies
 //! its entries, keeps the resulting state, and makes this adapter's writes and reads linearizable. [`api`] implements
-//! etcd's services, and [`gateway`] serves them as JSON. [`front`] owns sockets, pages and HTTP/1.1, and uses [`http2`]
-//! for HTTP/2. [`memory`] bounds the memory that is held for clients. [`adapter`] starts and stops these parts in
-//! order. [`transfer`] moves a whole state between etcd's files and journals.
+//! etcd's services, and [`gateway`] serves them as JSON. [`front`] owns the sockets, HTTP/1.1 and the health and
+//! metrics pages, and uses [`http2`] for HTTP/2. [`memory`] bounds the memory that is held for clients. [`adapter`]
+//! starts and stops these parts in order. [`transfer`] moves a whole state between etcd's files and journals.
 //!
 //! [`auth`] identifies clients. `periodic_tasks` does the background work: lease expiry, auto-compaction, feature
 //! levels and alarms. [`config`] reads the settings once, [`metrics`] holds the counters, and [`process`] contains the

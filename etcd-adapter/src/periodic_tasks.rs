@@ -60,7 +60,7 @@ pub async fn run_lease_clock(shared: Arc<Shared>) {
     }
 }
 
-/// Trims a journal up to the applied position, because nothing reads it again.
+/// Trims an ephemeral journal up to the applied position, because no adapter will read those entries again.
 pub async fn trim_applied(shared: Arc<Shared>, journal: Arc<dyn Journal>) {
     loop {
         tokio::time::sleep(TRIM_TICK).await;
@@ -142,7 +142,8 @@ pub async fn watch_journal(shared: Arc<Shared>) {
     }
 }
 
-/// Watches the store's free disk space, and raises the NOSPACE alarm while deletes and compactions still have space.
+/// Watches the store's free disk space, and raises the NOSPACE alarm early enough that deletes and compactions still
+/// have space to run.
 pub async fn watch_store_space(shared: Arc<Shared>) {
     let Some(store_space) = &shared.store_space else { return };
     let mut ballast = false;

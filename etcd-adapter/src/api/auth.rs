@@ -92,8 +92,8 @@ fn permission(permission: authpb::Permission) -> Result<Permission, Status> {
     convert::permission_of(permission).ok_or_else(|| status::INVALID_AUTH_MANAGEMENT.into())
 }
 
-/// Implements the service. The input lists the hand-written methods first, then the methods that only propose a
-/// command.
+/// Implements the Auth service. The macro's input has two parts: a block of hand-written methods, and a list of methods
+/// that only propose a command, whose bodies the macro generates.
 macro_rules! service {
     ({ $($written:tt)* }
      $($method:ident($request:ident { $($field:ident),* }) -> $answer:ident = $command:expr;)*) => {

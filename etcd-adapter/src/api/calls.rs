@@ -140,7 +140,7 @@ fn count(counter: Option<&AtomicU64>) {
 }
 
 impl Clients {
-    /// The index of the clients that send this version.
+    /// The index of the counters for this client version. A new version gets the next free slot.
     pub fn of(&self, version: Option<&[u8]>) -> usize {
         let readable = |byte: &u8| byte.is_ascii_alphanumeric() || b".-+_".contains(byte);
         let version = version.filter(|version| version.len() <= 64 && version.iter().all(readable));
@@ -292,8 +292,8 @@ impl RunningCall {
         self.code = Some(code as usize);
     }
 
-    /// Returns the response. The call counts as handled when the response has been sent, with the code in its
-    /// trailers.
+    /// Wraps the response, so that the call is counted as handled once the response has been sent. The status code is
+    /// taken from the response's headers or trailers.
     pub fn handled(mut self, response: Response<Body>) -> Response<Body> {
         if self.method.is_none() {
             return response;

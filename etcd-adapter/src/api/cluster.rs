@@ -30,7 +30,7 @@ pub struct ClusterService(pub Arc<Shared>);
 
 impl Shared {
     /// Peer URLs of the other running adapters of this journal. `None` while apply has exclusive access to the state,
-    /// because the supervisor's question must be answered without waiting for apply.
+    /// because the URLs go into a report to the supervisor, which must not wait for apply.
     pub fn others(&self) -> Option<Vec<String>> {
         let own = self.member_id.get().copied();
         self.view.glance(|state| {

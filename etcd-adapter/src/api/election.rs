@@ -1,5 +1,5 @@
 //! etcd's Election service: leader election for clients. Candidates queue as keys under the election's name. The key
-//! that was created first is the leader, and its value is the leader's proclamation.
+//! that was created first is the leader, and its value is the value that the leader has proclaimed.
 
 use std::sync::Arc;
 

@@ -46,8 +46,9 @@ impl From<ReadError> for Status {
 }
 
 /// Detects the read that a Kubernetes API server sends before it serves a consistent list from its watch cache, and
-/// returns the keys that this cache watches. That read has a limit of 1 and asks for the name of the folder, which is
-/// never a key. The name ends with a slash since Kubernetes 1.37, and without one in earlier versions.
+/// returns the keys that this cache watches. That read has a limit of 1, and its key is the resource's prefix, such as
+/// `/registry/pods`, which never exists as a key. The prefix ends with a slash since Kubernetes 1.37, and without one
+/// in earlier versions.
 fn watch_cache_keys(range: &command::Range, page: &Page) -> Option<Keys> {
     if !range.range_end.is_empty() || range.limit != 1 || range.revision != 0 || !page.kvs.is_empty() {
         return None;

@@ -41,7 +41,7 @@ impl Shared {
         let mut failed_checks = 0;
         while failed_checks < LEADERLESS_CHECKS {
             checks.tick().await;
-            // During a failover, the drain ends the streams instead, each at its own time.
+            // During a failover, do not end the streams here, because the drain ends them, spread over time.
             failed_checks = if self.has_leader() || self.proposer.is_away() { 0 } else { failed_checks + 1 };
         }
     }

@@ -99,8 +99,8 @@ impl Shared {
         }
     }
 
-    /// The remaining TTL and the keys of a lease. `None` while apply is half-way through a command that changes the
-    /// keys of leases, because that state has no revision.
+    /// The remaining TTL and the keys of a lease. Returns `None` if keys are requested while apply is half-way through
+    /// a command that changes the keys of leases, because that intermediate state belongs to no revision.
     async fn read_time_to_live(
         &self,
         caller: &Caller,

@@ -17,8 +17,9 @@ use crate::auth::Credentials;
 pub struct LockService(pub Arc<Shared>);
 
 /// Deletes a contender's key if the caller disconnects before it holds the lock. The delete is either sent promptly or
-/// dropped, because a late delete could release a held lock: the client may retry with the same lease, possibly through
-/// another adapter, and then owns the same key. A key that is left behind expires with its lease.
+/// dropped, because a late delete could release a held lock. That can happen if the client retries with the same lease,
+/// possibly through another adapter, and acquires the lock under the same key. A key that is left behind expires with
+/// its lease.
 ///
 /// The adapter deletes the key on its own behalf, without checking the client's permissions, because the client was
 /// permitted to write the key when it was created.
@@ -32,7 +33,7 @@ impl Contender {
         Contender { shared, key: Some(key) }
     }
 
-    /// Keeps the key.
+    /// Disarms this guard, so that it does not delete the key.
     pub fn keep(mut self) {
         self.key = None;
     }

@@ -82,7 +82,7 @@ pub struct Shared {
     pub checkpoints: Arc<parking_lot::Mutex<checkpoint::Progress>>,
     pub(crate) leases: Arc<parking_lot::Mutex<LeaseClock>>,
     pub(crate) apply_status: SharedApplyStatus,
-    /// Progress of apply inside the current entry.
+    /// Progress of apply within the entry that it is working on.
     pub(crate) work: Work,
     pub(crate) calls: Arc<Calls>,
     pub memory: Budget,
@@ -176,8 +176,8 @@ impl Shared {
         })
     }
 
-    /// Charges a read request to the memory budget until the result is dropped, because a read may wait a long time for
-    /// the journal or for answer memory. Short requests are not charged.
+    /// Charges a read request to the memory budget until the returned share is dropped, because a read may wait a long
+    /// time for the journal or for answer memory. Short requests are not charged.
     fn count_request(&self, bytes: usize) -> Result<Option<PoolShare>, Status> {
         let memory = &self.memory.connections;
         let is_long = bytes > SHORT_REQUEST_BYTES;

@@ -11,14 +11,15 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 const BEHIND_MAX: Duration = Duration::from_secs(5);
 /// Time that apply may wait for entries that the journal is known to have, before apply counts as stuck.
 const STALLED: Duration = Duration::from_secs(10);
-/// Time that apply may spend inside one entry without finishing a key before it counts as stuck. Far above [`STALLED`],
+/// Apply counts as stuck if it works on one entry for this long without finishing a key. Far above [`STALLED`],
 /// because evaluating a command over millions of keys is a single step, and a restarted process would have to repeat
 /// it.
 const HUNG: Duration = Duration::from_secs(300);
 
 impl Shared {
-    /// Readiness: whether this adapter can serve clients as well as any other adapter. A learner can be ready although
-    /// it refuses most calls, so that its clients stay here and get errors that explain the refusal.
+    /// Whether this adapter is ready, which means that its clients would gain nothing by moving to another adapter. A
+    /// learner can be ready although it refuses most calls, so that its clients stay here and get errors that explain
+    /// the refusal.
     pub fn is_ready(&self) -> bool {
         let apply_status = *self.apply_status.lock();
         self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < SILENCE_MAX)
@@ -34,13 +35,13 @@ impl Shared {
         self.reads.behind_for().is_some_and(|behind| behind.saturating_sub(self.inside_for()) >= BEHIND_MAX)
     }
 
-    /// How long apply has been inside the current entry, or zero if it makes no progress there.
+    /// How long apply has been working on the current entry. Zero if apply is idle or has stalled.
     fn inside_for(&self) -> Duration {
         let progress = self.work.progress().filter(|progress| progress.advanced.elapsed() < STALLED);
         progress.map_or(Duration::ZERO, |progress| progress.since.elapsed())
     }
 
-    /// How long apply has made no progress although there are entries to apply. `None` while that time is acceptable.
+    /// How long apply has made no progress although there are entries to apply. `None` unless apply counts as stuck.
     pub fn stuck_for(&self) -> Option<Duration> {
         if let Some(progress) = self.work.progress() {
             return Some(progress.advanced.elapsed()).filter(|stalled_for| *stalled_for > HUNG);
@@ -49,7 +50,8 @@ impl Shared {
         // Without a leader there is nothing to apply, and a restart would not help.
         let behind = self.has_leader() && self.reads.behind_for().is_some_and(|behind| behind > STALLED);
         let stalled_for = apply_status.since.elapsed();
-        // After a restart, apply would stop again at the entry that needs a higher feature level.
+        // Stopping at an entry that needs a higher feature level does not count as stuck, because apply would stop
+        // there again after a restart.
         (behind && apply_status.stopped_by_level.is_none() && stalled_for > STALLED).then_some(stalled_for)
     }
 }

@@ -151,9 +151,10 @@ const KNOWN_SERVICES: [&str; 9] = [
     "grpc.health.v1.Health",
 ];
 
-/// Gives an error of the Lock and Election services the code that etcd gives it. etcd implements both services through
-/// an internal client, which drops the codes of errors. Also removes the marker that lets clients retry the call,
-/// because a call to these services consists of several requests, and some of them may have taken effect.
+/// Changes the code of an error from the Lock or Election service to `Unknown`, as in etcd. etcd implements both
+/// services through an internal client, which drops the codes of errors. Also removes the marker that lets clients
+/// retry the call, because a call to these services consists of several requests, and some of them may have taken
+/// effect.
 fn as_internal_client_error(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().remove::<Status>();
     let headers = response.headers_mut();

@@ -21,7 +21,7 @@ use crate::replica::watch::{Keys, Session, WatchOptions};
 /// TTL, in seconds, of the lease that is granted when the request names none. The same as in etcd's client.
 const TTL: i64 = 60;
 
-/// The lease of the request, or a new one if it names none. Only the client can renew it.
+/// The lease of the request, or a new one if it names none. The server does not renew it.
 pub async fn lease_or_own(shared: &Shared, client: &Credentials, lease: i64) -> Result<i64, Status> {
     match lease {
         0 => shared.grant(client, 0, TTL).await.map(|granted| granted.id),

@@ -2,8 +2,8 @@
 //!
 //! The file is generated from a snapshot of the store while it is sent, so there is no second copy of the data. The
 //! memory for this is claimed once and charged to the client's connection. A slow client loses its stream when other
-//! clients need the memory, or when the store needs the disk space that the snapshot pins. So no write waits for a
-//! client.
+//! clients need the memory, or when the store needs the disk space that the snapshot pins. A slow client therefore
+//! never delays writes.
 //!
 //! As in etcd, a snapshot is the state of one member, which may be behind. It is sent even if there is no leader,
 //! because a backup may be needed most at such a time.
@@ -31,7 +31,8 @@ use etcd_state::mvcc::{MetaKey, Restore};
 
 /// Bytes of the file in one message, as in etcd.
 const BLOB_BYTES: u64 = 32 << 10;
-/// Number of store pieces in memory at once: one as rows, one as pages of the file, and one that is being sent.
+/// Number of pieces of the snapshot that are in memory at once: one as rows, one as pages of the file, and one that is
+/// being sent.
 const PIECES: usize = 3;
 /// Time after which a client that has stopped reading loses its snapshot, because an open snapshot keeps the store from
 /// dropping old rows.
@@ -95,8 +96,8 @@ async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<M
     Ok(())
 }
 
-/// Splits the next message off `written`, if that holds enough bytes. `left` is the number of bytes of the file that
-/// have not been sent.
+/// Splits the next message off `written`. Returns `None` if `written` is too short for a message. `left` is the number
+/// of bytes of the file that have not been sent.
 fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse> {
     // The SHA-256 follows the file in a message of its own.
     let length = if *left > 0 { BLOB_BYTES.min(*left) as usize } else { written.len() };
@@ -156,7 +157,7 @@ impl File {
     fn begin(mut snapshot: Snapshot, term: u64) -> Result<File, Closed> {
         let mut restore = Restore::new();
         for (key, record) in snapshot.records()? {
-            // The store has a record of its own, which is not part of the state.
+            // Skip the store's own bookkeeping record, which is not part of the replicated state.
             let Ok(key) = MetaKey::from_bytes(&key) else { continue };
             match key {
                 // Every kind is listed explicitly, so that a new kind cannot be left out of backups unnoticed.

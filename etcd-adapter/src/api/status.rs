@@ -92,16 +92,17 @@ known! {
 /// Not in [`ALL`], because etcd has no budget for the ranges of a Txn, and its client does not know the text.
 pub const TOO_MANY_KEYS: Known = Known(Code::InvalidArgument, "etcdserver: too many keys in the ranges of txn request");
 
-/// The call had no effect, and another adapter can serve it. The client sees a refused stream, and therefore retries
-/// automatically.
+/// The error for a call that had no effect and that another adapter can serve. The client sees a refused HTTP/2 stream,
+/// and therefore retries automatically.
 pub fn elsewhere() -> Status {
     let mut status = Status::from(STOPPED);
     status.set_source(Arc::new(Untouched));
     status
 }
 
-/// This adapter cannot accept a lease renewal now. etcd has no such error. The code and the text are chosen because
-/// etcd's client abandons the lease after any error that is not `Unavailable`, or whose text it recognizes.
+/// The error for a lease renewal that this adapter cannot accept now. etcd has no such error. The code is `Unavailable`
+/// and the text is new, because etcd's client abandons the lease if an error has any other code, or a text that the
+/// client recognizes.
 pub fn too_many_renewals() -> Status {
     Status::unavailable("etcdserver: too many renewals wait")
 }
@@ -111,8 +112,8 @@ pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// A panic in the pure part of apply. Every replica panics at the same entry, so the entry has no effect on any of
-/// them.
+/// The error for a bug, such as a panic while the state machine evaluates a command. Every replica panics at the same
+/// command, so such a command has no effect on any of them.
 pub fn internal(what: &str) -> Status {
     Status::internal(format!("etcdserver: internal error: {what}"))
 }

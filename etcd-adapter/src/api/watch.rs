@@ -2,8 +2,9 @@
 //! session's queue.
 //!
 //! Events are grouped into responses as in etcd. Live events get one response per revision. Events that a watcher has
-//! missed are sent with up to 1,000 revisions per response. A revision is never split across responses. Only a
-//! fragmented response has no length limit, and its fragments are sent back to back.
+//! missed are sent with up to 1,000 revisions per response. A revision is never split across responses. A watcher that
+//! asks for fragments gets responses of any length, each as consecutive fragments. For other watchers, no further
+//! revision is added to a response once it is long.
 //!
 //! Backpressure: a client that stops reading gets no further responses, and loses its stream if other watches need the
 //! memory.
@@ -47,8 +48,8 @@ const REVISIONS_MAX: usize = 1000;
 /// Size in bytes after which no further revision is added to an unfragmented response, because many clients reject
 /// messages above 4 MiB.
 const EVENTS_BYTES_MAX: usize = 512 << 10;
-/// Maximum number of pending revisions of one watcher that still get a response each. If more are pending, the stream
-/// is falling behind and batches them, because a response costs more than an event.
+/// While a watcher has at most this many pending revisions, each revision gets its own response. If more are pending,
+/// the stream is falling behind and batches them, because a response costs more than an event.
 const LIVE_MAX: usize = 4;
 /// Maximum number of requests that are handled in a row before events are sent again.
 const REQUESTS_MAX: usize = 64;
@@ -61,7 +62,7 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 /// The watch id that means "no watcher" in an error, and "all watchers" in a progress notification.
 const NO_ID: i64 = -1;
 
-/// The service.
+/// The gRPC service for `Watch` streams.
 #[derive(Clone)]
 pub struct WatchService(pub Arc<Shared>);
 
@@ -156,7 +157,8 @@ impl Outbound {
         let is_waiting = || self.queue.capacity() < OUTBOUND_MAX;
         loop {
             self.queued.notified().await;
-            // A busy stream checks once per `READ_TIMEOUT`. An idle stream never checks.
+            // Check once per `READ_TIMEOUT`, and only while responses are queued, so that an idle stream needs no
+            // timer.
             loop {
                 let (taken, waited) = (self.sending.taken(), is_waiting());
                 tokio::time::sleep(READ_TIMEOUT).await;
@@ -180,7 +182,7 @@ impl Outbound {
 /// State of a watcher that only the stream's task needs.
 struct Local {
     progress: bool,
-    /// An event was sent since the last tick.
+    /// Whether an event was sent since the last tick of the progress timer.
     sent: bool,
     /// Bytes that this watcher is charged in [`Stream::watchers_memory`].
     bytes: usize,
@@ -191,7 +193,8 @@ struct Stream {
     session: Session,
     outbound: Outbound,
     watchers: BTreeMap<i64, Local>,
-    /// Memory of this stream's watchers. It is charged to two pools: that of all watchers, and that of the events.
+    /// Memory of this stream's watchers. It is charged both to the budget's `watchers` pool and to its `watches` pool,
+    /// which also counts the events.
     watchers_memory: [PoolShare; 2],
     /// Progress requests without an answer yet. One check of the watchers answers them all.
     progress_requests: usize,
@@ -460,9 +463,9 @@ impl Stream {
 
     /// Sends events in as few responses as possible. Encoding pauses while the queue is full, which applies
     /// backpressure for slow clients. `current` is the revision for the headers, if it differs from that of the last
-    /// event. `unfinished` means that further fragments of the last response follow. Such a response is fragmented even
-    /// if the watcher did not ask for fragments, because it is too large to hold in memory, and etcd's clients join
-    /// fragments anyway.
+    /// event. `unfinished` means that further fragments of the last response follow. An unfinished response is
+    /// fragmented even if the watcher did not ask for fragments, because it is too large to hold in memory, and etcd's
+    /// clients join fragments anyway.
     async fn send_events(
         &mut self,
         watcher: i64,

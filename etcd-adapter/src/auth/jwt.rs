@@ -59,7 +59,7 @@ impl fmt::Debug for Jwt {
 }
 
 impl Jwt {
-    /// Reads the keys. An error says what to change.
+    /// Reads the keys. The error text tells the operator what to change.
     pub fn load(options: Options) -> Result<Jwt, String> {
         let Options { method, public_key, private_key, ttl } = options;
         let scheme = match &method[..] {

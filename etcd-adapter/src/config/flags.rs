@@ -112,7 +112,7 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Names and IP addresses, of which a client's certificate must bear one [default: any]",
     ),
-    // With etcd, only the configuration file can set it.
+    // etcd has the next setting only in its configuration file, not as a flag.
     flag(TLS, "client-cert-allowed-cn", "NAME,..", "", "The same for common names [default: any]"),
     flag(TLS, "tls-min-version", "TLS1.2|TLS1.3", "TLS1.2", "The oldest version that is spoken"),
     flag(TLS, "tls-max-version", "TLS1.2|TLS1.3", "", "The newest [default: all that is known]"),

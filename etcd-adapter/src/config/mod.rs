@@ -26,24 +26,26 @@ pub use values::{Place, Url, url};
 
 /// The etcd version that this adapter reports to clients.
 pub const VERSION: &str = "3.7.3";
-/// The storage version that it reports.
+/// The etcd storage version that this adapter reports to clients.
 pub const STORAGE_VERSION: &str = "3.7.0";
 
 /// The value of `quota-backend-bytes` when the flag is 0, in bytes.
 const QUOTA_DEFAULT: i64 = 2 << 30;
-/// Time without an entry from an adapter after which the other adapters propose that it is gone. Tests use less.
+/// If an adapter writes no journal entry for this long, the other adapters propose to record it as gone. Tests use a
+/// shorter time.
 pub const SILENT_MAX: Duration = Duration::from_secs(30);
-/// How long compacted rows are kept for reads that are in progress. Tests use less.
+/// How long compacted rows are kept for reads that are in progress. Tests use a shorter time.
 pub const FORGET_AFTER: Duration = Duration::from_secs(10);
 /// Mean interval between checks whether a checkpoint is due. Each check sends a request to the journal.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
-/// Time without a new piece after which an unfinished checkpoint is replaced. The simulation uses less.
+/// An unfinished checkpoint that has not grown for this long is replaced by a new one. The simulation uses a shorter
+/// time.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(60);
 /// The value of `watch-progress-notify-interval` when the flag is 0.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// gRPC's default keepalive interval and timeout. etcd uses both defaults if either of its two flags is 0.
 const KEEPALIVE: [Duration; 2] = [Duration::from_secs(2 * 3600), Duration::from_secs(20)];
-/// Bytes that an entry may need in addition to one request.
+/// Overhead in bytes that a journal entry may add to the request that it contains.
 const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
 
 /// Everything that an operator can configure.
@@ -66,15 +68,15 @@ pub struct Config {
     pub limits: Limits,
     pub compaction: AutoCompaction,
     pub auto_disarm: bool,
-    /// Number of journal bytes after the last checkpoint below which a new checkpoint is due only if the replay would
-    /// take long. `None`: this adapter writes no checkpoints.
+    /// Minimum growth of the journal between two checkpoints, in bytes. A checkpoint is written earlier only if
+    /// replaying the new entries would take long. `None`: this adapter writes no checkpoints.
     pub checkpoint_tail_bytes: Option<u64>,
     /// Mean interval between checks whether a checkpoint is due. There is no flag for it.
     pub checkpoint_every: Duration,
-    /// Time without a new piece after which an unfinished checkpoint is replaced. There is no flag for it.
+    /// An unfinished checkpoint that has not grown for this long is replaced by a new one. There is no flag for it.
     pub checkpoint_idle: Duration,
-    /// A position in a disputed replay. By setting it, an operator accepts that replay although other adapters had a
-    /// different state at this position.
+    /// A position at which the state hash of this adapter's replay differs from the hashes that other adapters wrote
+    /// into the journal. By setting it, an operator lets the replay continue in spite of that difference.
     pub accept_replay: Option<Position>,
     pub progress_interval: Duration,
     pub prompt_progress: bool,
@@ -83,8 +85,8 @@ pub struct Config {
     pub log: Log,
     /// Requests that take at least this long are logged.
     pub slow: Duration,
-    /// Time without an entry from an adapter after which the other adapters propose that it is gone. There is no flag,
-    /// because all adapters of a journal must use the same value.
+    /// If an adapter writes no journal entry for this long, the other adapters propose to record it as gone. There is
+    /// no flag, because all adapters of a journal must use the same value.
     pub silence: Duration,
     /// How long compacted rows are kept for reads that are in progress. There is no flag for it.
     pub forget_after: Duration,
@@ -96,7 +98,7 @@ pub struct Config {
     pub notify_socket: Option<String>,
     /// Measures the disk space of a file system.
     pub space: crate::process::store_space::Measure,
-    /// Whether the duration of each call is measured, too.
+    /// Whether the metrics include the duration of gRPC calls.
     pub extensive_metrics: bool,
     /// Flags and variables that were given but have no effect.
     pub ignored: Vec<String>,
@@ -111,7 +113,7 @@ pub struct Peers {
     pub listen: Vec<Url>,
     /// TLS between adapters, in both directions.
     pub tls: Option<FrontTls>,
-    /// The adapters that are known before the journal lists them.
+    /// Peer URLs from `--initial-cluster`, by which other adapters are found before the journal has been read.
     pub known: Vec<Url>,
 }
 
@@ -147,7 +149,7 @@ pub struct Transport {
 pub struct Http {
     /// Whether the JSON gateway is served.
     pub gateway: bool,
-    /// Origins whose web pages may read responses, and hosts that requests without TLS may name. `*` allows all.
+    /// The allowed CORS origins, and the allowed `Host` values of requests without TLS. `*` allows all.
     pub origins: Vec<String>,
     pub hosts: Vec<String>,
 }
@@ -156,7 +158,7 @@ pub struct Http {
 pub struct Limits {
     pub request_bytes: usize,
     pub txn_ops: usize,
-    /// Logical bytes. `None` means no limit.
+    /// Limit for the logical size of the data, in bytes. `None` means no limit.
     pub quota_bytes: Option<u64>,
     pub learners: usize,
     /// Whether adding a voter requires that enough of the current voters have started.
@@ -237,14 +239,14 @@ pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
 }
 
 impl Config {
-    /// From this process's arguments (the program's name first) and its environment.
+    /// Loads the configuration from this process's arguments (the program's name first) and its environment.
     pub fn from_process(args: impl IntoIterator<Item = OsString>) -> Result<Config, LoadError> {
         let environment = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())));
         Config::load(args, environment.collect())
     }
 
-    /// From these arguments (the program's name first) and variables.
+    /// Loads the configuration from these arguments (the program's name first) and environment variables.
     pub fn load(
         args: impl IntoIterator<Item = impl Into<OsString>>,
         environment: BTreeMap<String, String>,
@@ -357,7 +359,8 @@ fn build_peers(g: &mut GivenValues, name: &str, source: &Source, front: Option<&
     }
     let options = front.map(|front| front.options.clone()).unwrap_or_default();
     let tls = tls::build_peers(g, listen.iter().any(|url| url.tls), options);
-    // Connections to the peer listener are served as clients, so it must not admit more than the client listeners do.
+    // Connections to the peer listener are served as clients, so it must not admit any client that the client listeners
+    // would refuse.
     let admits_all = |url: &Url| {
         let asks_nothing = !url.tls || front.is_some_and(|front| front.clients.is_none());
         asks_nothing && matches!(url.place, Place::Tcp(_))
@@ -379,8 +382,8 @@ fn build_transport(g: &mut GivenValues) -> Transport {
         .map(|name| g.get(name, values::duration).unwrap_or_default());
     let [keepalive_interval, keepalive_timeout] =
         if keepalive.contains(&Duration::ZERO) { KEEPALIVE } else { keepalive };
-    // 0 means no limit, as with etcd. So does a limit that no connection can reach: stream ids have 31 bits, and
-    // clients use only the odd ones.
+    // 0 means no limit, as with etcd. A value of 2^30 or more also means no limit, because no connection can reach it:
+    // stream ids have 31 bits, and clients use only the odd ones.
     let concurrent_streams = g.get("max-concurrent-streams", values::number).filter(|most| (1..1 << 30).contains(most));
     let keepalive_min_time = g.get("grpc-keepalive-min-time", values::duration).unwrap_or_default();
     Transport { concurrent_streams, keepalive_min_time, keepalive_interval, keepalive_timeout }

@@ -72,8 +72,8 @@ pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Op
     Some(FrontTls { identity: Identity { cert, key }, clients, options })
 }
 
-/// The allowed alternative names and the allowed common names. A certificate must have one of them. As with etcd, only
-/// one of the two lists can be given.
+/// The allowed subject alternative names (SANs) and the allowed common names. A certificate must have one of them. As
+/// with etcd, only one of the two lists can be given.
 fn build_names(
     g: &mut GivenValues,
     names_flag: &'static str,

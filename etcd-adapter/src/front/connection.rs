@@ -1,6 +1,6 @@
 //! One client connection, from accept to close: TLS if the listener requires it, protocol detection (HTTP/1.1 or
-//! HTTP/2), gRPC calls to the services, and all other requests to the JSON gateway and the pages. Each gRPC call
-//! carries the [`Credentials`] of its connection.
+//! HTTP/2), and routing. gRPC calls go to the services, and all other requests go to the JSON gateway or the health and
+//! metrics pages. Each gRPC call carries the [`Credentials`] of its connection.
 
 use std::future::ready;
 use std::io;

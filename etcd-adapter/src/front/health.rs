@@ -36,7 +36,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// The current troubles, as far as this adapter knows them without asking the journal.
+    /// The current troubles (conditions that need an operator), as far as this adapter knows them without asking the
+    /// journal.
     pub fn troubles(&self) -> BTreeSet<Trouble> {
         let stats = supervisor_stats::stats();
         let certificates = self.metrics.certificates.all();
@@ -77,7 +78,7 @@ impl Health {
 impl HealthSource for Health {
     async fn check(&self, check: Check) -> Result<(), String> {
         let Some(shared) = self.shared.get() else {
-            // The adapter is still starting, which is no failure for these checks.
+            // While the adapter is starting, the checks listed below pass, and all others fail.
             return match check {
                 Check::Applying | Check::NoSpaceAlarm | Check::CorruptAlarm | Check::NonLearner => Ok(()),
                 Check::SerializableRead | Check::Level => Ok(()),
@@ -191,7 +192,8 @@ impl HealthSource for Health {
             let changes = counted.iter().filter(|(counted, _)| counted.starts_with(part));
             changes.map(|(_, count)| count).sum::<u64>()
         };
-        // The entry for the prefix itself covers the keys that belong to no other entry.
+        // The row whose `part` is the prefix itself covers only the keys that belong to no other row, so the changes of
+        // the other rows are subtracted from it.
         let of_others: u64 = usage.iter().filter(|usage| usage.part != prefix).map(|usage| below(&usage.part)).sum();
         let changes = |usage: &Usage| below(&usage.part) - if usage.part == prefix { of_others } else { 0 };
         // Changes are counted only by the first two parts of the keys, so deeper prefixes have no counts.

@@ -31,8 +31,8 @@ use crate::memory::answers::{PAYER, Payer};
 const HEADERS_MAX: Duration = Duration::from_secs(300);
 /// Limit on the headers of a request, and on buffered output, in bytes. Some clients send 80 KiB of metadata.
 const BUFFER_BYTES: usize = 128 << 10;
-/// Most bytes of a request that are skipped after its handler has stopped reading, as in etcd, and the timeout for them.
-/// Beyond either limit the connection is closed.
+/// If a handler stops reading a request body early, the rest is read and discarded, as in etcd. These constants limit
+/// how many bytes are discarded, and for how long. Beyond either limit the connection is closed.
 const SKIP_BYTES_MAX: usize = 256 << 10;
 const SKIP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -85,8 +85,9 @@ where
     PAYER.scope(Payer::default(), serving).await
 }
 
-/// The body of a request; `None` after its end. If it is dropped earlier, the rest is read and skipped. Otherwise hyper
-/// would close the connection without announcing that in the response, and the client's next request would fail.
+/// The body of a request, or `None` once it has been read to its end. If the body is dropped before its end, the rest
+/// is read and discarded. Otherwise hyper would close the connection without announcing that in the response, and the
+/// client's next request would fail.
 pub struct RequestBody(Option<Incoming>);
 
 impl http_body::Body for RequestBody {

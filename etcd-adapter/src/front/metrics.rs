@@ -1,4 +1,5 @@
-//! `/metrics`: etcd's metric names where etcd has them, so that its dashboards and alerts work, and our own.
+//! `/metrics`: etcd's metrics under etcd's names, so that its dashboards and alerts work, and the adapter's own
+//! metrics.
 
 use std::fmt::Write;
 
@@ -77,7 +78,7 @@ fn supervisor(page: &mut Page) {
     page.counter("adapter_clients_forwarded_total", &forwarded_total);
 }
 
-/// The progress of a start.
+/// The metrics that show the progress of the startup.
 fn starting(page: &mut Page, step: &Step) {
     match step {
         Step::Finding | Step::Waiting(_) | Step::Reading(_) => {}
@@ -271,14 +272,14 @@ fn network(page: &mut Page, shared: &Shared, member: u64) {
     page.labelled("gauge", "etcd_network_active_peers", &[(local.clone(), u64::from(shared.has_leader()))]);
     page.labelled("counter", "etcd_network_disconnected_peers_total", &[(local.clone(), m.disconnected.get())]);
     page.labelled("gauge", "etcd_network_known_peers", &[(local, 1)]);
-    // Sends fail only because a client has disconnected, which is no failure of this adapter.
+    // Send failures are always reported as 0, because a send fails only if the client has disconnected.
     let streams = [("watch", &m.watch_receive_failures), ("lease-keepalive", &m.keep_alive_receive_failures)];
     let failures = streams.iter().flat_map(|(api, received)| {
         let of = |kind: &str, count| (format!("Type=\"{kind}\",API=\"{api}\""), count);
         [of("receive", received.get()), of("send", 0)]
     });
     page.labelled("counter", "etcd_network_server_stream_failures_total", &failures.collect::<Vec<_>>());
-    // Always 0, because adapters send each other no snapshots: each builds its state from the journal.
+    // Always 0, because adapters send each other no snapshots. Each adapter builds its state from the journal.
     for (direction, label) in [("send", "To"), ("receive", "From")] {
         let (name, line) = (format!("etcd_network_snapshot_{direction}"), [(format!("{label}=\"journal\""), 0)]);
         page.labelled("counter", &format!("{name}_success"), &line);

@@ -1,8 +1,8 @@
-//! HTTP pages for health checks, people and Prometheus: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`,
+//! HTTP pages for health checks, operators and Prometheus: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`,
 //! `/debug/vars`; and `/adapter/hash`, by which the states of adapters are compared.
 //!
-//! Formats and texts are etcd's, because probes and dashboards parse them. Live means that a restart would not help;
-//! ready means that clients may be sent here. The pages change nothing and reveal no keys.
+//! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a restart would help.
+//! `/readyz` passes if clients may be sent to this adapter. The pages change nothing and reveal no keys.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ pub trait HealthSource: Send + Sync + 'static {
     fn metrics(&self, with_users: bool) -> String;
     /// The adapter's position and the state hash there, as JSON.
     fn hash(&self) -> String;
-    /// The usage below a prefix, grouped by the next part of the keys, as JSON; or the reason why it is not shown.
+    /// The number and size of the keys below a prefix, grouped by their next path segment, as JSON. The error says why
+    /// the page is not shown.
     fn usage(&self, _prefix: &str) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }

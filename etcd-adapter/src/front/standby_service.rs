@@ -16,7 +16,7 @@ use crate::process::tunnel::{Answer, Host, TunnelRequest};
 pub struct StandbyService {
     ourselves: TunnelRequest,
     shared: Arc<Shared>,
-    /// The drain of this adapter's own clients. Forwarded clients are drained at the latest together with them.
+    /// The drain of this adapter's own clients. When it begins, the forwarded clients are drained, too.
     own: Arc<Mutex<Drain>>,
 }
 

@@ -90,7 +90,7 @@ impl<B> Requests<B> {
             self.text.extend_from_slice(data);
         }
         self.memory.set(self.text.len());
-        // A body is admitted even beyond its fair share, unless the whole pool is full.
+        // Refuse a body only if it exceeds its fair share of the memory pool and the whole pool is full.
         if self.memory.is_over() && self.memory.is_pool_full() {
             self.memory.count_refused();
             // The client may repeat the request, because nothing was done.

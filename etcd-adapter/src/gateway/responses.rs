@@ -23,8 +23,8 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Bytes of JSON that are written at a time. A piece may exceed this by one value.
 const PIECE_BYTES: usize = 64 << 10;
 /// The piece size for a line of a stream, in bytes. Each piece is an HTTP chunk, and some clients (etcd3gw) assume that
-/// a chunk is a whole line. So a piece is large enough for all events of a watch response, unless one revision is
-/// larger than the largest request.
+/// a chunk is a whole line. This size fits a whole watch response into one piece, unless the events of a single
+/// revision are larger than the largest request.
 const LINE_BYTES: usize = 4 << 20;
 /// The longest unary message that is written in one piece, in bytes. Such a response has a `Content-Length`.
 const WHOLE_BYTES: usize = 16 << 10;

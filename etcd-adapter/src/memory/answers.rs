@@ -1,9 +1,10 @@
 //! Admission control for the memory of responses ("answers"): which response holds how much, and which ones wait.
 //!
 //! If there is no memory for a response, the partial response is discarded. Its call waits without holding memory, and
-//! builds the response again later. Small responses have their own lane with a quarter of the memory, so that they
-//! never wait for a large response. A response larger than its lane's memory is built only when no other large response
-//! exists, and a response that is several times larger is refused.
+//! builds the response again later. The memory is split into two lanes, each with its own queue. Small responses have
+//! one lane, with a quarter of the memory, so that they never wait for a large response. A response larger than its
+//! lane's memory is built only when no other large response exists, and a response that is several times larger than
+//! the memory for all responses is refused.
 //!
 //! Backpressure: while other responses wait for memory, a client must keep reading its responses. If it reads nothing
 //! for [`READ_TIMEOUT`], or much too slowly for the size of a response, that response is dropped. A connection that
@@ -26,11 +27,11 @@ use super::Claim;
 use super::sending::Sending;
 use crate::metrics::Count;
 
-/// The lane for small responses gets the memory for responses divided by this number.
+/// The lane for small responses gets `1 / SMALL_SHARE` of the memory for responses.
 const SMALL_SHARE: usize = 4;
 const SMALL_BYTES: usize = 128 << 10;
-/// The largest response, as a multiple of the memory for all responses. It is built only while no other large one
-/// exists.
+/// The largest response, as a multiple of the memory for all responses. Such a response is built only while no other
+/// large response exists.
 const ALONE_TIMES: usize = 4;
 /// Upper limit for the largest response, in bytes. Clients accept messages up to 2 GiB, and a message takes twice its
 /// length while it is built.
@@ -49,8 +50,9 @@ pub type Payer = Arc<ConnectionUsage>;
 #[derive(Default)]
 pub struct ConnectionUsage {
     held: [AtomicUsize; 2],
-    /// The ticket of the oldest response that waits until the connection holds less memory, or 0. Later responses of
-    /// the connection wait behind that response, because a steady flow of them would otherwise starve it.
+    /// The ticket (queue number) of the oldest response that waits because the connection exceeds its fair share, or 0
+    /// if there is none. Later responses of the connection wait behind that response, because a steady flow of them
+    /// would otherwise starve it.
     first: [AtomicU64; 2],
     /// Notified when the connection releases memory.
     pub(super) freed: Notify,
@@ -67,11 +69,12 @@ impl ConnectionUsage {
 }
 
 tokio::task_local! {
-    /// The connection whose call is being polled. Not set outside of connections: such responses have no fair share.
+    /// The connection whose call is being polled. It is not set for a response that is built outside of any connection,
+    /// and no fair-share limit applies to such a response.
     pub static PAYER: Payer;
 }
 
-/// Charges the responses of a future that runs in another task to the connection whose call is being polled now.
+/// Wraps a future that will run in another task, so that its responses are charged to the current connection.
 pub fn with_current_payer<F: Future>(future: F) -> TaskLocalFuture<Payer, F> {
     PAYER.scope(PAYER.try_with(Clone::clone).unwrap_or_default(), future)
 }
@@ -93,7 +96,7 @@ struct State {
     /// Responses that hold memory, by number, each with its connection.
     holders: BTreeMap<u64, (Arc<Sending>, Option<Payer>)>,
     next: u64,
-    /// Time of the last search for overdue holders. One search serves all waiting responses.
+    /// Time of the last search for responses whose clients read too slowly. One search serves all waiting responses.
     last_overdue_check: Option<Instant>,
 }
 
@@ -121,8 +124,8 @@ impl Lane {
         self.is_fair(bytes, own, paid) && (others == 0 || others + bytes <= self.bytes_max)
     }
 
-    /// Whether a response is within the fair share of its connection. The connection's first response always is, and so
-    /// is a response that is alone in its lane.
+    /// Whether a response is within the fair share of its connection. This is always true if the connection holds no
+    /// other response, or if the response is alone in its lane.
     fn is_fair(&self, bytes: usize, own: usize, paid: usize) -> bool {
         let (others, of_connection) = (self.held - own, paid.saturating_sub(own));
         others == 0 || of_connection == 0 || of_connection + bytes <= self.bytes_max.saturating_sub(others) / 2

@@ -22,8 +22,9 @@ pub enum NoMemory {
 
 /// A response's claim to memory while it is being built.
 ///
-/// The code that builds a response requests memory before each part. After a refusal it builds nothing more but
-/// continues to request, so that the total size is known. Then it waits for that total, and builds the response again.
+/// The code that builds a response requests memory before each part. After a refusal it builds no further parts, but
+/// still calls [`Claim::grow`] for each of them, so that the total size is known. Then it waits for that total, and
+/// builds the response again.
 pub struct Claim {
     answers: Option<AnswerMemory>,
     /// Created once the response is large enough to be counted.
@@ -43,7 +44,8 @@ impl Claim {
         Claim::new(None, None)
     }
 
-    /// Asks for this many more bytes. False: there is no memory, and the part must not be built.
+    /// Asks for this many more bytes. Returns false if there is no memory. The caller must then not build this part of
+    /// the response.
     pub fn grow(&mut self, bytes: usize) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         let Some(answers) = &self.answers else { return true };
@@ -162,7 +164,7 @@ mod tests {
         assert_eq!((budget.held(), large.bytes), (2 * MIB, 3 * MIB));
         let mut waiting = Box::pin(large.wait(soon()));
         assert!(futures::poll!(&mut waiting).is_pending());
-        // It would fit, but an earlier response waits.
+        // A new claim is refused although it would fit, because an earlier response is waiting.
         assert!(!budget.claim().grow(MIB / 2));
         let small = held(&budget, 64 * KIB);
         assert_eq!((budget.held(), budget.waiting()), (2 * MIB + 64 * KIB, 1));

@@ -1,10 +1,11 @@
 //! Memory budget for everything that clients can make this process hold: one [`Budget`] for all connections, in three
 //! fixed parts, so that no kind of use starves another. When a part is full, clients get backpressure.
 //!
-//! - **Connections** (a quarter): requests until their calls begin, messages of request streams until they have arrived
-//!   completely, long read requests until they are answered, and small responses and pages (non-gRPC responses) until
-//!   they are sent. Each connection has an [`Account`] with a fair share, see [`Pool::share`]. While a connection
-//!   exceeds its share, its new requests are refused; the other connections are not affected.
+//! - **Connections** (a quarter): data that a connection buffers. A request counts until its call begins, or until it
+//!   is answered if it is a long read request. A message of a request stream counts until it has arrived completely.
+//!   Small responses and non-gRPC responses count until they are sent. Each connection has an [`Account`] with a fair
+//!   share, see [`Pool::share`]. While a connection exceeds its share, its new requests are refused; the other
+//!   connections are not affected.
 //! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`Claim`] before it is built,
 //!   and waits if none is free. A [`ResponseMemory`] then holds the reservation until the client has read the response,
 //!   or until the response is dropped because other responses were waiting. See [`answers`].
@@ -33,8 +34,8 @@ pub struct Budget {
     pub connections: Arc<Pool>,
     pub answers: AnswerMemory,
     pub watches: Arc<Pool>,
-    /// The half of `watches` that watchers may use. This pool counts no events, because a client must not be refused a
-    /// watcher when other clients' events fill the memory.
+    /// The half of `watches` that watchers may use. This pool counts no events, so that a client can still create a
+    /// watcher while other clients' events fill the memory.
     pub watchers: Arc<Pool>,
 }
 

@@ -1,4 +1,5 @@
-//! Memory that is counted but never waited for: above the limit, the caller refuses or drops something.
+//! Memory pools that only count bytes and never block. When a pool is over its limit, the code that uses it refuses
+//! requests or drops data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,7 +42,7 @@ impl Pool {
         self.bytes_max.saturating_sub(self.held()) / 4
     }
 
-    /// Counts these bytes until the result is dropped.
+    /// Counts these bytes until the returned share is dropped.
     pub fn count(self: &Arc<Self>, bytes: usize) -> PoolShare {
         self.held.fetch_add(bytes, Ordering::Relaxed);
         PoolShare { pool: self.clone(), bytes: AtomicUsize::new(bytes) }

@@ -29,7 +29,7 @@ pub struct Sending {
     /// Bytes that the client has read so far.
     taken: AtomicU64,
     lost: AtomicBool,
-    /// Woken when the response is lost.
+    /// Woken when the response must be dropped. See [`Sending::is_lost`].
     waker: Mutex<Option<Waker>>,
 }
 

@@ -27,7 +27,7 @@ impl Changes {
         }
     }
 
-    /// Each part with the number of changes since the start.
+    /// Each key prefix, with its number of changes since the process started.
     pub fn all(&self) -> Vec<(Vec<u8>, u64)> {
         self.0.lock().iter().map(|(part, count)| (part.to_vec(), *count)).collect()
     }

@@ -179,18 +179,18 @@ pub struct Metrics {
     pub writers: Writers,
     /// Time from first sending an entry until the journal acknowledges it as durable.
     pub append: Histogram,
-    /// One write batch of the local store.
+    /// Duration of one write batch of the local store.
     pub commit: Histogram,
-    /// One flush of the local store.
+    /// Duration of one flush of the local store.
     pub flush: Histogram,
-    /// From a request for the journal's tail to its answer.
+    /// Time from a request for the journal's tail to its answer.
     pub round_trip: Histogram,
     /// Time to apply a batch of received entries and make their changes visible.
     pub apply: Histogram,
-    /// Answering a range, including the confirmation that the read is linearizable, for success and failure.
+    /// Duration of successful and of failed range requests, including the confirmation that the read is linearizable.
     pub ranges_done: Histogram,
     pub ranges_failed: Histogram,
-    /// By [`Kind`].
+    /// Request durations, indexed by [`Kind`].
     requests: [Requests; Kind::ALL.len()],
     slow: Slow,
     pub hash: Histogram,
@@ -200,14 +200,14 @@ pub struct Metrics {
     /// How long one step of a compaction held the index exclusively, or took to delete a piece of the store's
     /// history.
     pub compaction_pause: Histogram,
-    /// From the first such step of a compaction to its last, pauses included.
+    /// Total duration of a compaction, from its first step to its last, pauses included.
     pub compaction: Histogram,
     /// Unix time in seconds at which the last compaction ended; 0 if none has since the start.
     pub compacted_at: AtomicU64,
     /// Duration of one round in which a watch stream sent events for all its watchers, and that duration per event.
     pub watch_turn: Histogram,
     pub watch_event: Histogram,
-    /// Sending one response to a creation or cancellation; sending one progress notification.
+    /// Time to send the response to a watcher's creation or cancellation, and time to send one progress notification.
     pub watch_control: Histogram,
     pub watch_progress: Histogram,
     pub watch_receive_failures: Count,

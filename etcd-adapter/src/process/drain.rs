@@ -1,8 +1,8 @@
 //! Drain: how clients leave an adapter that stops, or that sends them to another one.
 //!
-//! Each client is told at once to leave (GOAWAY in HTTP/2), and finishes its calls on the existing connection.
-//! Long-lived streams are ended one after the other, because thousands of them reconnecting at the same moment would
-//! overload the adapter that takes them over.
+//! When the drain begins, each client is asked to reconnect (GOAWAY in HTTP/2), and finishes its calls on the existing
+//! connection. Long-lived streams are ended one after the other, because thousands of them reconnecting at the same
+//! moment would overload the adapter that takes them over.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// Time over which long streams are ended. The last one ends this long after its client was told to leave.
+/// Time over which long streams are ended. The last one ends this long after the drain began.
 pub const SPREAD: Duration = Duration::from_secs(10);
 
 /// The drain of a set of connections. Cheap to clone.
@@ -30,22 +30,22 @@ impl Drain {
         Drain { leaving: over.child_token(), over: over.clone(), turns: Arc::default() }
     }
 
-    /// The drain of one of these connections, which may have to leave before the others.
+    /// A drain for a single connection. It begins when this drain begins, and can also be begun earlier on its own.
     pub fn for_one_connection(&self) -> Drain {
         Drain { leaving: self.leaving.child_token(), ..self.clone() }
     }
 
-    /// Tells the clients to leave.
+    /// Begins the drain, which asks the clients to reconnect.
     pub fn end(&self) {
         self.leaving.cancel();
     }
 
-    /// Cancelled when the clients are to leave.
+    /// A token that is cancelled when the drain begins.
     pub fn leaving(&self) -> &CancellationToken {
         &self.leaving
     }
 
-    /// Returns when this time has passed since the clients were told to leave, or at shutdown.
+    /// Returns when this time has passed since the drain began, or at shutdown.
     pub async fn left_for(&self, time: Duration) {
         self.leaving.cancelled().await;
         self.over.run_until_cancelled(sleep(time)).await;

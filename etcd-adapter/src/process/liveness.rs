@@ -1,9 +1,9 @@
 //! Liveness: whether this process makes progress. The supervisor kills a process that does not.
 //!
 //! A thread that runs a loop is alive if the loop keeps iterating, or if a long computation on the thread reports
-//! progress ([`advanced`]). Apply is alive as long as it keeps finishing keys of its entry ([`Work`]), however long the
-//! entry takes, because a new process would have to apply the same entry again. A journal outage affects none of these
-//! signals.
+//! progress ([`advanced`]). Apply is alive as long as it keeps processing the keys of its current entry ([`Work`]). The
+//! entry may take any time, because a new process would have to apply the same entry again. A journal outage affects
+//! none of these signals.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,7 +61,7 @@ impl Liveness {
         }
     }
 
-    /// Checks all loops. To be called every [`EVERY`]. Returns the name of one that is stuck.
+    /// Checks all loops. To be called every [`EVERY`]. Returns the name of a stuck loop, if there is one.
     pub fn find_stuck(&self) -> Option<String> {
         let mut stuck = None;
         self.loops.lock().retain_mut(|watched| {

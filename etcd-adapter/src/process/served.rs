@@ -4,9 +4,9 @@
 //! process. The adapter that serves these clients next, on this machine or on another, first catches up to that
 //! position. So reads never go back after a failover.
 //!
-//! The file has two records, because two processes write to it. The adapter process records the position that it serves
-//! itself. The supervisor records the position that standby adapters serve to forwarded clients. The served position is
-//! the higher of the two.
+//! The file has two records, because two processes write to it. The adapter process records how far its own responses
+//! have shown the journal. The supervisor records the same for the responses of standby adapters to forwarded clients.
+//! The served position is the higher of the two.
 
 use std::fs::File;
 use std::io;
@@ -25,7 +25,7 @@ pub enum Writer {
 }
 
 impl Writer {
-    /// A record is the journal's key and the position, 8 bytes each.
+    /// The offset of this writer's record in the file. A record is the journal's key and the position, 8 bytes each.
     fn place(self) -> u64 {
         16 * self as u64
     }
@@ -50,8 +50,8 @@ impl ServedPosition {
         Ok(last)
     }
 
-    /// Must be called before clients can see the entries below `position`. A position below the recorded one is
-    /// ignored; a restarted adapter may pass one at first.
+    /// Records a new served position. Must be called before clients can see the entries below `position`. A position
+    /// below the recorded one is ignored, because a restarted adapter passes such positions until it has caught up.
     pub fn show(&mut self, position: Position) -> io::Result<()> {
         if position > self.position {
             self.position = position;

@@ -2,8 +2,9 @@
 //!
 //! Replicas hold the same data, so a write that fills one replica's disk fills all their disks. When the free space
 //! falls below a reserve, the adapter raises the NOSPACE alarm through the journal, long before it would have to stop.
-//! Deletes and compactions continue within the reserve. A ballast file is deleted whenever the store is opened, so that
-//! even on a full disk the journal can be replayed up to the deletes that free space again.
+//! Deletes and compactions continue within the reserve. A preallocated file, the ballast, holds back further space. It
+//! is deleted whenever the store is opened, so that even on a full disk the journal can be replayed up to the deletes
+//! that free space again.
 
 use std::fs;
 use std::io;
@@ -12,7 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The reserve, in percent of the file system, unless a compaction needs more.
 const RESERVE_PERCENT: u64 = 15;
-/// Upper limit of that percentage, in bytes, because deletes and compactions need no more space on a larger disk.
+/// Upper limit in bytes for the reserve that [`RESERVE_PERCENT`] gives, because deletes and compactions need no more
+/// space on a larger disk.
 const RESERVE_MAX: u64 = 4 << 30;
 /// The size of the ballast, in percent of the file system, and its upper limit in bytes. The limit suffices because no
 /// more than that is ever replayed at once.
@@ -65,8 +67,8 @@ impl StoreSpace {
         Ok(below_reserve)
     }
 
-    /// Whether the free space is below the reserve divided by `part`. Does not change [`StoreSpace::is_below_reserve`], so that
-    /// writes continue.
+    /// Whether the free space is below the reserve divided by `part`. Does not change [`StoreSpace::is_below_reserve`],
+    /// so this check alone never stops writes.
     pub fn falls_short(&self, part: u64) -> io::Result<bool> {
         let space = (self.measure)(&self.dir)?;
         Ok(space.free < reserve(space, self.biggest_file()?) / part)
@@ -93,7 +95,7 @@ impl StoreSpace {
         Ok(true)
     }
 
-    /// The largest file of the store.
+    /// The size of the store's largest file, in bytes.
     fn biggest_file(&self) -> io::Result<u64> {
         let entries = match fs::read_dir(self.dir.join("store")) {
             Ok(entries) => entries,

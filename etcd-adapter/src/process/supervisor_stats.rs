@@ -1,4 +1,5 @@
-//! Statistics of the supervisor. The adapter process shows them on its metrics page, because the supervisor has none.
+//! Statistics of the supervisor. The adapter process shows them on its metrics page, because the supervisor serves no
+//! metrics page.
 
 use std::time::{Duration, Instant};
 

@@ -10,10 +10,11 @@
 //!    client's verified certificate. The standby adapter sends no response until it has applied the journal up to that
 //!    position, so that the client's reads never go back. It trusts the name only if the supervisor has proved its own
 //!    identity.
-//! 3. From then on, the client's bytes are sent in length-prefixed pieces. A piece of length zero recalls the client:
-//!    its calls finish, and its connection closes. Responses come back in pieces, too, each with the position that the
-//!    standby adapter has applied. The supervisor records that position before the client sees the piece, so that reads
-//!    do not go back after the next failover, either.
+//! 3. From then on, the client's bytes are sent in length-prefixed pieces. With a piece of length zero, the supervisor
+//!    recalls the client to its own adapter: the standby adapter lets the client's calls finish, and closes its
+//!    connection. Responses come back in pieces, too, each with the position that the standby adapter has applied. The
+//!    supervisor records that position before the client sees the piece, so that reads do not go back after the next
+//!    failover, either.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -149,7 +150,7 @@ impl Tunnel {
         let mut responses = pin!(async {
             let mut from_standby = BufReader::new(from_standby);
             let mut piece = vec![0; PIECE_BYTES];
-            // The end of the stream is the end of the answers.
+            // When the standby adapter closes the tunnel, there are no more responses.
             while let Ok(length) = from_standby.read_u32().await {
                 let piece = piece.get_mut(..length as usize).ok_or(io::ErrorKind::InvalidData)?;
                 let applied = from_standby.read_u64().await?;

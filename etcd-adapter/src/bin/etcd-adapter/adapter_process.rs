@@ -1,5 +1,5 @@
 //! The adapter process. It inherits the listening sockets from its supervisor, accepts clients when the supervisor
-//! says so, and reports its status at least every second.
+//! orders it to, and reports its status at least every second.
 //!
 //! The link to the supervisor has its own thread, so that reports are sent even while the rest of the process is busy.
 
@@ -29,9 +29,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 /// Interval between checks for a change in readiness. A change is reported at once.
 const READINESS_CHECK_EVERY: Duration = Duration::from_millis(200);
 /// Capacity of the queue of pending orders. It can be small, because the supervisor sends an order only after the
-/// previous one has been carried out, except for the order to stop.
+/// previous one has been executed, except for the order to stop.
 const ORDERS_MAX: usize = 4;
-/// An entry that takes longer to apply is reported.
+/// If applying one entry takes longer than this, its progress is reported to the supervisor.
 const LONG_APPLY: Duration = Duration::from_secs(1);
 
 /// Runs the adapter until the supervisor stops it.
@@ -63,7 +63,7 @@ struct Status {
 
 #[derive(Clone, Default)]
 struct State {
-    /// Number of `Accept` and `SendAway` orders carried out so far.
+    /// Number of `Accept` and `SendAway` orders executed so far.
     orders: u64,
     accepts: bool,
     adapter: Option<Arc<Shared>>,
@@ -99,7 +99,7 @@ fn start_link(stream: UnixStream, status: Arc<Status>) -> io::Result<mpsc::Recei
     let (orders, arriving) = mpsc::channel(ORDERS_MAX);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name("supervisor".into()).spawn(move || {
-        // This drops the sender, so that the task that waits for orders ends, too.
+        // When the link ends, the sender `orders` is dropped, so the task that waits for orders ends, too.
         if let Err(error) = runtime.block_on(run_link(stream, status, orders)) {
             tracing::error!("the supervisor is gone: {error}");
         }
@@ -215,7 +215,7 @@ impl AdapterProcess {
                 order = self.orders.recv() => match order.context("the supervisor is gone")? {
                     Order::Stop => return Ok(None),
                     Order::Stats(_) => {}
-                    // This order was meant for the previous adapter. It counts as carried out, and the next report
+                    // This order was meant for the previous adapter. It counts as executed, and the next report
                     // shows that clients are not accepted.
                     Order::Accept { .. } | Order::SendAway => self.status.change(|state| state.orders += 1),
                 },

@@ -2,8 +2,8 @@
 //! etcd snapshot, or from the data directory of a stopped etcd.
 //!
 //! An import keeps the revisions, because it continues a cluster from its last state. A restore goes back to an older
-//! state, so clients may remember revisions that this state does not have. A restore therefore raises the revision
-//! above those.
+//! state, so clients may remember revisions that this state does not have. A restore therefore raises the current
+//! revision above any that clients may remember.
 //!
 //! Neither command changes the source. The journal is created only after the whole source has been read, and is deleted
 //! if it cannot be filled.
