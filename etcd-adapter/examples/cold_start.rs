@@ -1,7 +1,8 @@
-//! Benchmark of an adapter's startup with an empty data directory: `cargo run --release -p etcd-adapter --example
-//! cold_start -- DIR [OBJECTS]`. DIR should be on a tmpfs. The journal has one checkpoint with objects of 1 KiB, and a
-//! tail of 100,000 entries. Setting `_RJEM_MALLOC_CONF=dirty_decay_ms:0,muzzy_decay_ms:0` makes the memory figures
-//! exact, but distorts the times.
+//! Benchmark of an adapter's startup with an empty data directory:
+//! `cargo run --release -p etcd-adapter --example cold_start -- DIR [OBJECTS]`.
+//! DIR should be on a tmpfs. The journal has one checkpoint with objects of 1 KiB, and a tail of 100,000 entries.
+//! Setting `_RJEM_MALLOC_CONF=dirty_decay_ms:0,muzzy_decay_ms:0` makes the memory figures exact, but distorts the
+//! times.
 
 #![allow(clippy::unwrap_used)]
 

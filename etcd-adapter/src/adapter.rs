@@ -117,7 +117,7 @@ impl Adapter {
         listeners: Option<OpenListeners>,
     ) -> anyhow::Result<Adapter> {
         if !config.ignored.is_empty() {
-            tracing::warn!("these change nothing here: {}", config.ignored.join(", "));
+            tracing::warn!("these settings have no effect on an adapter: {}", config.ignored.join(", "));
         }
         let (closing, stop) = (CancellationToken::new(), CancellationToken::new());
         let mut tasks = JoinSet::new();
@@ -131,7 +131,7 @@ impl Adapter {
             None => ClientListener::open_all(&config.listen_client).await?,
         };
         if let Some(listener) = client_listeners.iter().find(|listener| listener.url.tls && tls.is_none()) {
-            anyhow::bail!("there is no certificate to be shown at {}", listener.url.text);
+            anyhow::bail!("no TLS certificate is configured for {}", listener.url.text);
         }
         let metrics_listeners = ClientListener::open_all(&config.listen_metrics).await?;
         let peer_listeners = ClientListener::open_all(&config.peers.listen).await?;
@@ -282,17 +282,17 @@ impl Adapter {
                 tracing::error!(
                     trouble = %Trouble::DISAGREES,
                     %position,
-                    "the store is to be dropped, and filled anew from the journal: {error}"
+                    "dropping the store and rebuilding it from the journal: {error}"
                 );
                 let journal = self.journal.clone();
                 self.abandon().await;
                 boot::drop_store(config, &Env::default(), &*journal)
                     .await
-                    .context("the store is wrong, and was not dropped")
+                    .context("the store has diverged and could not be dropped")
             }
             // The next start begins with a newer checkpoint.
             Some(Fatal::Gap { .. }) => {
-                tracing::warn!("the adapter begins anew: {error}");
+                tracing::warn!("restarting the adapter from a newer checkpoint: {error}");
                 self.abandon().await;
                 Ok(())
             }
@@ -405,7 +405,7 @@ async fn begin(
     if let Source::Cluster(_) = config.source {
         view.with_state(|state| boot::check_policy(&description, state))?;
     }
-    let identity = boot::identity(config, env).context("the data directory cannot keep this adapter's identity")?;
+    let identity = boot::identity(config, env).context("cannot store this adapter's identity in the data directory")?;
     let holder = view.with_state(|state| {
         let producer = state.member_named(&config.name)?.producer?;
         Some((producer, state.producer(producer)?.nonce))
@@ -554,7 +554,7 @@ async fn hello_is_late(shared: &Shared) {
         let member_id = shared.view.with_state(|state| state.member_named(&shared.config.name).map(|member| member.id));
         if let Some(member) = member_id {
             shared.member_id.get_or_init(|| member);
-            tracing::warn!("serving reads only, because the journal has not taken this adapter's hello yet");
+            tracing::warn!("serving reads only, because the journal has not accepted this adapter's hello yet");
             return;
         }
     }
@@ -589,10 +589,10 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(10 * TRIM_TICK, trimmed).await.expect("it keeps what was applied");
+        tokio::time::timeout(10 * TRIM_TICK, trimmed).await.expect("the applied entries were not trimmed");
         assert!(applied > proto::Position::NONE.next());
         let lease = Command::LeaseGrant { id: 7, ttl: 60 };
-        adapter.shared.proposer.propose(lease, None).await.expect("it goes on");
+        adapter.shared.proposer.propose(lease, None).await.expect("writes still work after a trim");
         adapter.shutdown().await;
     }
 }

@@ -49,7 +49,7 @@ pub async fn run_lease_clock(shared: Arc<Shared>) {
             && !shared.is_learner()
             && let Some(target) = shared.member_id.get().copied()
         {
-            tracing::info!(term, "the adapter that leads is silent: leading in its place");
+            tracing::info!(term, "the leading adapter is silent, taking over the leadership");
             shared.proposer.submit(Command::MoveLeader { target, term });
             may_lead_from = now + LEAD_AGAIN;
         }
@@ -78,7 +78,7 @@ pub async fn auto_compact(shared: Arc<Shared>) {
         tokio::time::sleep(COMPACTION_TICK).await;
         let Some(revision) = schedule.due(Instant::now(), shared.view.revision()) else { continue };
         if shared.leads() && revision > shared.view.compact_revision().max(0) {
-            tracing::info!(revision, "compacting by itself");
+            tracing::info!(revision, "starting an automatic compaction");
             let _ = shared.proposer.propose_here(Command::Compact { revision }).await;
         }
     }
@@ -89,7 +89,7 @@ pub async fn raise_level(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(LEVEL_TICK).await;
         if let Some(level) = shared.view.with_state(State::next_level).filter(|_| shared.leads()) {
-            tracing::info!(level, "all adapters understand this level");
+            tracing::info!(level, "raising the feature level, because all adapters support the next one");
             shared.proposer.submit(Command::RaiseLevel { level });
         }
     }
@@ -115,7 +115,7 @@ pub async fn auto_disarm(shared: Arc<Shared>) {
             state.alarms().filter(|alarm| alarm.kind == AlarmKind::NoSpace && is_ours(alarm.member)).collect()
         });
         for alarm in raised {
-            tracing::info!("there is room again: the NOSPACE alarm ends");
+            tracing::info!("enough space is free again, disarming the NOSPACE alarm");
             let (action, member, kind) = (AlarmAction::Deactivate, alarm.member, alarm.kind);
             shared.proposer.submit(Command::Alarm { action, member, kind });
         }
@@ -150,7 +150,7 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
     loop {
         if !ballast {
             ballast = store_space.keep_ballast().unwrap_or_else(|error| {
-                tracing::warn!("no ballast can be kept: {error}");
+                tracing::warn!("cannot create the ballast file that reserves disk space: {error}");
                 true
             });
         }
@@ -164,7 +164,7 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
                     );
                 }
                 if shared.snapshots.revoke_oldest() {
-                    tracing::warn!("the oldest snapshot is closed: it keeps the store from dropping old rows");
+                    tracing::warn!("closed the oldest snapshot, because it kept the store from dropping old rows");
                 }
                 // While the store is still deleting compacted rows, which frees space soon, delay the alarm until half
                 // of the reserve is used.
@@ -172,7 +172,9 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
                     shared.raise_no_space();
                 }
             }
-            Ok(false) if was_below_reserve => tracing::info!("the store has room again; the NOSPACE alarm is to be disarmed"),
+            Ok(false) if was_below_reserve => {
+                tracing::info!("enough disk space is free again, the NOSPACE alarm can be disarmed")
+            }
             Ok(false) => {}
             Err(error) => tracing::warn!("cannot measure the free disk space: {error}"),
         }

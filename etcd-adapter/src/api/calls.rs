@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_timeout_is_read_as_it_is_written() {
+    fn grpc_timeout_values_are_parsed_in_every_unit() {
         for (value, millis) in [("5S", 5000), ("4999964u", 4999), ("250m", 250), ("2M", 120_000), ("1H", 3_600_000)] {
             assert_eq!(timeout(value.as_bytes()).map(|timeout| timeout.as_millis()), Some(millis), "{value}");
         }

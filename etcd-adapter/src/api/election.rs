@@ -53,7 +53,11 @@ impl ElectionService {
         if response.succeeded { Ok(response.header) } else { Err(status::ELECTION_NOT_LEADER.into()) }
     }
 
-    async fn delete_leader_key(&self, client: &Credentials, leader: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
+    async fn delete_leader_key(
+        &self,
+        client: &Credentials,
+        leader: &LeaderKey,
+    ) -> Result<Option<ResponseHeader>, Status> {
         let delete = DeleteRangeRequest { key: leader.key.clone(), ..Default::default() };
         let response = self.0.txn(client, while_leading(leader, Op::RequestDeleteRange(delete))).await?.message;
         Ok(response.header)
@@ -68,7 +72,7 @@ impl ElectionService {
     ) -> Result<(), Status> {
         let prefix = prefix_of(&name);
         let mut session = Session::open(&self.0.hub);
-        let keys = Keys::of_request(prefix.clone().into(), end_of(&prefix)).expect("what a prefix begins is a range");
+        let keys = Keys::of_request(prefix.clone().into(), end_of(&prefix)).expect("a prefix is a valid key range");
         session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
         let mut leader: Option<KeyValue> = None;
         // The last read already reflects the events up to this revision.

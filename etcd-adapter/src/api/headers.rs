@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_break_a_rule_are_answered_as_etcd_does() {
+    fn invalid_headers_get_the_same_status_as_in_etcd() {
         for content_type in ["application/grpc", "application/grpc+proto", "application/grpc;x=y"] {
             assert_eq!(answered(Method::POST, &[("content-type", content_type)]), None, "{content_type}");
         }

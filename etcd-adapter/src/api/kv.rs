@@ -39,7 +39,7 @@ impl From<ReadError> for Status {
             // Report an unknown outcome, because the request may have taken effect, and this process is about to exit.
             error @ (ReadError::Store(_) | ReadError::Lost(_)) => {
                 tracing::error!("the store cannot be read: {error}");
-                Status::unavailable("the store cannot be read: this adapter ends")
+                Status::unavailable("the store cannot be read, so this adapter is exiting")
             }
         }
     }
@@ -181,7 +181,7 @@ impl Shared {
         let command = Command::Txn(txn);
         command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
         let key = slow_requests::key(&command);
-        let Command::Txn(txn) = command else { unreachable!("it was made three lines above") };
+        let Command::Txn(txn) = command else { unreachable!("the command was built from a Txn above") };
         let _counted = self.count_request(bytes + txn.operations() * size_of::<Op>())?;
         let began = tokio::time::Instant::now();
         let answer = self.read_txn(client, &txn, serializable).await;

@@ -101,7 +101,7 @@ pub async fn contend(
         Some(response_op::Response::ResponseRange(range)) => range.kvs.first().cloned(),
         _ => None,
     });
-    let own = own.ok_or_else(|| super::status::internal("a key that was just written is not there"))?;
+    let own = own.ok_or_else(|| super::status::internal("a key that was just written does not exist"))?;
     let new = response.succeeded;
     Ok((response, new, own))
 }
@@ -142,7 +142,7 @@ async fn wait_for_each_earlier(
 /// Waits until the key that was created at this revision is deleted.
 async fn wait_for_end(shared: &Arc<Shared>, client: &Credentials, key: Bytes, created: i64) -> Result<(), Status> {
     let mut session = Session::open(&shared.hub);
-    let keys = Keys::of_request(key.clone(), Bytes::new()).expect("one key is a range");
+    let keys = Keys::of_request(key.clone(), Bytes::new()).expect("a single key is a valid key range");
     session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
     loop {
         let read = RangeRequest { key: key.clone(), serializable: true, ..Default::default() };

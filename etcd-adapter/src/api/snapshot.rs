@@ -184,7 +184,7 @@ impl File {
         let rows = self.snapshot.rows()?;
         match self.writer.take() {
             Some(writer) if rows.is_empty() => {
-                let damaged = |_| StoreError::Damaged("its versions have other lengths than the index says".into());
+                let damaged = |_| StoreError::Damaged("the lengths of the stored rows differ from the index".into());
                 writer.finish(&mut self.written).map_err(damaged)?;
             }
             Some(mut writer) => {

@@ -197,7 +197,7 @@ pub(super) fn answer_of(reply: Reply) -> Result<(Revision, Answer), Status> {
 
 /// The error for an answer whose kind does not match the command. Apply never returns one.
 pub(super) fn unexpected(answer: &Answer) -> Status {
-    internal(&format!("an answer of another kind: {answer:?}"))
+    internal(&format!("the answer does not match the command: {answer:?}"))
 }
 
 #[cfg(test)]
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn similar_error_texts_keep_their_codes() {
+    fn error_texts_are_unique() {
         let texts: std::collections::BTreeSet<_> = ALL.iter().map(|(_, known)| known.1).collect();
         assert_eq!(texts.len(), ALL.len());
     }

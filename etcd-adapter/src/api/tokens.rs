@@ -113,5 +113,5 @@ fn until(now: u64, ttl: Duration) -> u64 {
 
 fn digest_of(letters: &str) -> u128 {
     let digest = digest(&SHA256, letters.as_bytes());
-    u128::from_be_bytes(*digest.as_ref().first_chunk().expect("it has 32 bytes"))
+    u128::from_be_bytes(*digest.as_ref().first_chunk().expect("a SHA-256 digest has 32 bytes"))
 }

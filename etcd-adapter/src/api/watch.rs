@@ -142,8 +142,9 @@ impl Outbound {
     /// Queues a response. Waits until the queue has space for it.
     async fn send(&self, response: Result<Frame, Status>) -> Result<(), End> {
         let bytes = response.as_ref().map_or(0, |frame| frame.encoded_len()).min(OUTBOUND_BYTES_MAX);
-        let bytes = u32::try_from(bytes).expect("capped");
-        let byte_permits = self.byte_permits.clone().acquire_many_owned(bytes).await.expect("it is never closed");
+        let bytes = u32::try_from(bytes).expect("at most OUTBOUND_BYTES_MAX");
+        let byte_permits =
+            self.byte_permits.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
         let counted = self.memory.count(bytes as usize);
         self.queue.send((response, byte_permits, counted)).await.map_err(|_| End::Gone)?;
         self.queued.notify_one();
@@ -628,7 +629,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn at_most_a_few_mib_or_one_response_wait_for_a_client() {
+    async fn the_response_queue_holds_a_few_mib_or_one_large_response() {
         const MIB: usize = 1 << 20;
         let (outbound, mut responses) = Outbound::new(Pool::new(0), Arc::default());
         let sends = |bytes: usize| {

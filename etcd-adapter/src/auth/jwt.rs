@@ -64,7 +64,7 @@ impl Jwt {
         let Options { method, public_key, private_key, ttl } = options;
         let scheme = match &method[..] {
             "HS256" | "HS384" | "HS512" => {
-                let path = private_key.ok_or("say with priv-key which file has the secret")?;
+                let path = private_key.ok_or("set priv-key to the file that contains the secret")?;
                 let secret = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
                 let algorithm = match &method[..] {
                     "HS256" => hmac::HMAC_SHA256,
@@ -82,7 +82,11 @@ impl Jwt {
             "ES256" => SignatureScheme::ECDSA_NISTP256_SHA256,
             "ES384" => SignatureScheme::ECDSA_NISTP384_SHA384,
             "EdDSA" => SignatureScheme::ED25519,
-            _ => return Err("sign-method is one of HS, RS and PS with 256, 384 or 512, ES256, ES384, EdDSA".into()),
+            _ => {
+                return Err(
+                    "sign-method is one of HS256/384/512, RS256/384/512, PS256/384/512, ES256/384, EdDSA".into()
+                );
+            }
         };
         let public_key = public_key.map(|path| {
             let key = SubjectPublicKeyInfoDer::from_pem_file(&path);
@@ -90,13 +94,13 @@ impl Jwt {
         });
         let public_key = public_key.transpose()?.map(|key| bare_key(&key)).transpose()?;
         let Some(path) = private_key else {
-            let public = public_key.ok_or("say with priv-key or pub-key which file has the key")?;
+            let public = public_key.ok_or("set priv-key or pub-key to the file that contains the key")?;
             return Ok(Jwt { method, key: Key::Pair { scheme, public, signer: None }, ttl });
         };
         let unfit = |why: &dyn fmt::Display| format!("{}: {why}", path.display());
         let private = PrivateKeyDer::from_pem_file(&path).map_err(|error| unfit(&error))?;
         let private = any_supported_type(&private).map_err(|error| unfit(&error))?;
-        let signer = private.choose_scheme(&[scheme]).ok_or_else(|| unfit(&format!("it is no key for {method}")))?;
+        let signer = private.choose_scheme(&[scheme]).ok_or_else(|| unfit(&format!("not a key for {method}")))?;
         let public = bare_key(&private.public_key().ok_or_else(|| unfit(&"it has no public key"))?)?;
         if public_key.is_some_and(|configured| configured != public) {
             return Err("pub-key and priv-key do not belong together".into());
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_public_key_alone_tokens_are_checked_and_not_made() {
+    fn a_public_key_alone_verifies_tokens_but_cannot_issue_them() {
         let dir = tempfile::tempdir().unwrap();
         let both = options("ES256", &dir);
         let public = Options { method: "ES256".into(), public_key: both.public_key.clone(), ..Options::default() };
@@ -295,7 +299,7 @@ mod tests {
         let (one, other) = (options("ES256", &dir), options("ES384", &dir));
         let error_of = |options: Options| Jwt::load(options).unwrap_err();
         assert!(error_of(Options { public_key: other.public_key, ..one }).contains("do not belong together"));
-        assert!(error_of(Options { method: "RS256".into(), ..options("ES256", &dir) }).contains("no key for RS256"));
+        assert!(error_of(Options { method: "RS256".into(), ..options("ES256", &dir) }).contains("not a key for RS256"));
         assert!(error_of(Options { method: "ES512".into(), ..options("ES256", &dir) }).contains("sign-method"));
         assert!(error_of(Options { method: "ES256".into(), ..Options::default() }).contains("priv-key"));
     }

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn au_11_a_token_comes_in_either_header_and_may_be_a_bearers() {
+    fn au_11_a_token_comes_in_either_header_with_or_without_bearer() {
         let token = |headers: &[(&'static str, &str)]| {
             let headers = headers.iter().map(|(name, value)| ((*name).parse().unwrap(), value.parse().unwrap()));
             Credentials::new(&headers.collect(), Credentials::default()).token
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn au_12_a_gateways_certificate_is_not_its_clients() {
+    fn au_12_a_gateways_certificate_does_not_identify_the_client() {
         let name = || CommonName(Some("root".into()));
         let connection = || Credentials { common_name: name(), ..Credentials::default() };
         let of = |headers: &HeaderMap| Credentials::new(headers, connection()).common_name;

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn etcds_own_sample_reads_as_the_flags_that_it_stands_for() {
+    fn etcds_sample_file_is_parsed_into_the_equivalent_flags() {
         let text = "# This is the configuration file for the etcd server.\n\
             name: 'default'\n\
             data-dir:\n\

@@ -29,180 +29,186 @@ const fn flag(
     Flag { heading, name, value, default, help }
 }
 
-const IDENTITY: &str = "Who this is";
+const IDENTITY: &str = "This adapter";
 const CLIENTS: &str = "Clients";
 const JOURNAL: &str = "The journal";
-const TLS: &str = "TLS towards clients";
+const TLS: &str = "TLS for client connections";
 const USERS: &str = "Users, once authentication is enabled";
-const PEERS: &str = "Adapters of other machines, which serve this one's clients while it cannot";
+const PEERS: &str = "Peers: adapters on other machines, which serve this adapter's clients during a failover";
 const LIMITS: &str = "Limits";
-const MAINTENANCE: &str = "Upkeep";
+const MAINTENANCE: &str = "Maintenance";
 const LOGS: &str = "Logs and metrics";
 
 /// The configuration file. If it is given, it replaces all other flags, except for those under [`JOURNAL`].
 const FILE: &str = "config-file";
 
 pub const FLAGS: &[Flag] = &[
-    flag(IDENTITY, "name", "NAME", "default", "What people call this adapter; two must not have one name"),
-    flag(IDENTITY, "data-dir", "DIR", "", "Where the store lives, on tmpfs best [default: NAME.etcd]"),
+    flag(IDENTITY, "name", "NAME", "default", "The name of this adapter; must be unique among the journal's adapters"),
+    flag(IDENTITY, "data-dir", "DIR", "", "Directory of the local store, ideally on tmpfs [default: NAME.etcd]"),
     flag(
         IDENTITY,
         "config-file",
         "FILE",
         "",
-        "Flags by name, in YAML; beside it, only what is said about the journal counts",
+        "YAML file of settings; if it is given, all other flags are ignored, except those for the journal",
     ),
     flag(
         JOURNAL,
         "journal-endpoints",
         "HOST:PORT,..",
         "",
-        "Nodes of the journal; some are enough, the others are learnt",
+        "Addresses of the journal's nodes; a subset is enough, because the others are discovered",
     ),
-    flag(JOURNAL, "journal", "NAME", "kubernetes", "The journal that this is a function of; created if absent"),
-    flag(JOURNAL, "ephemeral", "", "", "Keep everything in this process and lose it with it: nothing to set up"),
-    flag(JOURNAL, "unsafe-no-fsync", "", "", "Only with --ephemeral, which keeps nothing in any case"),
+    flag(JOURNAL, "journal", "NAME", "kubernetes", "The journal that holds the data; created if it does not exist"),
+    flag(JOURNAL, "ephemeral", "", "", "Run without journal nodes; all data is lost when the process exits"),
+    flag(JOURNAL, "unsafe-no-fsync", "", "", "Accepted only with --ephemeral, which never syncs anyway"),
     flag(JOURNAL, "tail-from", "leader|nearest", "leader", "Which node entries are read from"),
-    flag(JOURNAL, "journal-ca-file", "FILE", "", "Certificates of the authorities that nodes' certificates come from"),
-    flag(JOURNAL, "journal-cert-file", "FILE", "", "This adapter's certificate towards the journal"),
-    flag(JOURNAL, "journal-key-file", "FILE", "", "Its key"),
-    flag(JOURNAL, "journal-server-name", "NAME", "", "The name that nodes' certificates bear, if not their host's"),
+    flag(JOURNAL, "journal-ca-file", "FILE", "", "CA certificates for verifying the journal's nodes"),
+    flag(JOURNAL, "journal-cert-file", "FILE", "", "The certificate that this adapter presents to the journal"),
+    flag(JOURNAL, "journal-key-file", "FILE", "", "The private key of --journal-cert-file"),
+    flag(JOURNAL, "journal-server-name", "NAME", "", "Name to expect in the nodes' certificates [default: host name]"),
     flag(JOURNAL, "journal-allow-plaintext", "", "", "Talk to nodes on other machines without TLS"),
     flag(CLIENTS, "listen-client-urls", "URL,..", "http://localhost:2379", "http, https, unix or unixs"),
-    flag(CLIENTS, "listen-client-http-urls", "URL,..", "", "Further addresses, which serve the same"),
+    flag(CLIENTS, "listen-client-http-urls", "URL,..", "", "Further addresses, treated like --listen-client-urls"),
     flag(CLIENTS, "listen-metrics-urls", "URL,..", "", "Further addresses, for health and metrics only"),
     flag(CLIENTS, "advertise-client-urls", "URL,..", "http://localhost:2379", "Where clients reach this adapter"),
-    flag(CLIENTS, "max-concurrent-streams", "N", "10000", "Calls of one connection at a time; 0: any number"),
+    flag(CLIENTS, "max-concurrent-streams", "N", "10000", "Maximum concurrent calls per connection; 0: no limit"),
     flag(
         CLIENTS,
         "grpc-keepalive-min-time",
         "TIME",
         "5s",
-        "A client that pings more often, and is told nothing meanwhile, is cut off; 0: none is",
+        "Minimum interval between a client's pings while it receives nothing; faster clients are disconnected; 0: off",
     ),
-    flag(CLIENTS, "grpc-keepalive-interval", "TIME", "2h", "Between pings of a silent client; 0: the default"),
-    flag(CLIENTS, "grpc-keepalive-timeout", "TIME", "20s", "A client that answers no ping for so long is gone"),
+    flag(CLIENTS, "grpc-keepalive-interval", "TIME", "2h", "Interval for pinging a silent client; 0: the default"),
+    flag(CLIENTS, "grpc-keepalive-timeout", "TIME", "20s", "Time for a client to answer a ping, or be disconnected"),
     flag(CLIENTS, "enable-grpc-gateway", "", "true", "Serve the API as JSON over HTTP, too, at /v3/"),
     flag(CLIENTS, "cors", "ORIGIN,..", "*", "Origins whose web pages may read HTTP responses"),
-    flag(CLIENTS, "host-whitelist", "HOST,..", "*", "Host names that HTTP requests without TLS may be for"),
+    flag(CLIENTS, "host-whitelist", "HOST,..", "*", "Allowed Host headers of HTTP requests without TLS"),
     flag(
         CLIENTS,
         "serving-threads",
         "N",
         "",
-        "Threads that serve connections; 0: the main thread does [default: by cores]",
+        "Number of threads that serve connections; 0: use the main thread [default: depends on the number of cores]",
     ),
-    flag(CLIENTS, "watch-progress-notify-interval", "TIME", "5s", "Between progress messages to quiet watchers"),
+    flag(
+        CLIENTS,
+        "watch-progress-notify-interval",
+        "TIME",
+        "5s",
+        "Interval of progress notifications to idle watchers",
+    ),
     flag(
         CLIENTS,
         "prompt-progress",
         "",
         "true",
-        "Tell watchers at once that nothing is missing when a list waits for it",
+        "Send a progress notification at once when a consistent list of Kubernetes waits for its watch cache",
     ),
-    flag(TLS, "cert-file", "FILE", "", "The certificate shown to clients"),
-    flag(TLS, "key-file", "FILE", "", "Its key"),
-    flag(TLS, "client-cert-auth", "", "", "Clients must show a certificate"),
-    flag(TLS, "trusted-ca-file", "FILE", "", "Certificates of the authorities that clients' certificates come from"),
-    flag(TLS, "client-crl-file", "FILE", "", "What those authorities have revoked: lists in PEM, or one in DER"),
+    flag(TLS, "cert-file", "FILE", "", "The certificate that this adapter presents to clients"),
+    flag(TLS, "key-file", "FILE", "", "The private key of --cert-file"),
+    flag(TLS, "client-cert-auth", "", "", "Clients must present a certificate"),
+    flag(TLS, "trusted-ca-file", "FILE", "", "CA certificates for verifying clients"),
+    flag(TLS, "client-crl-file", "FILE", "", "Revocation lists for client certificates: several in PEM, or one in DER"),
     flag(
         TLS,
         "client-cert-allowed-hostname",
         "NAME,..",
         "",
-        "Names and IP addresses, of which a client's certificate must bear one [default: any]",
+        "A client's certificate must contain one of these host names or IP addresses [default: any]",
     ),
     // etcd has the next setting only in its configuration file, not as a flag.
-    flag(TLS, "client-cert-allowed-cn", "NAME,..", "", "The same for common names [default: any]"),
-    flag(TLS, "tls-min-version", "TLS1.2|TLS1.3", "TLS1.2", "The oldest version that is spoken"),
-    flag(TLS, "tls-max-version", "TLS1.2|TLS1.3", "", "The newest [default: all that is known]"),
+    flag(TLS, "client-cert-allowed-cn", "NAME,..", "", "Allowed common names of client certificates [default: any]"),
+    flag(TLS, "tls-min-version", "TLS1.2|TLS1.3", "TLS1.2", "The oldest TLS version to accept"),
+    flag(TLS, "tls-max-version", "TLS1.2|TLS1.3", "", "The newest TLS version to accept [default: TLS1.3]"),
     flag(TLS, "cipher-suites", "NAME,..", "", "Ciphers of TLS1.2, by etcd's names [default: all]"),
     flag(
         USERS,
         "auth-token",
         "simple|jwt,..",
         "simple",
-        "What clients get for their password; jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=10m: signed tokens",
+        "The kind of auth token; for signed tokens: jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=10m",
     ),
-    flag(USERS, "auth-token-ttl", "SECONDS", "300", "How long a simple token lives that is not used"),
-    flag(USERS, "bcrypt-cost", "4..31", "10", "What it takes to guess a password: each step doubles it"),
+    flag(USERS, "auth-token-ttl", "SECONDS", "300", "Time after which an unused simple token expires"),
+    flag(USERS, "bcrypt-cost", "4..31", "10", "Cost of password hashing; each step doubles the CPU time"),
     flag(
         PEERS,
         "listen-peer-urls",
         "URL,..",
         "",
-        "http or https, where this adapter serves clients of others [default: it serves none]",
+        "http or https addresses at which this adapter serves clients that its peers forward [default: none]",
     ),
     flag(
         PEERS,
         "initial-advertise-peer-urls",
         "URL,..",
         "http://localhost:2380",
-        "Where others find that, and what MemberList says of this adapter",
+        "The URLs at which peers reach this adapter; MemberList reports them",
     ),
     flag(
         PEERS,
         "initial-cluster",
         "NAME=URL,..",
         "",
-        "Others to ask before the journal has told who there is; it matters where the data directory is empty",
+        "Peers to use until the members have been read from the journal; needed only with an empty data directory",
     ),
-    flag(PEERS, "peer-cert-file", "FILE", "", "The certificate for connections in both directions"),
-    flag(PEERS, "peer-key-file", "FILE", "", "Its key"),
-    flag(PEERS, "peer-trusted-ca-file", "FILE", "", "Certificates of the authorities that theirs come from"),
-    flag(PEERS, "peer-client-cert-auth", "", "", "It is always so where there is TLS: all show certificates"),
-    flag(PEERS, "peer-crl-file", "FILE", "", "What those authorities have revoked"),
+    flag(PEERS, "peer-cert-file", "FILE", "", "The certificate for connections to and from peers"),
+    flag(PEERS, "peer-key-file", "FILE", "", "The private key of --peer-cert-file"),
+    flag(PEERS, "peer-trusted-ca-file", "FILE", "", "CA certificates for verifying peers"),
+    flag(PEERS, "peer-client-cert-auth", "", "", "No effect: with TLS, peers must always present a certificate"),
+    flag(PEERS, "peer-crl-file", "FILE", "", "Revocation lists for peer certificates"),
     flag(
         PEERS,
         "peer-cert-allowed-hostname",
         "NAME,..",
         "",
-        "Names and IP addresses, of which a caller's certificate must bear one [default: any]",
+        "A connecting peer's certificate must contain one of these host names or IP addresses [default: any]",
     ),
-    flag(PEERS, "peer-cert-allowed-cn", "NAME,..", "", "The same for common names [default: any]"),
-    flag(LIMITS, "max-request-bytes", "BYTES", "1572864", "The largest request"),
+    flag(PEERS, "peer-cert-allowed-cn", "NAME,..", "", "Allowed common names of peer certificates [default: any]"),
+    flag(LIMITS, "max-request-bytes", "BYTES", "1572864", "Maximum size of a request"),
     flag(
         LIMITS,
         "max-client-memory-bytes",
         "BYTES",
         "0",
-        "What requests, answers and watches may hold together; 0: a quarter of the memory",
+        "Memory budget for all requests, responses and watches; 0: a quarter of the machine's or container's memory",
     ),
-    flag(LIMITS, "max-txn-ops", "N", "128", "Operations in one transaction"),
-    flag(LIMITS, "quota-backend-bytes", "BYTES", "0", "Logical size at which writes end; 0: 2 GiB, negative: never"),
-    flag(LIMITS, "max-learners", "N", "1", "Members that may be learners"),
-    flag(LIMITS, "strict-reconfig-check", "", "true", "Add no member that votes while too few of them have begun"),
+    flag(LIMITS, "max-txn-ops", "N", "128", "Maximum number of operations in one transaction"),
+    flag(LIMITS, "quota-backend-bytes", "BYTES", "0", "Limit for the data's logical size; 0: 2 GiB, negative: none"),
+    flag(LIMITS, "max-learners", "N", "1", "Maximum number of learners"),
+    flag(LIMITS, "strict-reconfig-check", "", "true", "Refuse to add a voter while too few voters have started"),
     flag(
         LIMITS,
         "election-timeout",
         "MS",
         "1000",
-        "As etcd derives it: the least TTL of a lease, and how long requests wait",
+        "Determines the minimum lease TTL and the request timeout, by etcd's formulas",
     ),
-    flag(MAINTENANCE, "auto-compaction-mode", "periodic|revision", "periodic", "What auto-compaction-retention counts"),
-    flag(MAINTENANCE, "auto-compaction-retention", "TIME|N", "0", "What automatic compaction leaves; 0: it is off"),
-    flag(MAINTENANCE, "auto-disarm", "", "", "End a NOSPACE alarm once there is space again"),
+    flag(MAINTENANCE, "auto-compaction-mode", "periodic|revision", "periodic", "The unit of auto-compaction-retention"),
+    flag(MAINTENANCE, "auto-compaction-retention", "TIME|N", "0", "History that automatic compaction keeps; 0: off"),
+    flag(MAINTENANCE, "auto-disarm", "", "", "Disarm a NOSPACE alarm once there is space again"),
     flag(
         MAINTENANCE,
         "checkpoint-tail-bytes",
         "BYTES",
         "67108864",
-        "Least growth of the journal between two checkpoints. With less, the journal's disks are written more often; with \
-         more, they hold more and starts take longer. 0: this adapter writes none",
+        "Minimum growth of the journal between two checkpoints. A lower value writes more to the journal's disks; a \
+         higher value needs more disk space and slows down starts. 0: this adapter writes no checkpoints",
     ),
     flag(
         MAINTENANCE,
         "accept-replay",
         "POSITION",
         "",
-        "Go on with a replay that differs there from what adapters had; the log names the position",
+        "Continue a replay whose state hash differs from other adapters' at this position; the log names the position",
     ),
-    flag(MAINTENANCE, "feature-gates", "NAME=BOOL,..", "", "etcd's names are known; none changes anything here"),
+    flag(MAINTENANCE, "feature-gates", "NAME=BOOL,..", "", "etcd's feature gates are accepted, but have no effect"),
     flag(LOGS, "log-level", "LEVEL", "info", "debug, info, warn, error, panic or fatal"),
-    flag(LOGS, "log-format", "json|console", "json", "How lines are written"),
-    flag(LOGS, "log-outputs", "PLACE,..", "default", "Where to: stderr, which is the default, stdout, or files"),
-    flag(LOGS, "warning-unary-request-duration", "TIME", "300ms", "Requests that take longer are told of"),
-    flag(LOGS, "metrics", "basic|extensive", "basic", "extensive: how long each call took, too"),
+    flag(LOGS, "log-format", "json|console", "json", "The format of log lines"),
+    flag(LOGS, "log-outputs", "PLACE,..", "default", "Where to log: stderr (same as default), stdout, or file paths"),
+    flag(LOGS, "warning-unary-request-duration", "TIME", "300ms", "Requests that take longer are logged"),
+    flag(LOGS, "metrics", "basic|extensive", "basic", "extensive adds histograms of gRPC call durations"),
 ];
 
 /// Former names of flags, which older manifests still use.
@@ -330,7 +336,7 @@ const REFUSED: &[(&str, bool, &str)] = &[
     ("discovery-srv-name", false, DISCOVERED),
     ("discovery-token", false, DISCOVERED),
     ("discovery-user", false, DISCOVERED),
-    ("force-new-cluster", true, "an adapter owns nothing: recovery is the journal's (`journal repair`)"),
+    ("force-new-cluster", true, "an adapter has no durable state; recover the journal with `journal repair`"),
 ];
 
 /// The values that were given, by flag, variable or file.
@@ -371,10 +377,10 @@ fn command() -> Command {
     let refused = REFUSED.iter().map(|(name, alone, _)| hidden(name, *alone));
     let former = FORMER.iter().map(|(name, _)| hidden(name, false));
     Command::new("etcd-adapter")
-        .about("An etcd that is a function of a journal")
+        .about("An etcd server that computes its state from a journal")
         .after_help(
-            "Every flag can also be set by a variable: ETCD_NAME for --name. Further flags of etcd's are accepted \
-             and change nothing; a warning names them.",
+            "Every flag can also be set by a variable: ETCD_NAME for --name. Most other etcd flags are accepted \
+             but have no effect; a warning lists them.",
         )
         .disable_version_flag(true)
         .arg(
@@ -382,7 +388,7 @@ fn command() -> Command {
                 .long("version")
                 .short('V')
                 .action(clap::ArgAction::SetTrue)
-                .help("Print which etcd this speaks as"),
+                .help("Print the etcd version that this adapter implements"),
         )
         .args_override_self(true)
         .args(FLAGS.iter().map(Flag::arg))
@@ -444,7 +450,7 @@ impl GivenValues {
             // still apply unless the file sets them, because files written for etcd name no journal.
             let is_replaced = file.as_ref().is_some_and(|file| flag.heading != JOURNAL || file.contains_key(flag.name));
             if is_replaced && flag.name != FILE && by_flag(flag.name).is_some() {
-                given.ignored.push(format!("{} (the file counts)", flag.name));
+                given.ignored.push(format!("{} (overridden by config-file)", flag.name));
             }
             let mut found = Vec::new();
             for name in spellings(flag.name) {
@@ -475,7 +481,7 @@ impl GivenValues {
         for (name, _, instead) in REFUSED {
             // As with etcd, a variable with an empty value counts as not set.
             if text_of(name).is_some_and(|text| !text.is_empty() && text != "false") {
-                given.problems.push(format!("{name}: this is no flag of an adapter: {instead}"));
+                given.problems.push(format!("{name}: an adapter does not support this flag: {instead}"));
             }
         }
         let unknown = environment

@@ -420,19 +420,19 @@ fn build_source(g: &mut GivenValues) -> Source {
     let endpoints = g.list("journal-endpoints", values::address);
     if ephemeral {
         if !endpoints.is_empty() {
-            g.problems.push("ephemeral: it has no journal: drop it, or drop journal-endpoints".into());
+            g.problems.push("ephemeral: cannot be combined with journal-endpoints: drop one of the two".into());
         }
         return Source::Ephemeral;
     }
     if no_fsync {
         g.problems.push(
-            "unsafe-no-fsync: the journal decides what is durable: drop it, or say --ephemeral, which keeps nothing"
+            "unsafe-no-fsync: the journal decides when to sync: drop this flag, or use --ephemeral, which keeps no data"
                 .into(),
         );
     }
     if endpoints.is_empty() {
         g.problems.push(
-            "journal-endpoints: name nodes of the journal (host:port,...), or say --ephemeral to try it without one"
+            "journal-endpoints: list the journal's nodes (host:port,...), or use --ephemeral to run without them"
                 .into(),
         );
     }
@@ -444,12 +444,12 @@ fn build_source(g: &mut GivenValues) -> Source {
         (Some(cert), Some(key)) => Some(Identity { cert, key }),
         (None, None) => None,
         _ => {
-            g.problems.push("journal-cert-file: a certificate and its key go together".into());
+            g.problems.push("journal-cert-file: it must be set together with journal-key-file".into());
             None
         }
     };
     if ca.is_none() && identity.is_some() {
-        g.problems.push("journal-ca-file: say who vouches for the journal's nodes".into());
+        g.problems.push("journal-ca-file: it is required when journal-cert-file is set".into());
     }
     let server_name = g.text("journal-server-name").map(str::to_owned);
     let nearest = g.get("tail-from", |text| match text {
@@ -458,7 +458,7 @@ fn build_source(g: &mut GivenValues) -> Source {
         _ => Err("write leader or nearest".into()),
     });
     Source::Cluster(Journal {
-        name: name.unwrap_or_else(|| "kubernetes".parse().expect("it is a name")),
+        name: name.unwrap_or_else(|| "kubernetes".parse().expect("a valid journal name")),
         endpoints,
         tls: ca.map(|ca| journal_client::Tls { ca, identity, server_name }),
         allow_plaintext: g.get("journal-allow-plaintext", values::boolean).unwrap_or(false),

@@ -20,14 +20,14 @@ fn srv_5_the_peer_port_is_as_strict_as_the_client_port() {
     let here = |flags: &[&str]| load(&[&[journal, "--advertise-client-urls=http://a:2379"], flags].concat());
     assert!(here(&[near]).is_ok());
     let socket = "--listen-client-urls=unix:///run/a.sock";
-    assert!(here(&[near, socket]).unwrap_err().to_string().contains("write https"), "a file has permissions");
+    assert!(here(&[near, socket]).unwrap_err().to_string().contains("write https"), "a socket file limits access");
     let beyond = "--listen-peer-urls=http://10.0.0.1:2380";
     assert!(here(&[beyond]).unwrap_err().to_string().contains("write https"), "clients come from this machine only");
     assert!(here(&[beyond, "--listen-client-urls=http://0.0.0.0:2379"]).is_ok());
 }
 
 #[test]
-fn others_are_those_of_the_cluster_with_another_name() {
+fn peers_are_the_initial_cluster_without_this_adapter() {
     let cluster = "--initial-cluster=a=http://h1:2380,b=http://h2:2380,b=http://h3:2380";
     let known = load(&["--ephemeral", "--name=a", cluster]).unwrap().peers.known;
     assert_eq!(known.iter().map(|url| url.text.as_str()).collect::<Vec<_>>(), ["http://h2:2380", "http://h3:2380"]);
@@ -85,7 +85,7 @@ fn the_flags_of_kubeadm_are_understood() {
     assert!(config.tls.unwrap().clients.is_some());
     assert_eq!(config.ignored, ["snapshot-count"]);
     assert!(config.peers.tls.unwrap().clients.unwrap().servers_only && config.peers.listen.len() == 1);
-    assert!(config.peers.known.is_empty(), "it is no other of itself");
+    assert!(config.peers.known.is_empty(), "an adapter is not its own peer");
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn an_unknown_flag_is_an_error() {
 }
 
 #[test]
-fn srv_5_what_cannot_be_pretended_is_refused_with_advice() {
+fn srv_5_flags_that_are_unsafe_to_ignore_are_refused_with_advice() {
     assert!(problems(&["--journal-endpoints=h:1", "--unsafe-no-fsync"]).contains("the journal decides"));
     assert!(problems(&["--ephemeral", "--auto-tls"]).contains("--cert-file"));
     assert!(problems(&["--ephemeral", "--discovery-token=t"]).contains("--journal-endpoints"));
@@ -189,7 +189,8 @@ fn a_configuration_file_replaces_all_flags() {
     let config = load(&["--config-file", path, "--name=of-a-flag", "--max-request-bytes=1"]).unwrap();
     assert_eq!((config.name.as_str(), config.limits.txn_ops), ("of-the-file", 7));
     assert_eq!(config.limits.request_bytes, 1572864);
-    let ignored = ["name (the file counts)", "max-request-bytes (the file counts)", "snapshot-count"];
+    let ignored =
+        ["name (overridden by config-file)", "max-request-bytes (overridden by config-file)", "snapshot-count"];
     assert!(ignored.iter().all(|name| config.ignored.iter().any(|ignored| ignored == name)), "{:?}", config.ignored);
 
     let environment = BTreeMap::from([("ETCD_CONFIG_FILE".to_owned(), path.to_owned())]);
@@ -212,7 +213,8 @@ fn retention_is_parsed_by_its_mode() {
 
 /// A file with all settings of the sample file in etcd 3.7.3, plus all other settings that its blocks allow.
 fn sample_file() -> String {
-    let settings = |value: &str, names: &str| names.split(' ').map(|name| format!("{name}: {value}\n")).collect::<String>();
+    let settings =
+        |value: &str, names: &str| names.split(' ').map(|name| format!("{name}: {value}\n")).collect::<String>();
     let block = |name: &str| {
         let unset = "cert-file: key-file: client-cert-file: client-key-file: trusted-ca-file: allowed-hostname:";
         let unset = unset.replace(' ', "\n  ");
@@ -221,8 +223,14 @@ fn sample_file() -> String {
     };
     [
         settings("", "data-dir wal-dir cors discovery discovery-proxy discovery-srv initial-cluster"),
-        settings("1000", "snapshot-count heartbeat-interval election-timeout quota-backend-bytes max-snapshots max-wals"),
-        settings("0", "proxy-failure-wait proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout"),
+        settings(
+            "1000",
+            "snapshot-count heartbeat-interval election-timeout quota-backend-bytes max-snapshots max-wals",
+        ),
+        settings(
+            "0",
+            "proxy-failure-wait proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout",
+        ),
         settings("http://localhost:2380", "listen-peer-urls initial-advertise-peer-urls"),
         settings("http://localhost:2379", "listen-client-urls advertise-client-urls"),
         settings("'new'", "name discovery-fallback proxy initial-cluster-token initial-cluster-state"),

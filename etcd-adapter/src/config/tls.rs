@@ -44,7 +44,7 @@ pub fn build(g: &mut GivenValues, needed: bool) -> Option<FrontTls> {
             None
         }
         _ => {
-            g.problems.push("cert-file: a certificate and its key go together".into());
+            g.problems.push("cert-file: it must be set together with key-file".into());
             None
         }
     }
@@ -82,7 +82,7 @@ fn build_names(
     let names = g.list(names_flag, name);
     let common_names = g.list(common_names_flag, |text| Ok(text.to_owned()));
     if !names.is_empty() && !common_names.is_empty() {
-        g.problems.push(format!("{common_names_flag}: drop it, or {names_flag}"));
+        g.problems.push(format!("{common_names_flag}: drop it, or drop {names_flag}"));
     }
     (names, common_names)
 }
@@ -97,7 +97,7 @@ fn build_clients(g: &mut GivenValues) -> Option<Clients> {
     let (names, common_names) = build_names(g, "client-cert-allowed-hostname", "client-cert-allowed-cn");
     let demanded = g.get("client-cert-auth", values::boolean).unwrap_or(false);
     if ca.is_none() && (demanded || revoked.is_some() || !names.is_empty() || !common_names.is_empty()) {
-        g.problems.push("trusted-ca-file: say whose certificates count, since clients are to show one".into());
+        g.problems.push("trusted-ca-file: it is required to verify client certificates".into());
     }
     ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: false })
 }
@@ -117,17 +117,18 @@ fn build_tls_options(g: &mut GivenValues) -> TlsOptions {
         return TlsOptions { versions, ..TlsOptions::default() };
     }
     if least == &TLS13 {
-        g.problems.push("cipher-suites: those of TLS1.3 cannot be chosen: drop it, or lower tls-min-version".into());
+        g.problems
+            .push("cipher-suites: TLS1.3 suites cannot be chosen: drop this flag, or lower tls-min-version".into());
     }
     let weak = named.iter().filter_map(|named| named.as_ref().err());
-    g.ignored.extend(weak.map(|name| format!("cipher-suites: {name} (too weak to be had here)")));
+    g.ignored.extend(weak.map(|name| format!("cipher-suites: {name} (too weak, not supported)")));
     // As with etcd, the list applies only to TLS 1.2. All cipher suites of TLS 1.3 stay enabled.
     let chosen = named.into_iter().filter_map(Result::ok).filter(|suite| suite.tls13().is_none());
     let own = TlsOptions::default().suites.into_iter().filter(|suite| suite.tls13().is_some());
     let suites: Vec<_> = own.chain(chosen).collect();
     let is_supported = |version: &&SupportedProtocolVersion| suites.iter().any(|suite| suite.version() == *version);
     if g.problems.is_empty() && !versions.iter().any(is_supported) {
-        g.problems.push("cipher-suites: none of them can be had here, and TLS1.3 is not spoken".into());
+        g.problems.push("cipher-suites: none of them is supported, and TLS1.3 is disabled".into());
     }
     TlsOptions { versions, suites }
 }
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_are_spoken_unless_one_is_left_out() {
+    fn both_tls_versions_are_enabled_unless_one_is_excluded() {
         let count = |flags: &[&str]| load(flags).unwrap().tls.unwrap().options.versions.len();
         assert_eq!(count(&[]), 2);
         assert_eq!(count(&["--tls-min-version=", "--tls-max-version="]), 2);
@@ -218,11 +219,11 @@ mod tests {
     }
 
     #[test]
-    fn ciphers_are_chosen_for_the_older_version_only() {
+    fn cipher_suites_can_be_chosen_only_for_tls_1_2() {
         let suite = "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
         assert!(problem(&[suite, "--tls-min-version=TLS1.3"]).contains("cannot be chosen"));
         let weak = "--cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA";
         assert!(problem(&[weak, "--tls-max-version=TLS1.2"]).contains("none of them"));
-        assert!(load(&[weak]).is_ok(), "TLS 1.3 is left");
+        assert!(load(&[weak]).is_ok(), "TLS 1.3 is still usable");
     }
 }

@@ -122,18 +122,18 @@ mod tests {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
         for bad in ["", "5", "s", "5 s", "1x", "-5s", "1h-"] {
-            assert!(duration(bad).is_err(), "{bad} was taken for a time");
+            assert!(duration(bad).is_err(), "{bad} was accepted as a duration");
         }
     }
 
     #[test]
-    fn urls_decide_about_tls_and_address() {
+    fn a_url_determines_tls_and_the_address() {
         assert_eq!(url("http://localhost:2379").unwrap().place, Place::Tcp("localhost:2379".into()));
         assert!(url("https://[::1]:2379").unwrap().tls);
         assert_eq!(url("unix:///run/a.sock").unwrap().place, Place::Unix("/run/a.sock".into()));
         assert!(url("unixs:///run/a.sock").unwrap().tls);
         for bad in ["localhost:2379", "http://localhost", "ftp://h:1", "unix://", "http://:80", "http://a@b:80"] {
-            assert!(url(bad).is_err(), "{bad} was taken for a URL");
+            assert!(url(bad).is_err(), "{bad} was accepted as a URL");
         }
     }
 }

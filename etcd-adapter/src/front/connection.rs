@@ -116,7 +116,7 @@ impl Front {
                 let client = Credentials { common_name, ..client };
                 self.serve_http(Box::new(io) as Box<dyn Io>, client, drain).await;
             }
-            Err(error) => tracing::debug!("a tunnel brought no client: {error}"),
+            Err(error) => tracing::debug!("a tunnel closed before a client was forwarded: {error}"),
         }
     }
 

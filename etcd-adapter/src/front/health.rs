@@ -54,7 +54,8 @@ impl Health {
             Some(shared) => {
                 let ApplyStatus { disagrees, stopped_by_level, .. } = *shared.apply_status.lock();
                 let has_alarm = |kind| shared.view.has_alarm(kind);
-                let is_full = has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() || shared.is_below_reserve();
+                let is_full =
+                    has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() || shared.is_below_reserve();
                 let quota = shared.config.limits.quota_bytes;
                 // While the journal does not answer, no standby adapter can be ready.
                 let has_journal = shared.has_leader();
@@ -91,7 +92,9 @@ impl HealthSource for Health {
         let apply_status = *shared.apply_status.lock();
         match check {
             Check::Applying => match shared.stuck_for() {
-                Some(stuck_for) => Err(format!("{}: nothing was applied for {} s", Trouble::STALE, stuck_for.as_secs())),
+                Some(stuck_for) => {
+                    Err(format!("{}: nothing was applied for {} s", Trouble::STALE, stuck_for.as_secs()))
+                }
                 None => Ok(()),
             },
             // An adapter that agrees with the majority passes, because otherwise one corrupt replica would make all
@@ -122,7 +125,7 @@ impl HealthSource for Health {
                     Ok(Ok(())) => return Ok(()),
                     Ok(Err(Unconfirmed::FailedOver)) => (Trouble::FAILED_OVER, "another adapter serves the clients"),
                     Ok(Err(Unconfirmed::Stopped)) => (Trouble::STOPPING, "this adapter stops"),
-                    Ok(Err(Unconfirmed::TooMany)) => (Trouble::NO_JOURNAL, "too many reads wait for its answer"),
+                    Ok(Err(Unconfirmed::TooMany)) => (Trouble::NO_JOURNAL, "too many reads wait for the journal"),
                     Ok(Err(Unconfirmed::Timeout)) | Err(_) => {
                         if shared.reads.last_answer().is_some_and(|answer| answer.at > began) {
                             (Trouble::STALE, "entries that the journal has are not applied yet")
@@ -183,7 +186,7 @@ impl HealthSource for Health {
     fn usage(&self, prefix: &str) -> Result<String, String> {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
         if shared.view.has_auth() {
-            return Err("authentication is enabled, and this page knows no users".to_owned());
+            return Err("this page is not available while authentication is enabled".to_owned());
         }
         let prefix = Bytes::copy_from_slice(prefix.as_bytes());
         let usage = shared.view.with_state(|state| state.index().usage(&prefix));

@@ -123,7 +123,9 @@ impl ClientListener {
                 }
                 match (listeners.is_empty(), failed) {
                     (true, Some(error)) => Err(error),
-                    (true, None) => Err(io::Error::new(io::ErrorKind::NotFound, "it has no address")),
+                    (true, None) => {
+                        Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))
+                    }
                     (false, _) => Ok(listeners),
                 }
             }
@@ -231,7 +233,7 @@ fn remove_stale_socket(path: &Path) -> io::Result<()> {
             Ok(_) => Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there")),
             Err(_) => std::fs::remove_file(path),
         },
-        Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "it is a file, and not a socket")),
+        Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is not a socket")),
         Err(_) => Ok(()),
     }
 }
@@ -317,7 +319,7 @@ impl Threads {
     /// Waits until clients may have another connection.
     async fn permit(&self) -> Option<OwnedSemaphorePermit> {
         if self.permits.available_permits() == 0 && !self.is_full.swap(true, Ordering::Relaxed) {
-            tracing::warn!("clients have as many connections as open files allow, and further ones wait");
+            tracing::warn!("connection limit reached (3/4 of the open-file limit), further clients wait");
         }
         // An error would mean that the semaphore is closed, which it never is.
         self.permits.clone().acquire_owned().await.ok()
@@ -331,7 +333,7 @@ impl Threads {
         // Deregister the socket from this runtime, because its descriptor is bound to the runtime that registered it.
         let mut assigned = match std_stream::Stream::of(stream) {
             Ok(bare) => ((bare, permit), front, drain),
-            Err(error) => return tracing::warn!("a connection is lost between threads: {error}"),
+            Err(error) => return tracing::warn!("cannot move a connection to a serving thread: {error}"),
         };
         // Backpressure: while all queues are full, further clients wait in the socket's backlog.
         while let Err(TrySendError::Full(refused)) = least_busy(&self.queues, turn).try_send(assigned) {
@@ -359,7 +361,7 @@ async fn serve_assigned(mut inbox: mpsc::Receiver<AssignedConnection>, stop: Can
         let Some(((bare, permit), front, drain)) = assigned else { break };
         match bare.registered() {
             Ok(stream) => connections.spawn((stream, permit), front, drain),
-            Err(error) => tracing::warn!("a connection is lost between threads: {error}"),
+            Err(error) => tracing::warn!("cannot move a connection to a serving thread: {error}"),
         }
     }
     let _ = tokio::time::timeout(grace, connections.finish()).await;
@@ -379,7 +381,7 @@ mod std_stream {
             Ok(match stream {
                 super::Stream::Tcp(stream) => Stream::Tcp(stream.into_std()?),
                 super::Stream::Unix(stream) => Stream::Unix(stream.into_std()?),
-                super::Stream::Given(_) => return Err(io::Error::other("it has no descriptor")),
+                super::Stream::Given(_) => return Err(io::Error::other("the stream has no file descriptor")),
             })
         }
 
@@ -397,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_hangs_is_dealt_one_client_and_no_more() {
+    fn a_thread_that_hangs_is_assigned_only_one_client() {
         let (queues, mut inboxes): (Vec<_>, Vec<_>) = (0..3).map(|_| mpsc::channel(ASSIGNED_MAX)).unzip();
         let mut assigned = [0; 3];
         for turn in 0..300 {
@@ -415,7 +417,7 @@ mod tests {
         let url = Url { text: "http://127.0.0.1:0".into(), tls: false, place: Place::Tcp("127.0.0.1:0".into()) };
         let listener = ClientListener::open(&url).await.unwrap().remove(0);
         let (_client, accepted) = tokio::join!(TcpStream::connect(listener.address()), listener.accept());
-        let Ok(Stream::Tcp(accepted)) = accepted else { panic!("it is another stream") };
+        let Ok(Stream::Tcp(accepted)) = accepted else { panic!("expected a TCP stream") };
         assert!(sockopt::socket_keepalive(&accepted).unwrap());
         assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), TCP_KEEPALIVE_EVERY);
     }

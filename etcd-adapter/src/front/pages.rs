@@ -260,7 +260,11 @@ impl PageCounts {
         let scraped = format!("promhttp_metric_handler_requests_total{{code=\"200\"}} {}\n", self.metrics.get());
         for (kind, name, lines) in [
             ("counter", "etcd_server_health_success", format!("etcd_server_health_success {}\n", self.healthy.get())),
-            ("counter", "etcd_server_health_failures", format!("etcd_server_health_failures {}\n", self.unhealthy.get())),
+            (
+                "counter",
+                "etcd_server_health_failures",
+                format!("etcd_server_health_failures {}\n", self.unhealthy.get()),
+            ),
             ("gauge", "etcd_server_healthcheck", checks.0),
             ("counter", "etcd_server_healthchecks_total", checks.1),
             ("counter", "promhttp_metric_handler_requests_total", scraped),
@@ -331,7 +335,7 @@ mod tests {
     #[async_trait]
     impl HealthSource for Failing {
         async fn check(&self, check: Check) -> Result<(), String> {
-            if self.0.contains(&check) { Err("so it is".into()) } else { Ok(()) }
+            if self.0.contains(&check) { Err("test failure".into()) } else { Ok(()) }
         }
 
         fn metrics(&self, _: bool) -> String {
@@ -366,7 +370,7 @@ mod tests {
         assert_eq!(get(&[Check::NoSpaceAlarm], "/health?exclude=NOSPACE").await.0, StatusCode::OK);
         assert_eq!(get(&[Check::Leader], "/health").await, unhealthy("RAFT NO LEADER"));
         assert_eq!(get(&[Check::Leader, Check::LinearizableRead], "/health?serializable=true").await.0, StatusCode::OK);
-        assert_eq!(get(&[Check::LinearizableRead], "/health").await, unhealthy("RANGE ERROR:so it is"));
+        assert_eq!(get(&[Check::LinearizableRead], "/health").await, unhealthy("RANGE ERROR:test failure"));
         assert_eq!(ask(Method::POST, &[], "/health").await.0, StatusCode::METHOD_NOT_ALLOWED);
     }
 
@@ -375,9 +379,9 @@ mod tests {
         assert_eq!(get(&[], "/readyz").await, (StatusCode::OK, "ok\n".into()));
         let (status, page) = get(&[Check::LinearizableRead], "/readyz").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(page.contains("[+]serializable_read ok\n[-]linearizable_read failed: so it is\n"), "{page}");
+        assert!(page.contains("[+]serializable_read ok\n[-]linearizable_read failed: test failure\n"), "{page}");
         assert_eq!(get(&[Check::LinearizableRead], "/readyz?exclude=linearizable_read").await.0, StatusCode::OK);
-        assert_eq!(get(&[Check::LinearizableRead], "/livez").await.0, StatusCode::OK, "not ready is not dead");
+        assert_eq!(get(&[Check::LinearizableRead], "/livez").await.0, StatusCode::OK, "unready, but still live");
         let (_, page) = get(&[], "/livez/serializable_read?verbose").await;
         assert_eq!(page, "[+]serializable_read ok\nok\n");
         assert_eq!(get(&[], "/livez/nothing").await.0, StatusCode::NOT_FOUND);

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_without_end_is_refused() {
+    fn excessive_nesting_is_refused() {
         let deep = r#"{"success":[{"request_txn":"#.repeat(10_000);
         assert!(txn(&deep).unwrap_err().contains("recursion limit"));
     }

@@ -46,9 +46,9 @@ pub fn request(input: &[u8]) -> &'static str {
         let Ok(message) = frame.map(|frame| frame.into_data().unwrap_or_default()) else { return "refused" };
         let mut json = Vec::new();
         let mut writer = Writer::new(method.request, message.slice(5..));
-        assert!(writer.write(&mut json, usize::MAX).expect("it is well-formed"), "{json:?}");
+        assert!(writer.write(&mut json, usize::MAX).expect("a parsed message is well-formed"), "{json:?}");
         let mut again = Vec::new();
-        super::from_json::write(method.request, &json, &mut again).expect("it can be read");
+        super::from_json::write(method.request, &json, &mut again).expect("the written JSON can be parsed");
         assert_eq!(again, message[5..]);
         end = "understood";
     }

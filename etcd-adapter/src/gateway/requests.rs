@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_the_timeout_and_marked_headers_are_metadata() {
+    fn token_timeout_and_prefixed_headers_become_metadata() {
         let given = [
             ("authorization", "token"),
             ("grpc-timeout", "5S"),

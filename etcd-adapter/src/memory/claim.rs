@@ -160,7 +160,7 @@ mod tests {
         let first = held(&budget, 2 * MIB);
         let mut large = budget.claim();
         assert!(!large.grow(MIB) || !large.grow(MIB));
-        assert!(!large.grow(MIB), "it tells what it needs, and gets nothing");
+        assert!(!large.grow(MIB), "a refused claim keeps counting, but gets no memory");
         assert_eq!((budget.held(), large.bytes), (2 * MIB, 3 * MIB));
         let mut waiting = Box::pin(large.wait(soon()));
         assert!(futures::poll!(&mut waiting).is_pending());
@@ -191,7 +191,7 @@ mod tests {
             drop(gone);
             waits.await.unwrap();
         }
-        assert_eq!(long.wait(soon()).await, Err(NoMemory::Timeout), "it is too large for what is left");
+        assert_eq!(long.wait(soon()).await, Err(NoMemory::Timeout), "too little memory is free");
         drop((first, other));
         assert_eq!((budget.held(), budget.waiting()), (0, 0));
         // The oversized response is admitted while no other response exists.
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_of_several_budgets_is_refused_at_once() {
+    async fn an_answer_far_above_the_budget_is_refused_at_once() {
         let budget = AnswerMemory::new(4 * MIB);
         let mut claim = budget.claim();
         assert!(claim.grow(15 * MIB) && !claim.grow(15 * MIB));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_that_is_not_taken_is_lost_once_others_wait() {
+    async fn an_unread_answer_is_dropped_once_others_wait() {
         let budget = AnswerMemory::new(4 * MIB);
         let (idle, quick) = (held(&budget, MIB), held(&budget, MIB));
         tokio::time::sleep(10 * READ_TIMEOUT).await;
@@ -253,7 +253,7 @@ mod tests {
         let mut waits = Box::pin(PAYER.scope(greedy.clone(), claim.wait(Instant::now() + 10 * READ_TIMEOUT)));
         assert!(futures::poll!(&mut waits).is_pending());
         let others: Vec<_> = (0..5).map(|_| held_of(&other, &answers, MIB)).collect();
-        assert!(others.iter().all(Option::is_some), "others do not wait for it");
+        assert!(others.iter().all(Option::is_some), "other connections are not blocked");
         unread.truncate(2);
         waits.await.unwrap();
         drop((unread, others));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_waiting_for_its_connection_holds_no_memory() {
+    async fn a_wait_for_the_fair_share_drops_only_own_unread_answers() {
         let answers = AnswerMemory::new(40 * MIB);
         let (busy, other) = (Payer::default(), Payer::default());
         let own = held_of(&busy, &answers, 12 * MIB).unwrap();

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn greedy_connections_leave_something_for_the_next() {
+    fn greedy_connections_leave_memory_for_a_new_one() {
         let pool = Pool::new(100 * MIB);
         let first = greedy(&pool);
         assert!((19 * MIB..21 * MIB).contains(&first.held), "{}", first.held);

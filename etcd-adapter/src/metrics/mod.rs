@@ -386,7 +386,7 @@ impl Metrics {
                     tracing::error!(
                         trouble = %Trouble::BUG,
                         position = %applied.position,
-                        "a command could not be decided: {what}"
+                        "evaluating a command panicked: {what}"
                     );
                     self.panics.add(1);
                 }

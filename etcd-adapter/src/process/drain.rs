@@ -69,12 +69,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_drain_ends_long_streams_one_by_one_a_stop_all_at_once() {
+    async fn long_streams_end_gradually_in_a_drain_and_at_once_at_shutdown() {
         let over = CancellationToken::new();
         let drain = Drain::within(&over);
         let one = drain.for_one_connection();
         one.end();
-        assert!(!drain.leaving().is_cancelled(), "one may leave before the others");
+        assert!(!drain.leaving().is_cancelled(), "draining one connection does not drain the others");
         let begun = Instant::now();
         let ends = |count| {
             futures::future::join_all((0..count).map(|_| async {

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_loop_that_stands_still_is_named() {
+    async fn a_stuck_loop_is_reported_by_name() {
         let liveness = Liveness::default();
         let moving = tokio::spawn(liveness.clone().watch("moving".into()));
         for _ in 0..3 * STUCK_CHECKS {
@@ -138,7 +138,7 @@ mod tests {
         }
         assert_eq!((checks, liveness.find_stuck()), (STUCK_CHECKS, Some("still".into())));
         drop(still);
-        assert_eq!(liveness.find_stuck(), None, "a loop that has ended is none");
+        assert_eq!(liveness.find_stuck(), None, "a loop that has ended is not stuck");
         moving.abort();
     }
 

@@ -47,7 +47,7 @@ impl ServiceManager {
     fn notify(&self, what: &str) {
         let Some(socket) = &self.0 else { return };
         if let Err(error) = send(socket, what) {
-            tracing::warn!("the service manager at {socket} does not hear {what}: {error}");
+            tracing::warn!("cannot send {what} to the service manager at {socket}: {error}");
         }
     }
 }

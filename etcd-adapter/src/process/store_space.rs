@@ -159,11 +159,11 @@ mod tests {
         assert!(StoreSpace::begin(dir.path(), plenty).unwrap().keep_ballast().unwrap());
         assert_eq!(fs::metadata(&path).unwrap().len(), 50_000);
         StoreSpace::begin(dir.path(), little).unwrap();
-        assert!(!path.exists(), "it was not given up");
+        assert!(!path.exists(), "the ballast was not deleted");
     }
 
     #[test]
-    fn large_files_make_room_tight_that_would_do_otherwise() {
+    fn a_large_file_raises_the_reserve_above_the_free_space() {
         let dir = tempfile::tempdir().unwrap();
         let store_space = StoreSpace::begin(dir.path(), little).unwrap();
         assert!(!store_space.refresh().unwrap());

@@ -69,13 +69,13 @@ impl TunnelRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[repr(u8)]
 pub enum Answer {
-    #[error("it is ready")]
+    #[error("the standby adapter is ready")]
     Ready = 1,
-    #[error("it is not ready itself")]
+    #[error("the standby adapter is not ready")]
     NotReady = 2,
-    #[error("it is an adapter of another journal")]
+    #[error("the peer serves another journal")]
     OtherJournal = 3,
-    #[error("it is this very adapter: others name an address that leads here")]
+    #[error("the peer URL leads back to this adapter")]
     Itself = 4,
 }
 
@@ -100,7 +100,7 @@ impl Tunnel {
         match Answer::of(timeout(ANSWER_MAX, answered).await.map_err(|_| io::ErrorKind::TimedOut)??) {
             Some(Answer::Ready) => Ok(Tunnel(io)),
             Some(refused) => Err(io::Error::other(refused)),
-            None => Err(io::Error::new(io::ErrorKind::InvalidData, "it is no adapter's peer port")),
+            None => Err(io::Error::new(io::ErrorKind::InvalidData, "not an adapter's peer port")),
         }
     }
 
@@ -203,7 +203,7 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
     };
     let request = timeout(ANSWER_MAX, greeted).await.map_err(|_| io::ErrorKind::TimedOut)??;
     if greeting != GREETING {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is no supervisor of an adapter"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the other end is not an adapter's supervisor"));
     }
     let answer = host.answer(request);
     io.write_u8(answer as u8).await?;
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_returning_client_is_notified() {
+    async fn recalling_a_client_begins_its_drain() {
         let (near, far) = duplex(1000);
         let (_client, ours) = duplex(1000);
         tokio::spawn(async move {
@@ -414,7 +414,7 @@ mod tests {
         let mut served = receive(far, At::new(5), drain.clone()).await.unwrap();
         tokio::select! {
             () = drain.leaving().cancelled() => {}
-            _ = served.read_u8() => panic!("the client said nothing"),
+            _ = served.read_u8() => panic!("the read returned although the client sent nothing"),
         }
     }
 
@@ -461,7 +461,7 @@ mod tests {
         let third = At::new(870);
         let (_user, serving) = begin(&third);
         let mut serving = pin!(serving);
-        assert!(timeout(Duration::from_secs(1), &mut serving).await.is_err(), "it lags behind the second one");
+        assert!(timeout(Duration::from_secs(1), &mut serving).await.is_err(), "the third adapter is behind");
         third.0.store(900, Ordering::Relaxed);
         assert!(serving.await.is_ok());
     }

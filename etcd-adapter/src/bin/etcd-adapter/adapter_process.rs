@@ -180,13 +180,13 @@ impl AdapterProcess {
                     } else {
                         tracing::warn!(
                             trouble = %Trouble::FAILED_OVER,
-                            "clients stay away: this adapter is behind what they have seen"
+                            "not accepting clients yet, because they have seen a newer state on a standby adapter"
                         )
                     }
                     accepts
                 }
                 Order::SendAway => {
-                    tracing::info!("clients are sent away");
+                    tracing::info!("failover: draining this adapter's clients");
                     adapter.begin_failover();
                     false
                 }

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Prints the state hashes of adapters, one per line. Adapters at equal positions have equal hashes. Fails if any
 /// adapter does not respond.
 pub fn hash(args: impl Iterator<Item = String>) -> ExitCode {
-    let about = "Shows where adapters are and the hash of their state: at equal positions hashes are equal";
+    let about = "Shows each adapter's journal position and state hash; at equal positions, the hashes must be equal";
     let addresses = Arg::new("address").value_name("HOST:PORT").num_args(0..).default_value(DEFAULT);
     let command = command("etcd-adapter hash", about).arg(addresses.help("Client addresses"));
     let matches = command.get_matches_from(args);
@@ -72,8 +72,13 @@ const SAMPLED: Duration = Duration::from_secs(5);
 
 /// Prints the store's usage by key prefix and the writes by client, each sorted by bytes, largest first.
 pub fn usage(args: impl Iterator<Item = String>) -> ExitCode {
-    let command = command("etcd-adapter usage", "Shows what fills the store, by the parts of the keys, and who writes")
-        .arg(Arg::new("prefix").value_name("PREFIX").default_value("/registry/").help("Ends with a `/`, or is empty"))
+    let command = command("etcd-adapter usage", "Shows the store's usage by key prefix, and the writes by client")
+        .arg(
+            Arg::new("prefix")
+                .value_name("PREFIX")
+                .default_value("/registry/")
+                .help("Key prefix; empty or ending in `/`"),
+        )
         .arg(
             Arg::new("endpoint").long("endpoint").value_name("HOST:PORT").default_value(DEFAULT).help("Client address"),
         );
@@ -87,7 +92,7 @@ pub fn usage(args: impl Iterator<Item = String>) -> ExitCode {
     let tls = tls(&matches);
     let sample = || -> anyhow::Result<Usage> {
         let page = ask(&endpoint, tls.as_ref(), &format!("/adapter/usage?prefix={prefix}"))?;
-        serde_json::from_str(&page).context("that adapter is of another release: ask it with its own program")
+        serde_json::from_str(&page).context("the adapter runs another release: use that release's etcd-adapter")
     };
     let samples = sample().and_then(|before| {
         std::thread::sleep(SAMPLED);
@@ -127,7 +132,7 @@ fn print_parts(mut before: Vec<Part>, mut now: Vec<Part>) {
         let part = if part.is_empty() { "(other keys)" } else { part };
         println!("{bytes:>12} {keys:>10} {versions:>10} {changes:>12} {rate:>10}  {part}");
     }
-    println!("Bytes are of the newest values; versions are those that are not compacted.\n");
+    println!("BYTES counts only the newest values. VERSIONS counts all versions that are not compacted.\n");
 }
 
 fn print_clients(before: &[Client], mut now: Vec<Client>) {
@@ -138,9 +143,7 @@ fn print_clients(before: &[Client], mut now: Vec<Client>) {
         println!("{bytes:>12} {writes:>12} {:>10}  {client}", per_second(earlier, *writes));
     }
     let seconds = SAMPLED.as_secs();
-    println!(
-        "Changes and writes are since this adapter process started; those a second are an average over {seconds} s."
-    );
+    println!("Changes and writes are counted since this adapter process started. Rates are averages over {seconds} s.");
 }
 
 fn command(name: &'static str, about: &'static str) -> Command {
@@ -150,9 +153,9 @@ fn command(name: &'static str, about: &'static str) -> Command {
     Command::new(name)
         .no_binary_name(true)
         .about(about)
-        .arg(file("cacert", "Speak TLS, to those whose certificates come from these authorities"))
-        .arg(file("cert", "The certificate to show").requires("key").requires("cacert"))
-        .arg(file("key", "Its key").requires("cert"))
+        .arg(file("cacert", "Use TLS, and verify the adapters' certificates with these CA certificates"))
+        .arg(file("cert", "The client certificate to present").requires("key").requires("cacert"))
+        .arg(file("key", "The private key of --cert").requires("cert"))
 }
 
 fn tls(matches: &ArgMatches) -> Option<Tls> {
@@ -175,7 +178,7 @@ fn ask(address: &str, tls: Option<&Tls>, path: &str) -> anyhow::Result<String> {
     stream.set_write_timeout(Some(TIMEOUT))?;
     match (use_tls, tls) {
         (false, _) => get(stream, bare, path),
-        (true, None) => anyhow::bail!("say with --cacert whose certificates count"),
+        (true, None) => anyhow::bail!("an https address needs --cacert to verify the adapter's certificate"),
         (true, Some(tls)) => {
             let mut config = tls.client_config()?;
             config.alpn_protocols = vec![b"http/1.1".to_vec()];

@@ -65,24 +65,24 @@ fn command(kind: Kind) -> Command {
     };
     let about = match kind {
         Kind::Import => {
-            "Makes a new journal of an etcd snapshot, or of the data directory of a stopped etcd, with the same revisions"
+            "Creates a new journal from an etcd snapshot or a stopped etcd's data directory, with the same revisions"
         }
         Kind::Restore => {
-            "Makes a new journal of an older state: an etcd snapshot, or the data directory of a stopped etcd. Revisions \
-             are raised, so that clients list anew instead of trusting what they remember"
+            "Creates a new journal from an older state: an etcd snapshot or a stopped etcd's data directory. Revisions \
+             are raised, so that clients list again instead of trusting their caches"
         }
     };
     Command::new(kind.name())
         .no_binary_name(true)
         .about(about)
-        .arg(path("source", "SNAPSHOT|DATA_DIR", "What to read; it is not changed").required(true))
-        .arg(path("wal-dir", "DIR", "Where the etcd had its log [default: DATA_DIR/member/wal]").long("wal-dir"))
+        .arg(path("source", "SNAPSHOT|DATA_DIR", "The source to read; it is not changed").required(true))
+        .arg(path("wal-dir", "DIR", "etcd's WAL directory [default: DATA_DIR/member/wal]").long("wal-dir"))
         .arg(
-            path("work-dir", "DIR", "Has room for a copy of the data, which is deleted [default: that of the system]")
+            path("work-dir", "DIR", "Directory for a temporary copy of the data [default: the system's temp dir]")
                 .long("work-dir"),
         )
         .args(journal_flags())
-        .mut_arg("journal", |flag| flag.help("The journal to make [default: kubernetes]"))
+        .mut_arg("journal", |flag| flag.help("The journal to create [default: kubernetes]"))
 }
 
 async fn import(kind: Kind, matches: &ArgMatches, journal: Journal) -> anyhow::Result<()> {
@@ -111,7 +111,7 @@ async fn read(source: &Path, wal_dir: Option<PathBuf>, store: Store) -> anyhow::
     let is_member = source.is_dir();
     ensure!(
         is_member || !source.ends_with("member/snap/db"),
-        "a member's database lacks its last writes: name the data directory, which has its log, too"
+        "a member's database file lacks the latest writes: pass the data directory, which also contains the WAL"
     );
     let database = if is_member { member.join("snap/db") } else { source.to_owned() };
     let mut reader = Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
