@@ -25,7 +25,7 @@ use crate::store::{Archive, Timeline};
 /// A part is written as soon as its payloads reach this many bytes.
 const PART_BYTES: usize = 48 << 20;
 /// Interval between two checks for a new checkpoint.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -120,9 +120,9 @@ impl Copier {
         let (contents, start) = (self.archive.contents(timeline).await?, journal.check_tail().await?.start);
         // A replay from a checkpoint before a gap cannot reach the entries archived from now on. In that case another
         // checkpoint is due at once.
-        let leads =
+        let reaches_end =
             |it: &Registered| contents.end_from(it.position.next()) >= contents.end().unwrap_or(start).max(start);
-        let mut last = contents.checkpoints.last().copied().filter(leads);
+        let mut last = contents.checkpoints.last().copied().filter(reaches_end);
         let mut gaps = self.metrics.gaps.load(Ordering::Relaxed);
         loop {
             let described = journal.describe().await?.checkpoints;
@@ -144,7 +144,7 @@ impl Copier {
                     delete_old(&self.archive, timeline, keep).await?;
                 }
             }
-            sleep(LOOK_EVERY.min(self.checkpoint_every)).await;
+            sleep(CHECKPOINT_POLL_INTERVAL.min(self.checkpoint_every)).await;
         }
     }
 
@@ -198,7 +198,7 @@ mod tests {
 
     /// The journal has one entry per hour for 40 days. Its clock is decades behind the local clock.
     #[tokio::test]
-    async fn only_what_older_moments_need_is_deleted() {
+    async fn retention_keeps_every_moment_of_its_period() {
         const HOUR_MS: u64 = 3_600_000;
         const HOURS: u64 = 40 * 24;
         const KEPT: u64 = 14 * 24;

@@ -175,8 +175,8 @@ pub fn last_part(contents: &Contents, moment: Moment) -> anyhow::Result<Option<P
 /// Finds where a moment ends in an archive.
 pub async fn end_in_archive(archive: &Archive, contents: &Contents, moment: Moment) -> anyhow::Result<End> {
     let mut search = Search::new(moment, contents.end().context("the archive is empty")?)?;
-    let close = last_part(contents, moment)?.unwrap_or_default()..search.end;
-    for part in contents.timed_parts().filter(|part| close.contains(&part.from)).take(PARTS_READ) {
+    let nearby = last_part(contents, moment)?.unwrap_or_default()..search.end;
+    for part in contents.timed_parts().filter(|part| nearby.contains(&part.from)).take(PARTS_READ) {
         archive.read(part).await?.iter().for_each(|run| search.add_all(run));
     }
     search.found().with_context(|| format!("the archive begins after {moment}"))

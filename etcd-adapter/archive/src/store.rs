@@ -305,8 +305,8 @@ impl Archive {
         let mut objects = self.store.list(Some(&self.checkpoints(timeline)));
         while let Some(object) = objects.try_next().await? {
             let names: Vec<_> = object.location.parts().rev().take(2).collect();
-            let of = names.get(1).and_then(|name| name.as_ref().parse().ok()).map(Position);
-            if of.is_some_and(|of| of < position) {
+            let checkpoint = names.get(1).and_then(|name| name.as_ref().parse().ok()).map(Position);
+            if checkpoint.is_some_and(|checkpoint| checkpoint < position) {
                 paths.insert(object.location);
             }
         }

@@ -37,7 +37,7 @@ const REQUEST_BYTES_MAX: &str = "--max-request-bytes=500000";
 
 /// A directory for an archive. It is in memory, because the archiver syncs each part, and on a slow disk the journal
 /// would be trimmed before the archiver catches up.
-fn place() -> TempDir {
+fn memory_dir() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap()
 }
 
@@ -177,7 +177,7 @@ async fn any_moment_is_restored(archive: &Archive) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_moment_is_restored_from_a_directory() {
-    let dir = place();
+    let dir = memory_dir();
     any_moment_is_restored(&Archive::open(dir.path().to_str().unwrap()).unwrap()).await;
 }
 
@@ -266,7 +266,7 @@ async fn any_moment_is_restored_from_an_s3_server() {
 /// The archiver is down while the journal is trimmed. Without the gap, it would archive no checkpoint for a year.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
-    let (dir, world) = (place(), World::begin().await);
+    let (dir, world) = (memory_dir(), World::begin().await);
     let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
     let (copying, timeline) = (world.archive(&archive), world.timeline().await);
     for value in 0..300 {
@@ -317,7 +317,7 @@ fn damage(archive: &Path, directory: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_in_an_archive_is_reported_and_never_restored() {
-    let (dir, world) = (place(), World::begin().await);
+    let (dir, world) = (memory_dir(), World::begin().await);
     let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
     let (copying, timeline) = (world.archive(&archive), world.timeline().await);
     until(&archive, timeline, |contents| contents.end().is_some()).await;
@@ -339,8 +339,8 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
 
 /// All objects are readable, so only the comparison with what the adapters confirmed can find the difference.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_trial_restore_to_another_hash_fails() {
-    let (dir, world) = (place(), World::begin().await);
+async fn a_trial_restore_fails_if_a_content_hash_differs() {
+    let (dir, world) = (memory_dir(), World::begin().await);
     let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
     // No interval, because the journal's clock stands still after the last put.
     let (copying, timeline) = (world.archive_with(&archive, Duration::ZERO, None), world.timeline().await);
@@ -356,10 +356,10 @@ async fn a_trial_restore_to_another_hash_fails() {
     let has_newest = |contents: &Contents| contents.checkpoints.iter().any(|it| it.position == newest.position);
     until(&archive, timeline, |contents| has_newest(contents) && contents.end() > Some(newest.position)).await;
     copying.abort();
-    verify(&archive, timeline, place().path()).await.unwrap();
+    verify(&archive, timeline, memory_dir().path()).await.unwrap();
 
     archive.register(timeline, Registered { hash: ContentHash(newest.hash.0 ^ 1), ..newest }).await.unwrap();
-    let error = verify(&archive, timeline, place().path()).await.unwrap_err().to_string();
+    let error = verify(&archive, timeline, memory_dir().path()).await.unwrap_err().to_string();
     assert!(
         error.starts_with("the replayed state differs") && error.ends_with(&format!(" {}", newest.position)),
         "{error}"

@@ -59,7 +59,7 @@ pub enum Unreadable {
 }
 
 /// Decodes a message, unless it has fields that would be lost.
-fn exactly<M: Message + Default>(bytes: Bytes) -> Option<M> {
+fn decode_lossless<M: Message + Default>(bytes: Bytes) -> Option<M> {
     let length = bytes.len();
     M::decode(bytes).ok().filter(|message| message.encoded_len() == length)
 }

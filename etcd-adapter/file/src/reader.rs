@@ -22,7 +22,7 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::bolt::{Cursor, Database, Item};
 use crate::buckets::*;
-use crate::{Unreadable, exactly};
+use crate::{Unreadable, decode_lossless};
 
 /// The newest minor release of etcd 3 whose files are known.
 const MINOR_MAX: u64 = 7;
@@ -192,7 +192,7 @@ fn place(key: &[u8]) -> Option<(At, bool)> {
 }
 
 fn row(at: At, is_tombstone: bool, value: Bytes) -> Option<Row> {
-    let KeyValue { key, create_revision: create, mod_revision, version, value, lease } = exactly(value)?;
+    let KeyValue { key, create_revision: create, mod_revision, version, value, lease } = decode_lossless(value)?;
     let is_whole = if is_tombstone {
         (create, mod_revision, version, lease, value.len()) == (0, 0, 0, 0, 0)
     } else {
@@ -202,12 +202,12 @@ fn row(at: At, is_tombstone: bool, value: Bytes) -> Option<Row> {
 }
 
 fn lease(item: Item) -> Option<(i64, i64)> {
-    let Lease { id, ttl, .. } = exactly(item.value)?;
+    let Lease { id, ttl, .. } = decode_lossless(item.value)?;
     (item.key[..] == id.to_be_bytes()).then_some((id, ttl))
 }
 
 fn user(item: Item) -> Option<(String, mvcc::User)> {
-    let User { name, password, roles, options } = exactly(item.value)?;
+    let User { name, password, roles, options } = decode_lossless(item.value)?;
     let has_password = !options.is_some_and(|options| options.no_password);
     let user =
         mvcc::User { password: has_password.then_some(PasswordHash(password)), roles: roles.into_iter().collect() };
@@ -215,13 +215,13 @@ fn user(item: Item) -> Option<(String, mvcc::User)> {
 }
 
 fn role(item: Item) -> Option<(String, mvcc::Role)> {
-    let Role { name, permissions } = exactly(item.value)?;
+    let Role { name, permissions } = decode_lossless(item.value)?;
     let permissions = permissions.into_iter().map(convert::permission_of).collect::<Option<_>>()?;
     (item.key == name.as_bytes()).then(|| (name, mvcc::Role::new(permissions)))
 }
 
 fn alarm(key: Bytes) -> Option<Alarm> {
-    let AlarmMember { member_id: member, alarm } = exactly(key)?;
+    let AlarmMember { member_id: member, alarm } = decode_lossless(key)?;
     let kind = match AlarmType::try_from(alarm).ok()? {
         AlarmType::Nospace => AlarmKind::NoSpace,
         AlarmType::Corrupt => AlarmKind::Corrupt,
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_over_exactly_is_refused() {
+    fn a_database_of_a_newer_etcd_is_refused() {
         assert!(matches!(read(&database(&[(STORAGE_VERSION, b"3.8.0")])), Err(Unreadable::Newer(_))));
     }
 

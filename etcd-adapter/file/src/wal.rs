@@ -25,7 +25,7 @@ use prost::Message;
 use proto::etcd::alarm_request::AlarmAction as WireAction;
 use proto::etcd::*;
 
-use crate::{Reader, Unreadable, exactly};
+use crate::{Reader, Unreadable, decode_lossless};
 
 /// Limit on buffered entries that are not committed yet, in bytes. etcd has up to 512 messages of 1 MiB in flight.
 const WAITING_BYTES_MAX: usize = 1 << 30;
@@ -167,7 +167,7 @@ impl<R: Read> Tail<R> {
                 None if self.committed >= self.end() => {
                     return Err(Unreadable::Gap { from: self.end(), to: self.committed });
                 }
-                None if self.waiting.is_empty() || !self.is_alone() => return Ok(None),
+                None if self.waiting.is_empty() || !self.has_single_voter() => return Ok(None),
                 None => self.committed = self.end() - 1,
             }
         }
@@ -185,9 +185,9 @@ impl<R: Read> Tail<R> {
     }
 
     /// Whether this member alone decides what is committed.
-    fn is_alone(&self) -> bool {
-        let is_only_voter = self.voters.as_ref().is_some_and(|voters| voters.len() == 1);
-        is_only_voter && self.waiting.iter().all(|entry| entry.kind == 0)
+    fn has_single_voter(&self) -> bool {
+        let is_single_voter = self.voters.as_ref().is_some_and(|voters| voters.len() == 1);
+        is_single_voter && self.waiting.iter().all(|entry| entry.kind == 0)
     }
 
     fn change(&mut self, entry: Entry) {
@@ -349,7 +349,7 @@ pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
 }
 
 fn request_of<M: Message + Default>(body: Bytes) -> Result<M, Unreadable> {
-    exactly(body).ok_or(Unreadable::Malformed("request in its log, or one with unknown fields,"))
+    decode_lossless(body).ok_or(Unreadable::Malformed("request in its log, or one with unknown fields,"))
 }
 
 fn alarm(request: AlarmRequest) -> Option<Command> {
@@ -409,14 +409,14 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_counts_if_it_was_committed_or_the_member_was_alone() {
+    fn uncommitted_entries_count_only_with_a_single_voter() {
         let log = segment([entry(1, 10), entry(2, 20), commit(1), entry(3, 30)]);
         assert_eq!(read(&log, &[1, 2, 3]).unwrap(), (vec![10], 2));
         assert_eq!(read(&log, &[1]).unwrap(), (vec![10, 20, 30], 0));
     }
 
     #[test]
-    fn an_entry_replaces_what_a_former_leader_wrote_from_there_on() {
+    fn an_entry_replaces_the_log_suffix_of_a_former_leader() {
         let log = segment([entry(1, 10), entry(2, 20), entry(3, 30), entry(2, 21), commit(2)]);
         assert_eq!(read(&log, &[1]).unwrap(), (vec![10, 21], 0));
     }

@@ -451,7 +451,7 @@ mod tests {
 
     /// A journal may limit its entries to less than the default piece size.
     #[test]
-    fn pieces_are_no_longer_than_they_may_be() {
+    fn pieces_respect_a_smaller_size_limit() {
         let at = At::start_of(1);
         let row = Row { at, key: Key::from(&b"k"[..]), value: noise(10_000), create: 1, version: 1, lease: 0 };
         let mut encoder = Encoder::with_pieces_of(1000).unwrap();

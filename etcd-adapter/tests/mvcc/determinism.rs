@@ -104,7 +104,7 @@ fn restore(records: &Records, rows: &[Row]) -> Result<State, Unusable> {
 /// Apply may continue between the steps of a content hash, as long as the index forgets no version that the hash
 /// covers.
 #[test]
-fn a_content_hash_in_steps_is_of_the_moment_when_it_began() {
+fn a_content_hash_in_steps_covers_the_state_at_its_start() {
     let (mut replica, _memory) = Replica::memory();
     let put = |n: u8| Command::Put(etcd_state::command::Put { key: vec![n].into(), ..Default::default() });
     let compact = |revision| Command::Compact { revision };
@@ -132,18 +132,18 @@ proptest! {
         pace in pace(),
     ) {
         let journal = journal(commands);
-        let (calm, expected) = run(&journal, None);
-        let (restless, results) = run(&journal, Some(pace));
+        let (reference, expected) = run(&journal, None);
+        let (paced, results) = run(&journal, Some(pace));
         prop_assert_eq!(results, expected);
-        let (one, other) = (calm.state.read(), restless.state.read());
+        let (one, other) = (reference.state.read(), paced.state.read());
         prop_assert_eq!(one.hash(), other.hash());
         prop_assert_eq!(ContentHash::of(&one), ContentHash::of(&other));
         for revision in one.compact_revision().max(1)..=one.revision() {
-            prop_assert_eq!(calm.kv_hash(revision), restless.kv_hash(revision), "at {}", revision);
+            prop_assert_eq!(reference.kv_hash(revision), paced.kv_hash(revision), "at {}", revision);
         }
         // Reads at or above the compact revision are the same, however much each replica has forgotten.
         for revision in one.compact_revision().max(1)..=one.revision() {
-            prop_assert_eq!(content(&calm, revision), content(&restless, revision), "at {}", revision);
+            prop_assert_eq!(content(&reference, revision), content(&paced, revision), "at {}", revision);
         }
     }
 
@@ -157,10 +157,10 @@ proptest! {
         let mut entries = entries([enable()].into_iter().chain(commands));
         entries.iter_mut().skip(2).zip(callers).for_each(|((_, body), callers)| body.callers = callers);
         let journal: Vec<_> = entries.iter().map(|(position, body)| (*position, encode(body))).collect();
-        let (calm, expected) = run(&journal, None);
-        let (restless, results) = run(&journal, Some(pace));
+        let (reference, expected) = run(&journal, None);
+        let (paced, results) = run(&journal, Some(pace));
         prop_assert_eq!(results, expected);
-        prop_assert_eq!(calm.state.read().hash(), restless.state.read().hash());
+        prop_assert_eq!(reference.state.read().hash(), paced.state.read().hash());
     }
 
     #[test]
@@ -214,7 +214,7 @@ proptest! {
     }
 
     #[test]
-    fn everything_decided_is_in_the_hash(
+    fn a_successful_put_changes_the_state_hash(
         commands in vec(generate::command(), 1..20),
         extra in generate::put(),
     ) {
@@ -255,7 +255,7 @@ fn content(replica: &Replica, revision: Revision) -> crate::model::Seen {
 /// tombstone but not the file with the value. Then the process dies. The next process rebuilt the index from the
 /// remaining rows and showed the deleted key again.
 #[test]
-fn a_tombstone_outlives_what_it_hides() {
+fn a_tombstone_outlives_the_value_that_it_hides() {
     let (mut replica, memory) = Replica::memory();
     let put = |key: &'static str| {
         let key = bytes::Bytes::from_static(key.as_bytes());

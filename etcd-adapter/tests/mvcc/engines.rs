@@ -48,7 +48,7 @@ fn copy(from: &Path, to: &Path) {
 proptest! {
     #![proptest_config(generate::cases(24))]
     #[test]
-    fn both_engines_hold_the_same_and_lose_the_same(
+    fn both_engines_hold_the_same_rows_before_and_after_a_crash(
         commands in vec(vec(generate::any_command(), 0..5), 4..40),
         flush_at in 2..30usize,
         forget_steps in 1..30usize,
@@ -100,7 +100,7 @@ proptest! {
 }
 
 #[test]
-fn a_row_that_is_not_there_is_missed_however_it_is_looked_for() {
+fn every_kind_of_lookup_reports_a_missing_row() {
     let dir = tempfile::tempdir().unwrap();
     let (memory, _) = Replica::memory();
     for mut replica in [memory, Replica::open(rocks(dir.path()))] {
@@ -164,7 +164,7 @@ fn previous_values_of_a_delete_come_in_key_order() {
 }
 
 #[test]
-fn a_lost_row_is_never_answered_and_stops_apply() {
+fn a_lost_row_fails_the_read_and_marks_the_view_broken() {
     let (mut replica, memory) = Replica::memory();
     let put =
         |n: u64| vec![Command::Put(etcd_state::command::Put { key: format!("k{n}").into(), ..Default::default() })];
@@ -240,7 +240,7 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
 
 /// Otherwise, an engine's thread that is preempted while it holds the index lock would block apply.
 #[test]
-fn rows_are_dropped_without_a_look_at_the_index() {
+fn rows_are_dropped_without_the_index_lock() {
     let dir = tempfile::tempdir().unwrap();
     let put = |n: u64| {
         let value = vec![n as u8].into();
@@ -266,7 +266,7 @@ fn rows_are_dropped_without_a_look_at_the_index() {
 /// A damaged store is deleted and rebuilt. Any other error of the engine may be temporary, and is no reason to delete
 /// the store.
 #[test]
-fn a_damaged_store_differs_from_an_unreadable_one() {
+fn a_flipped_bit_in_the_store_is_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(rocks(dir.path()));
     let put = |n: u64| {
@@ -332,7 +332,7 @@ fn victim() {
 #[test]
 fn kv_c4_a_compaction_continues_after_a_kill() {
     let journal = victims_journal();
-    let mut came_to = Vec::new();
+    let mut recovered_positions = Vec::new();
     for files in [4, 12, 30] {
         let dir = tempfile::tempdir().unwrap();
         let mut child = std::process::Command::new(std::env::current_exe().unwrap())
@@ -358,12 +358,12 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
 
         let (_, found) = rocks(dir.path()).load().unwrap().expect("something was flushed");
         let compacted = found.compact_revision();
-        let (mut calm, _) = Replica::memory();
+        let (mut reference, _) = Replica::memory();
         for (position, body) in journal.iter().take_while(|(position, _)| *position < found.applied()) {
-            calm.apply(*position, body);
+            reference.apply(*position, body);
         }
-        assert_eq!(calm.state.read().hash(), found.hash(), "at {}", found.applied());
-        came_to.push(found.applied());
+        assert_eq!(reference.state.read().hash(), found.hash(), "at {}", found.applied());
+        recovered_positions.push(found.applied());
 
         // The rows that the compaction had not dropped yet are dropped now, and nothing else.
         let mut again = Replica::open(rocks(dir.path()));
@@ -375,7 +375,7 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         assert!(compacted < 1 || late <= 700, "{late} rows of 700 keys are left below the compaction");
         assert_eq!(again.kv_hash(again.state.read().revision()), before);
     }
-    assert!(came_to.is_sorted() && came_to[0] > Position(1) && came_to[0] < came_to[2], "{came_to:?}");
+    assert!(recovered_positions.is_sorted() && recovered_positions[0] > Position(1) && recovered_positions[0] < recovered_positions[2], "{recovered_positions:?}");
 }
 
 #[test]

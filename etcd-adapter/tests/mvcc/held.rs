@@ -98,7 +98,7 @@ fn a_sort_by_value_reads_the_values_in_steps() {
 
 /// Otherwise, a client that compacts all the time would keep all long reads from finishing.
 #[test]
-fn a_long_read_goes_on_after_a_compaction() {
+fn a_long_read_continues_after_a_compaction() {
     const KEYS: usize = 4000;
     let (mut replica, _memory) = Replica::memory();
     let put = |n: usize| Command::Put(Put { key: format!("k{n:04}").into(), ..Default::default() });
@@ -211,7 +211,7 @@ fn an_event_survives_a_compaction_of_its_previous_value() {
 
 /// Each call publishes a new revision together with its compaction, and a reader may run between the two atomic writes.
 #[test]
-fn what_is_current_is_never_compacted() {
+fn a_read_of_the_current_revision_never_fails_as_compacted() {
     let (replica, _memory) = Replica::memory();
     let view = View::new(replica.state.clone(), replica.store.clone());
     let empty = Published::of(&replica.state.read());
@@ -257,9 +257,9 @@ fn a_small_value_does_not_keep_its_entry_in_memory() {
 }
 
 /// Records how many values each call requests.
-struct Asked<'a>(Staged<'a>, RefCell<Vec<usize>>);
+struct CountingValues<'a>(Staged<'a>, RefCell<Vec<usize>>);
 
-impl Values for Asked<'_> {
+impl Values for CountingValues<'_> {
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost> {
         self.1.borrow_mut().push(places.len());
         self.0.values(places)
@@ -290,16 +290,16 @@ fn a_writing_txn_reads_compared_values_in_batches() {
     }
     replica.write();
     for ((position, body), (result, value, holds, expected)) in txns.iter().zip(cases) {
-        let asked = Asked(Staged { store: &replica.store, batch: &replica.batch }, RefCell::default());
-        let applied = apply(&mut replica.state.write(), *position, body, &asked).unwrap();
+        let counting = CountingValues(Staged { store: &replica.store, batch: &replica.batch }, RefCell::default());
+        let applied = apply(&mut replica.state.write(), *position, body, &counting).unwrap();
         let Ok(Answer::Txn(answer)) = &applied.replies[0].result else { panic!("{applied:?}") };
-        assert_eq!((answer.succeeded, asked.1.into_inner()), (holds, expected), "{result:?} {value}");
+        assert_eq!((answer.succeeded, counting.1.into_inner()), (holds, expected), "{result:?} {value}");
     }
 }
 
 /// All reads wait while apply decides a command with the index locked exclusively.
 #[test]
-fn a_txn_of_many_operations_is_decided_beside_reads() {
+fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
     let put = |n: usize| Op::Put(Put { key: format!("k{n}").into(), ..Default::default() });
     let nested = |n: usize| Op::Txn(Txn { success: vec![put(2 * n), put(2 * n + 1)], ..Default::default() });
     let few = Txn { success: (0..3).map(put).collect(), ..Default::default() };

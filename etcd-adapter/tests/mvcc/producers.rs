@@ -262,7 +262,7 @@ fn only_the_next_entry_of_a_live_producer_is_taken() {
 }
 
 #[test]
-fn a_skipped_entry_leaves_no_trace_but_the_position() {
+fn a_skipped_entry_changes_only_the_applied_position() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let before = state.hash();
@@ -285,7 +285,7 @@ fn a_hello_is_a_compare_and_set_that_ends_its_predecessor() {
 
 /// A delayed `Hello` must not start a producer again after that producer has gone.
 #[test]
-fn a_nonce_is_good_for_one_hello() {
+fn a_hello_with_a_used_nonce_is_refused() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &hello("two", 2, Position::NONE));
@@ -296,7 +296,7 @@ fn a_nonce_is_good_for_one_hello() {
 }
 
 #[test]
-fn gone_is_dropped_if_the_producer_spoke_since() {
+fn gone_has_no_effect_if_the_producer_wrote_a_later_entry() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &hello("two", 2, Position::NONE));
@@ -345,11 +345,11 @@ fn a_hello_beside_other_commands_is_refused() {
 }
 
 #[test]
-fn an_entry_names_the_producers_that_it_ended_itself() {
+fn apply_reports_the_producers_that_an_entry_ended() {
     let mut state = State::new(1);
     let first = run(&mut state, &hello("a", 1, Position::NONE)).position;
-    let spoken = run(&mut state, &entry(first, 1, vec![put(1)]));
-    assert!(spoken.ended.is_empty());
+    let written = run(&mut state, &entry(first, 1, vec![put(1)]));
+    assert!(written.ended.is_empty());
     let second = run(&mut state, &hello("a", 2, first));
     assert_eq!(second.ended, [first]);
     let (producer, last_entry) = (second.position, second.position);
@@ -508,7 +508,7 @@ fn alarms_refuse_growth_or_every_write() {
 }
 
 #[test]
-fn an_alarm_ends_when_exactly_it_is_cleared() {
+fn clearing_an_alarm_needs_the_matching_member_id() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let alarm = |action, member| Command::Alarm { action, member, kind: AlarmKind::NoSpace };
@@ -550,7 +550,7 @@ fn a_panic_fails_the_command_and_changes_no_state() {
 }
 
 #[test]
-fn a_value_that_the_store_lost_is_nobodys_result() {
+fn a_lost_value_fails_apply_instead_of_the_command() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &entry(Position(1), 1, vec![put(1)]));
@@ -561,7 +561,7 @@ fn a_value_that_the_store_lost_is_nobodys_result() {
 }
 
 #[test]
-fn after_a_restore_no_client_can_go_on_from_what_it_remembers() {
+fn a_restore_raises_the_revision_and_ends_all_producers() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let (producer, added) = (Position(1), vec!["http://two:2380".to_owned()]);

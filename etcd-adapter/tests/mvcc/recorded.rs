@@ -33,7 +33,7 @@ fn files() -> PathBuf {
 }
 
 /// The line that records the present state.
-fn apply_status(replica: &Replica) -> String {
+fn state_line(replica: &Replica) -> String {
     let state = replica.state.read();
     format!("= {} {:032x} {:032x}", state.revision(), state.hash(), ContentHash::of(&state))
 }
@@ -48,7 +48,7 @@ fn from_hex(text: &str) -> Bytes {
 }
 
 #[test]
-fn recorded_journals_mean_what_they_meant() {
+fn recorded_journals_replay_to_the_recorded_states() {
     let mut succeeded = BTreeSet::new();
     for file in std::fs::read_dir(files()).unwrap() {
         let path = file.unwrap().path();
@@ -66,7 +66,7 @@ fn recorded_journals_mean_what_they_meant() {
                     succeeded.extend(done.map(|(command, _)| kind(command)));
                     continue;
                 }
-                Some(("=", _)) => apply_status(&replica),
+                Some(("=", _)) => state_line(&replica),
                 Some(("kv", rest)) => kv_hash(&replica, rest.split(' ').next().unwrap().parse().unwrap()),
                 _ => panic!("{}: {line}", place()),
             };
@@ -106,9 +106,9 @@ fn kind(command: &Command) -> usize {
 }
 
 /// Number of entries between two recorded states.
-const LOOK_EVERY: u64 = 5;
-const DRAWN: usize = 250;
-const DRAWN_OF_USERS: usize = 100;
+const RECORD_STATE_EVERY: u64 = 5;
+const RANDOM_ENTRIES: usize = 250;
+const RANDOM_AUTH_ENTRIES: usize = 100;
 
 struct Recorder {
     replica: Replica,
@@ -130,18 +130,18 @@ impl Recorder {
             self.replica.apply(self.position, &body);
             self.replica.write();
         }
-        if self.position.0.is_multiple_of(LOOK_EVERY) {
-            self.look();
+        if self.position.0.is_multiple_of(RECORD_STATE_EVERY) {
+            self.record_state();
         }
     }
 
-    fn look(&mut self) {
+    fn record_state(&mut self) {
         let (revision, compacted) = {
             let state = self.replica.state.read();
             (state.revision(), state.compact_revision().max(1))
         };
-        let _ = writeln!(self.lines, "{}", apply_status(&self.replica));
-        if self.position.0.is_multiple_of(10 * LOOK_EVERY) {
+        let _ = writeln!(self.lines, "{}", state_line(&self.replica));
+        if self.position.0.is_multiple_of(10 * RECORD_STATE_EVERY) {
             for revision in [compacted, (compacted + revision) / 2, revision] {
                 let _ = writeln!(self.lines, "{}", kv_hash(&self.replica, revision));
             }
@@ -163,12 +163,12 @@ impl Recorder {
     }
 
     /// Writes an entry as `name`, after a new `Hello` if its producer has ended.
-    fn say(&mut self, name: &'static str, commands: Vec<Command>) {
-        self.say_for(name, commands, vec![]);
+    fn propose(&mut self, name: &'static str, commands: Vec<Command>) {
+        self.propose_with_callers(name, commands, vec![]);
     }
 
-    /// Like `say`, with a caller for each command.
-    fn say_for(&mut self, name: &'static str, commands: Vec<Command>, callers: Vec<Option<Caller>>) {
+    /// Like `propose`, with a caller for each command.
+    fn propose_with_callers(&mut self, name: &'static str, commands: Vec<Command>, callers: Vec<Option<Caller>>) {
         let lives = |recorder: &Recorder| {
             let (producer, _) = recorder.producers.get(name)?;
             recorder.replica.state.read().producer(*producer).map(|_| ())
@@ -200,43 +200,43 @@ fn record() {
     let mut recorder = Recorder { replica, position, producers, lines: String::new() };
     members(&mut recorder);
     leases(&mut recorder);
-    drawn(&mut recorder);
+    random_commands(&mut recorder);
     users(&mut recorder);
     recorder.append(encode(&EntryBody::restored(1, 1000)));
-    recorder.look();
+    recorder.record_state();
     std::fs::write(files().join(format!("{name}.txt")), recorder.lines).unwrap();
 }
 
 fn members(recorder: &mut Recorder) {
     let urls = |name: &str| vec![format!("http://{name}:2380")];
     let add = |name| Command::MemberAdd { peer_urls: urls(name), learner: true, learners_max: 1 };
-    recorder.say("one", vec![add("three"), add("four")]);
+    recorder.propose("one", vec![add("three"), add("four")]);
     recorder.hello("two");
     recorder.hello("three");
     let three = recorder.member("three");
-    recorder.say("one", vec![Command::MemberPromote { id: three }]);
-    (0..8).for_each(|_| recorder.say("three", vec![]));
+    recorder.propose("one", vec![Command::MemberPromote { id: three }]);
+    (0..8).for_each(|_| recorder.propose("three", vec![]));
     let term = recorder.replica.state.read().term();
-    recorder.say("one", vec![Command::MemberPromote { id: three }, Command::MoveLeader { target: three, term }]);
-    recorder.say("one", vec![Command::MemberUpdate { id: three, peer_urls: urls("five") }]);
+    recorder.propose("one", vec![Command::MemberPromote { id: three }, Command::MoveLeader { target: three, term }]);
+    recorder.propose("one", vec![Command::MemberUpdate { id: three, peer_urls: urls("five") }]);
     let (two, (producer, _)) = (recorder.member("two"), recorder.producers["three"]);
-    recorder.say("one", vec![Command::MemberRemove { id: two }, Command::RaiseLevel { level: 2 }]);
+    recorder.propose("one", vec![Command::MemberRemove { id: two }, Command::RaiseLevel { level: 2 }]);
     recorder.hello("two");
     let last_entry = recorder.replica.state.read().producer(producer).unwrap().last_entry;
-    recorder.say("one", vec![Command::Gone { producer, last_entry }, Command::Note { tag: 64, body: "later".into() }]);
+    recorder.propose("one", vec![Command::Gone { producer, last_entry }, Command::Note { tag: 64, body: "later".into() }]);
     let target = Some("3.6.0".to_owned());
-    recorder.say("one", vec![Command::Downgrade { target: target.clone() }, Command::Downgrade { target }]);
-    recorder.say("one", vec![Command::Downgrade { target: None }]);
+    recorder.propose("one", vec![Command::Downgrade { target: target.clone() }, Command::Downgrade { target }]);
+    recorder.propose("one", vec![Command::Downgrade { target: None }]);
 }
 
 fn leases(recorder: &mut Recorder) {
     let put = |key: &'static str, lease| Command::Put(Put { key: key.into(), lease, ..Put::default() });
-    recorder.say("one", [1, 2, 0].map(|id| Command::LeaseGrant { id, ttl: 60 }).to_vec());
+    recorder.propose("one", [1, 2, 0].map(|id| Command::LeaseGrant { id, ttl: 60 }).to_vec());
     let granted = recorder.position;
-    recorder.say("one", vec![put("a", 1), put("b", 1), put("c", 2), put("a", 2), put("d", 9)]);
-    recorder.say("one", vec![Command::KeepAlive { id: 2 }, Command::KeepAlive { id: 9 }]);
-    recorder.say("one", [1, 2].map(|lease| Command::Expire { lease, renewed_at: granted }).to_vec());
-    recorder.say("one", vec![Command::LeaseRevoke { id: 2 }, Command::LeaseRevoke { id: 2 }]);
+    recorder.propose("one", vec![put("a", 1), put("b", 1), put("c", 2), put("a", 2), put("d", 9)]);
+    recorder.propose("one", vec![Command::KeepAlive { id: 2 }, Command::KeepAlive { id: 9 }]);
+    recorder.propose("one", [1, 2].map(|lease| Command::Expire { lease, renewed_at: granted }).to_vec());
+    recorder.propose("one", vec![Command::LeaseRevoke { id: 2 }, Command::LeaseRevoke { id: 2 }]);
 }
 
 /// Authentication is enabled, and random commands come from random users.
@@ -246,21 +246,21 @@ fn users(recorder: &mut Recorder) {
         AuthCommand::UserAdd { name: root(), password: None },
         AuthCommand::UserGrantRole { user: root(), role: root() },
     );
-    recorder.say("one", [add, role, AuthCommand::Enable].map(Command::Auth).into());
+    recorder.propose("one", [add, role, AuthCommand::Enable].map(Command::Auth).into());
     let mut runner = TestRunner::deterministic();
     let command = prop_oneof![generate::command(), generate::auth_command().prop_map(Command::Auth)];
     let called = vec((proptest::option::of(generate::caller()), command), 1..4);
-    for _ in 0..DRAWN_OF_USERS {
+    for _ in 0..RANDOM_AUTH_ENTRIES {
         let (callers, commands) = called.new_tree(&mut runner).unwrap().current().into_iter().unzip();
-        recorder.say_for("one", commands, callers);
+        recorder.propose_with_callers("one", commands, callers);
     }
 }
 
 /// Random commands from two adapters, with entries in between that are skipped or ignored.
-fn drawn(recorder: &mut Recorder) {
+fn random_commands(recorder: &mut Recorder) {
     let mut runner = TestRunner::deterministic();
     let commands = vec(generate::any_command(), 0..4);
-    for n in 0..DRAWN {
+    for n in 0..RANDOM_ENTRIES {
         let name = if n % 3 == 0 { "two" } else { "one" };
         let commands = commands.new_tree(&mut runner).unwrap().current();
         match n % 25 {
@@ -268,7 +268,7 @@ fn drawn(recorder: &mut Recorder) {
             7 => {
                 let raised: Vec<_> = recorder.replica.state.read().alarms().collect();
                 let clear = |Alarm { member, kind }| Command::Alarm { action: AlarmAction::Deactivate, member, kind };
-                recorder.say("one", raised.into_iter().map(clear).collect());
+                recorder.propose("one", raised.into_iter().map(clear).collect());
             }
             11 => recorder.append(Bytes::from_static(b"no adapter wrote this")),
             15 | 19 => {
@@ -283,7 +283,7 @@ fn drawn(recorder: &mut Recorder) {
                     callers: vec![],
                 }));
             }
-            _ => recorder.say(name, commands),
+            _ => recorder.propose(name, commands),
         }
     }
 }

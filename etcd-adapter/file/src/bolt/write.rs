@@ -167,12 +167,12 @@ struct Element {
     key: usize,
     value: usize,
     /// The flags of an item, or the number of a child.
-    more: u64,
+    flags_or_child: u64,
 }
 
 impl Page {
-    fn push(&mut self, key: &[u8], value: &[u8], more: u64) {
-        self.elements.push(Element { key: key.len(), value: value.len(), more });
+    fn push(&mut self, key: &[u8], value: &[u8], flags_or_child: u64) {
+        self.elements.push(Element { key: key.len(), value: value.len(), flags_or_child });
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
     }
@@ -192,11 +192,11 @@ impl Page {
     fn encode(&mut self, kind: u16, number: u64, overflow: u32, out: &mut Vec<u8>) {
         put_header(number, kind, self.elements.len() as u16, overflow, out);
         let mut offset = ELEMENT * self.elements.len();
-        for Element { key, value, more } in self.elements.drain(..) {
+        for Element { key, value, flags_or_child } in self.elements.drain(..) {
             let (at, key_length, value_length) = (offset as u32, key as u32, value as u32);
             let words = match kind {
-                BRANCH => [at, key_length, more as u32, (more >> 32) as u32],
-                _ => [more as u32, at, key_length, value_length],
+                BRANCH => [at, key_length, flags_or_child as u32, (flags_or_child >> 32) as u32],
+                _ => [flags_or_child as u32, at, key_length, value_length],
             };
             words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
             // The offset counts from the element itself.
@@ -311,8 +311,8 @@ mod tests {
     /// bbolt panics when it deletes from a page without siblings.
     #[test]
     fn no_branch_page_has_a_single_child() {
-        let one_a_page = vec![PAGE_BYTES - HEADER - ELEMENT - 8; FANOUT as usize + 1];
-        let (items, file) = written(&one_a_page);
+        let one_per_page = vec![PAGE_BYTES - HEADER - ELEMENT - 8; FANOUT as usize + 1];
+        let (items, file) = written(&one_per_page);
         assert!(read(&file, b"one pass") == items && read(&file, b"whole") == items);
         let header = |page: &[u8]| (u16::from_le_bytes([page[8], page[9]]), u16::from_le_bytes([page[10], page[11]]));
         let counts = file.chunks(PAGE_BYTES).map(header).filter(|(kind, _)| *kind == BRANCH).map(|(_, count)| count);

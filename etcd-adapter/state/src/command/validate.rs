@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn one_branch_puts_a_key_once_and_never_where_it_deletes() {
+    fn a_branch_must_not_put_a_key_twice_or_put_and_delete_it() {
         assert_eq!(check(vec![put("a"), put("b")]), Ok(()));
         assert_eq!(check(vec![put("a"), put("a")]), Err(Invalid::DuplicateKey));
         assert_eq!(check(vec![put("b"), delete("a", "c")]), Err(Invalid::DuplicateKey));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn overlaps_that_etcd_lets_through_are_let_through() {
+    fn overlaps_that_etcd_accepts_are_accepted() {
         assert_eq!(check(vec![branches(vec![put("a")], vec![]), branches(vec![delete("a", "")], vec![])]), Ok(()));
         assert_eq!(
             check(vec![branches(vec![delete("a", "")], vec![]), branches(vec![put("a")], vec![])]),
@@ -339,14 +339,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn overlaps_are_those_that_single_comparisons_find(ops in vec(an_op(), 0..5)) {
+        fn the_overlap_check_matches_the_reference(ops in vec(an_op(), 0..5)) {
             prop_assert_eq!(Writes::of(&ops).is_ok(), one_by_one(&ops).is_some());
         }
     }
 
     /// The adapter process is killed if one of its serving threads is busy for ten seconds.
     #[test]
-    fn a_txn_with_128_000_operations_is_checked_in_a_moment() {
+    fn a_txn_with_128_000_operations_is_checked_quickly() {
         // Nested, because the default limit is 128 operations along the path from the outer Txn to the innermost one.
         let nested = |mut ops: Vec<Op>| {
             while ops.len() > 40 {
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quota_counts_the_dearer_branch() {
+    fn the_quota_counts_the_more_expensive_branch() {
         let txn = Txn {
             success: vec![put("a"), branches(vec![put("bb")], vec![])],
             failure: vec![put("c")],

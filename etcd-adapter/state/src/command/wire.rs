@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_has_one_spelling() {
+    fn an_overlong_varint_is_malformed() {
         assert_eq!(FieldReader::new(Bytes::from_static(&[0x80, 0x00])).uint(), Err(Malformed::Number));
         assert_eq!(FieldReader::new(Bytes::from_static(&[0xff; 11])).uint(), Err(Malformed::Number));
     }

@@ -156,7 +156,7 @@ impl<'a> Application<'a> {
             let mut left = keys_max;
             while let Some(command) = self.body.commands.get(self.next) {
                 let result = match std::mem::replace(&mut self.stage, Stage::Undecided) {
-                    Stage::Undecided if may_look_at_many(state, command) => return Ok(Step::Decide),
+                    Stage::Undecided if may_visit_many_keys(state, command) => return Ok(Step::Decide),
                     Stage::Undecided => {
                         self.decide(state, values)?;
                         continue;
@@ -179,7 +179,7 @@ impl<'a> Application<'a> {
                 self.applied.replies.push(Reply { revision: state.revision, result });
                 self.next += 1;
             }
-            note_producer(state, position, self.body, &mut self.applied);
+            update_producer(state, position, self.body, &mut self.applied);
         }
         state.advance(position.next());
         self.applied.revision = state.revision;
@@ -248,9 +248,9 @@ impl<'a> Application<'a> {
         }
     }
 
-    /// Makes up to `most` of the staged changes. All of them belong to one revision. Returns how many it made.
-    fn change(&mut self, state: &mut State, most: usize) -> usize {
-        let upto = self.changes.len().min(self.made.saturating_add(most));
+    /// Makes up to `keys_max` of the staged changes. All of them belong to one revision. Returns how many it made.
+    fn change(&mut self, state: &mut State, keys_max: usize) -> usize {
+        let upto = self.changes.len().min(self.made.saturating_add(keys_max));
         if self.made == 0 && upto > 0 {
             state.revision += 1;
         }
@@ -294,7 +294,7 @@ impl<'a> Application<'a> {
 }
 
 /// Whether deciding the command may take long. If so, it is decided under a read lock.
-fn may_look_at_many(state: &State, command: &Command) -> bool {
+fn may_visit_many_keys(state: &State, command: &Command) -> bool {
     let has_many = |id: &i64| state.leases.get(id).is_some_and(|lease| lease.keys.len() > FEW_KEYS);
     match command {
         Command::DeleteRange(delete) => !delete.range_end.is_empty(),
@@ -499,7 +499,7 @@ fn register(state: &mut State, change: RegistryChange, applied: &mut Applied) {
 }
 
 /// Records the entry as the producer's last one, unless a command of the entry ended the producer.
-fn note_producer(state: &mut State, position: Position, body: &EntryBody, applied: &mut Applied) {
+fn update_producer(state: &mut State, position: Position, body: &EntryBody, applied: &mut Applied) {
     let Some(producer) = state.registry.producers.get_mut(&body.producer) else { return };
     let before = hash::of_producer(body.producer, producer);
     producer.last_seq = body.seq;

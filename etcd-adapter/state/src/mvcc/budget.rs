@@ -124,7 +124,7 @@ mod tests {
 
     /// Every adapter must refuse the same Txns, later versions included, so these numbers belong to level 1.
     #[test]
-    fn the_budget_is_what_it_was() {
+    fn the_cost_of_each_operation_is_stable() {
         let state = state();
         let most = |txn: &dyn Fn(u64) -> Txn, each: u64| {
             let most = KEYS_MAX / each;

@@ -81,17 +81,17 @@ impl<'a> Comparison<'a> {
 
     /// Whether the comparison holds. Call it after all steps, or once it has failed.
     pub fn holds(&self) -> bool {
-        if self.keys > 0 { self.all } else { holds_of_nothing(self.compare) }
+        if self.keys > 0 { self.all } else { holds_for_missing_key(self.compare) }
     }
 }
 
 /// The result for a missing key: its numbers compare as zero, and a comparison of its value is always false.
-fn holds_of_nothing(compare: &Compare) -> bool {
-    const NOTHING: Version =
+fn holds_for_missing_key(compare: &Compare) -> bool {
+    const MISSING: Version =
         Version { at: At { main: 0, sub: 0 }, create: 0, version: 0, lease: 0, size: 0, digest: 0 };
     match &compare.target {
         CompareTarget::Value(_) => false,
-        target => verdict(compare.result, compare_numbers(&NOTHING, target)),
+        target => verdict(compare.result, compare_numbers(&MISSING, target)),
     }
 }
 

@@ -138,7 +138,7 @@ mod tests {
 
     /// Journals hold sums of these hashes, so they must not change by mistake.
     #[test]
-    fn the_hash_of_a_record_is_what_it_was() {
+    fn the_hash_of_each_kind_of_record_is_stable() {
         let at = At { main: 7, sub: 1 };
         let version = Version { at, create: 3, version: 2, lease: -5, size: 1, digest: of_value(b"v") };
         let lease = Lease { ttl: 60, renewed_at: Position(9), keys: Default::default() };

@@ -106,7 +106,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_search_finds_what_a_plain_search_finds(keys in btree_set(key(), 0..40), other in key(), at: usize) {
+        fn a_search_matches_a_plain_binary_search(keys in btree_set(key(), 0..40), other in key(), at: usize) {
             let mut keys: Vec<Vec<u8>> = keys.into_iter().collect();
             let mut heads = Heads::of(keys.iter().map(|key| &key[..]));
             let check = |heads: &Heads, keys: &[Vec<u8>]| {

@@ -5,7 +5,7 @@
 //! added at the end, so a read of an old revision sees the same content throughout, even if it runs in steps.
 //!
 //! Garbage collection forgets the versions that no read at or above a floor revision can see. It works in small steps,
-//! and for each floor it visits every *worn* key once. A key is worn while it has more than one version or is deleted.
+//! and for each floor it visits every *prunable* key once. A key is prunable while it has more than one version or is deleted.
 //! So the cost depends on the number of keys that changed, and not on the size of the index or the number of versions.
 //! A tombstone *at* the floor is kept until the floor has passed it, because a watch that begins there must report it.
 
@@ -41,7 +41,7 @@ impl Versions {
     }
 
     /// Whether a higher floor may make some of the versions forgettable.
-    fn are_worn(&self) -> bool {
+    fn is_prunable(&self) -> bool {
         !self.older.is_empty() || self.latest.is_tombstone()
     }
 
@@ -54,7 +54,7 @@ impl Versions {
     }
 
     /// The place of the oldest version that a read or a watch at or above `floor` can see.
-    fn seen_from(&self, floor: Revision) -> At {
+    fn visible_from(&self, floor: Revision) -> At {
         match self.at(At::end_of(floor)) {
             // A watch from the floor on must report a tombstone at the floor, so only older ones are hidden.
             Some(seen) if seen.is_tombstone() && seen.at.main < floor => At { sub: seen.at.sub + 1, ..seen.at },
@@ -64,88 +64,88 @@ impl Versions {
     }
 }
 
-/// A *turn* is a change in the number of live keys: a key was created (`born`) or deleted.
+/// A *delta* is a change in the number of live keys: a key was created (`created`) or deleted.
 #[derive(Clone, Debug)]
-struct Turn {
+struct Delta {
     at: At,
     key: Key,
-    born: bool,
+    created: bool,
 }
 
-impl Turn {
+impl Delta {
     fn change(&self) -> i64 {
-        if self.born { 1 } else { -1 }
+        if self.created { 1 } else { -1 }
     }
 }
 
-/// Consecutive turns. The turns of one range deletion are adjacent, so most groups lie entirely inside or outside of
+/// Consecutive deltas. The deltas of one range deletion are adjacent, so most groups lie entirely inside or outside of
 /// a range, and a count need not look at their keys.
 #[derive(Clone, Debug)]
 struct Group {
     /// In the order of places.
-    turns: Vec<Turn>,
+    deltas: Vec<Delta>,
     /// The smallest and the greatest of their keys.
     least: Key,
     greatest: Key,
     /// Keys created minus keys deleted.
-    born: i64,
+    growth: i64,
     key_bytes: usize,
 }
 
 impl Group {
-    fn of(turn: Turn) -> Group {
-        let (least, greatest) = (turn.key.clone(), turn.key.clone());
-        let mut group = Group { turns: Vec::new(), least, greatest, born: 0, key_bytes: 0 };
-        group.add(turn);
+    fn of(delta: Delta) -> Group {
+        let (least, greatest) = (delta.key.clone(), delta.key.clone());
+        let mut group = Group { deltas: Vec::new(), least, greatest, growth: 0, key_bytes: 0 };
+        group.add(delta);
         group
     }
 
-    fn add(&mut self, turn: Turn) {
-        if turn.key < self.least {
-            self.least = turn.key.clone();
-        } else if turn.key > self.greatest {
-            self.greatest = turn.key.clone();
+    fn add(&mut self, delta: Delta) {
+        if delta.key < self.least {
+            self.least = delta.key.clone();
+        } else if delta.key > self.greatest {
+            self.greatest = delta.key.clone();
         }
-        self.born += turn.change();
-        self.key_bytes += turn.key.len();
-        self.turns.push(turn);
+        self.growth += delta.change();
+        self.key_bytes += delta.key.len();
+        self.deltas.push(delta);
     }
 
     fn is_full(&self) -> bool {
-        self.turns.len() >= GROUP_MAX || self.key_bytes >= GROUP_BYTES_MAX
+        self.deltas.len() >= GROUP_MAX || self.key_bytes >= GROUP_BYTES_MAX
     }
 
     fn first(&self) -> At {
-        self.turns.first().expect("a group begins with a turn").at
+        self.deltas.first().expect("a group begins with a delta").at
     }
 
     fn last(&self) -> At {
-        self.turns.last().expect("a group begins with a turn").at
+        self.deltas.last().expect("a group begins with a delta").at
     }
 
     /// Keys of the range created after `bound`, minus those deleted after it.
-    fn born_in(&self, range: &KeyRange, bound: At) -> i64 {
+    fn growth_in(&self, range: &KeyRange, bound: At) -> i64 {
         if range.misses(&self.least, &self.greatest) {
             return 0;
         }
         if self.first() > bound && range.contains(&self.least) && range.contains(&self.greatest) {
-            return self.born;
+            return self.growth;
         }
-        let turns = self.turns.iter().filter(|turn| turn.at > bound && range.contains(&turn.key));
-        turns.map(Turn::change).sum()
+        let deltas = self.deltas.iter().filter(|delta| delta.at > bound && range.contains(&delta.key));
+        deltas.map(Delta::change).sum()
     }
 }
 
-/// Maximum number of turns in a group, and the bytes of keys at which a group is full.
+/// Maximum number of deltas in a group, and the bytes of keys at which a group is full.
 const GROUP_MAX: usize = 1 << 10;
 const GROUP_BYTES_MAX: usize = 1 << 20;
-/// Number of turns to remember. With them, the count of live keys at a recent revision is derived from the present
+/// Number of deltas to remember. With them, the count of live keys at a recent revision is derived from the present
 /// count, without a walk.
-const TURNS_MAX: usize = 1 << 16;
-/// Limit on the key bytes of remembered turns. Needed because some of these keys are gone from the index and only the
-/// turns keep them in memory.
-const TURNS_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of groups that [`Index::show`] drops in one call, because readers wait meanwhile. About a
+const DELTAS_MAX: usize = 1 << 16;
+/// Limit on the key bytes of remembered deltas. Needed because some of these keys are gone from the index and only the
+/// deltas keep them in memory.
+const DELTAS_BYTES_MAX: usize = 32 << 20;
+/// Maximum number of groups that [`Index::set_published`] drops in one call, because readers wait meanwhile. About a
 /// millisecond of work.
 const GROUPS_AT_ONCE: usize = 32;
 
@@ -158,20 +158,20 @@ pub struct Index {
     bytes: u64,
     /// The place of the newest version. A read at this bound or later sees exactly the keys that are live now.
     newest: At,
-    turns: VecDeque<Group>,
-    /// Number of turns in all groups, and the bytes of their keys.
-    turns_len: usize,
-    turns_bytes: usize,
-    /// Every turn after this place is in `turns`.
-    turns_after: At,
-    /// The newest revision that readers may see. Later turns are kept, because counts at this revision need them.
+    deltas: VecDeque<Group>,
+    /// Number of deltas in all groups, and the bytes of their keys.
+    deltas_len: usize,
+    deltas_bytes: usize,
+    /// Every delta after this place is in `deltas`.
+    deltas_after: At,
+    /// The newest revision that readers may see. Later deltas are kept, because counts at this revision need them.
     /// `None` if there are no readers.
-    shown: Option<Revision>,
-    /// All worn keys, each once.
-    worn: VecDeque<Key>,
-    /// The last floor, and how many keys at the front of `worn` are still to be visited for it.
+    published: Option<Revision>,
+    /// All prunable keys, each once.
+    prunable: VecDeque<Key>,
+    /// The last floor, and how many keys at the front of `prunable` are still to be visited for it.
     floor: Revision,
-    unseen: usize,
+    unvisited: usize,
 }
 
 impl Index {
@@ -230,7 +230,7 @@ impl Index {
         next
     }
 
-    /// For the next `keys_max` keys, calls `see` with each version up to `bound` that a read or a watch at or above
+    /// For the next `keys_max` keys, calls `visitor` with each version up to `bound` that a read or a watch at or above
     /// `floor` can see. Returns the key at which to continue. Garbage collection does not affect the result, as long as
     /// its floor was not above `floor`.
     pub fn content(
@@ -239,7 +239,7 @@ impl Index {
         floor: Revision,
         bound: At,
         keys_max: usize,
-        see: &mut dyn FnMut(&Key, &Version),
+        visitor: &mut dyn FnMut(&Key, &Version),
     ) -> Option<Key> {
         let mut left = keys_max;
         let mut next = None;
@@ -249,9 +249,9 @@ impl Index {
                 return false;
             }
             left -= 1;
-            let seen_from = versions.seen_from(floor);
+            let visible_from = versions.visible_from(floor);
             let all = versions.older.iter().chain([&versions.latest]);
-            all.filter(|version| seen_from <= version.at && version.at <= bound).for_each(|version| see(key, version));
+            all.filter(|version| visible_from <= version.at && version.at <= bound).for_each(|version| visitor(key, version));
             true
         });
         next
@@ -282,28 +282,28 @@ impl Index {
     /// Number of keys that were live in a range at `bound`. `None` if `bound` is too old to be counted without a
     /// walk.
     pub fn count_at(&self, range: &KeyRange, bound: At) -> Option<u64> {
-        if bound < self.turns_after {
+        if bound < self.deltas_after {
             return None;
         }
-        let since = self.turns.iter().rev().take_while(|group| group.last() > bound);
-        let growth: i64 = since.map(|group| group.born_in(range, bound)).sum();
+        let since = self.deltas.iter().rev().take_while(|group| group.last() > bound);
+        let growth: i64 = since.map(|group| group.growth_in(range, bound)).sum();
         Some(self.live_in(range).keys.wrapping_add_signed(-growth))
     }
 
-    /// Calls `see` with the keys that were live at `bound`, in order, beginning at `from` if it is given. Stops when
-    /// `see` returns `false` or after `steps` keys. Returns the key at which to continue, or `None` at the end of the
-    /// range or when `see` stopped the walk. Deleted keys count as steps too, unless nothing has changed since `bound`.
+    /// Calls `visitor` with the keys that were live at `bound`, in order, beginning at `from` if it is given. Stops when
+    /// `visitor` returns `false` or after `steps` keys. Returns the key at which to continue, or `None` at the end of the
+    /// range or when `visitor` stopped the walk. Deleted keys count as steps too, unless nothing has changed since `bound`.
     pub fn walk(
         &self,
         range: &KeyRange,
         bound: At,
         from: Option<&Key>,
         steps: usize,
-        see: &mut dyn FnMut(&Key, &Version) -> bool,
+        visitor: &mut dyn FnMut(&Key, &Version) -> bool,
     ) -> Option<Key> {
         let mut left = steps;
         let mut next = None;
-        let mut look = |key: &Key, versions: &Versions| {
+        let mut on_key = |key: &Key, versions: &Versions| {
             if !range.reaches(key) {
                 return false;
             }
@@ -313,15 +313,15 @@ impl Index {
             }
             left -= 1;
             match versions.at(bound) {
-                Some(version) if !version.is_tombstone() => see(key, version),
+                Some(version) if !version.is_tombstone() => visitor(key, version),
                 _ => true,
             }
         };
         let from = from.map_or(&range.from[..], |key| key);
         if bound >= self.newest {
-            self.tree.walk_live(from, &mut look)
+            self.tree.walk_live(from, &mut on_key)
         } else {
-            self.tree.walk(from, &mut look)
+            self.tree.walk(from, &mut on_key)
         }
         next
     }
@@ -337,11 +337,11 @@ impl Index {
         any
     }
 
-    /// Calls `see` with every live key.
-    pub(super) fn each_live(&self, mut see: impl FnMut(&Key, &Version)) {
+    /// Calls `visitor` with every live key.
+    pub(super) fn each_live(&self, mut visitor: impl FnMut(&Key, &Version)) {
         self.tree.walk(b"", &mut |key, versions| {
             if versions.is_live() {
-                see(key, &versions.latest);
+                visitor(key, &versions.latest);
             }
             true
         });
@@ -350,11 +350,11 @@ impl Index {
     /// Adds a version after all others of its key. Returns the live version that it replaces.
     pub(super) fn insert(&mut self, key: &Key, version: Version) -> Option<Version> {
         let mut replaced = None;
-        let mut were_worn = false;
+        let mut was_prunable = false;
         let existed = self.tree.update(key, |versions| {
             debug_assert!(versions.latest.at < version.at, "versions come in order");
             replaced = versions.is_live().then_some(versions.latest);
-            were_worn = versions.are_worn();
+            was_prunable = versions.is_prunable();
             if versions.older.is_empty() {
                 // Most keys have two versions at most. A push would allocate space for four.
                 versions.older.reserve_exact(1);
@@ -364,81 +364,81 @@ impl Index {
         if !existed {
             self.tree.insert(key.clone(), Versions { latest: version, older: Vec::new() });
         }
-        if !were_worn && (existed || version.is_tombstone()) {
-            self.worn.push_back(key.clone());
+        if !was_prunable && (existed || version.is_tombstone()) {
+            self.prunable.push_back(key.clone());
         }
         let is_live = !version.is_tombstone();
         if replaced.is_some() != is_live {
-            self.remember(Turn { at: version.at, key: key.clone(), born: is_live });
+            self.record_delta(Delta { at: version.at, key: key.clone(), created: is_live });
         }
         self.bytes += cost(key, &version);
         self.newest = self.newest.max(version.at);
         replaced
     }
 
-    fn remember(&mut self, turn: Turn) {
-        self.turns_len += 1;
-        self.turns_bytes += turn.key.len();
-        match self.turns.back_mut().filter(|group| !group.is_full()) {
-            Some(group) => group.add(turn),
-            None => self.turns.push_back(Group::of(turn)),
+    fn record_delta(&mut self, delta: Delta) {
+        self.deltas_len += 1;
+        self.deltas_bytes += delta.key.len();
+        match self.deltas.back_mut().filter(|group| !group.is_full()) {
+            Some(group) => group.add(delta),
+            None => self.deltas.push_back(Group::of(delta)),
         }
-        // Dropping one group for each new turn is enough to stay within the limits.
-        self.forget_turns();
+        // Dropping one group for each new delta is enough to stay within the limits.
+        self.drop_oldest_group();
     }
 
-    /// Drops the oldest group of turns if there are too many and no reader needs it. Returns whether it did.
-    fn forget_turns(&mut self) -> bool {
-        if self.turns_len <= TURNS_MAX && self.turns_bytes <= TURNS_BYTES_MAX {
+    /// Drops the oldest group of deltas if there are too many and no reader needs it. Returns whether it did.
+    fn drop_oldest_group(&mut self) -> bool {
+        if self.deltas_len <= DELTAS_MAX && self.deltas_bytes <= DELTAS_BYTES_MAX {
             return false;
         }
-        let Some(last) = self.turns.front().map(Group::last) else { return false };
-        if self.shown.is_some_and(|shown| last.main > shown) {
+        let Some(last) = self.deltas.front().map(Group::last) else { return false };
+        if self.published.is_some_and(|published| last.main > published) {
             return false;
         }
-        self.turns_after = last;
-        let Some(oldest) = self.turns.pop_front() else { return false };
-        self.turns_len -= oldest.turns.len();
-        self.turns_bytes -= oldest.key_bytes;
+        self.deltas_after = last;
+        let Some(oldest) = self.deltas.pop_front() else { return false };
+        self.deltas_len -= oldest.deltas.len();
+        self.deltas_bytes -= oldest.key_bytes;
         true
     }
 
     /// Sets the newest revision that readers may see.
-    pub(super) fn show(&mut self, revision: Revision) {
-        self.shown = Some(revision);
-        // Drops groups here too, because a very large change leaves very many turns, and perhaps no key is created
+    pub(super) fn set_published(&mut self, revision: Revision) {
+        self.published = Some(revision);
+        // Drops groups here too, because a very large change leaves very many deltas, and perhaps no key is created
         // or deleted for a long time after it.
         for _ in 0..GROUPS_AT_ONCE {
-            if !self.forget_turns() {
+            if !self.drop_oldest_group() {
                 break;
             }
         }
     }
 
     /// Marks the end of a restore. Counts before `revision` need a walk, because a restore omits forgotten versions.
-    pub(super) fn settle(&mut self, revision: Revision) {
-        self.turns.clear();
-        (self.turns_len, self.turns_bytes) = (0, 0);
-        self.turns_after = At::end_of(revision);
+    pub(super) fn finish_restore(&mut self, revision: Revision) {
+        self.deltas.clear();
+        (self.deltas_len, self.deltas_bytes) = (0, 0);
+        self.deltas_after = At::end_of(revision);
     }
 
     /// Forgets the versions that no read at or above `floor` can see, visiting at most `steps` keys. Returns how many
     /// keys it visited.
     pub(super) fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         if floor != self.floor {
-            // Keys that become worn from now on have nothing to forget at this floor.
-            (self.floor, self.unseen) = (floor, self.worn.len());
+            // Keys that become prunable from now on have nothing to forget at this floor.
+            (self.floor, self.unvisited) = (floor, self.prunable.len());
         }
-        let visited = steps.min(self.unseen);
-        for key in self.worn.drain(..visited).collect::<Vec<_>>() {
+        let visited = steps.min(self.unvisited);
+        for key in self.prunable.drain(..visited).collect::<Vec<_>>() {
             if self.prune(&key, floor) {
-                self.worn.push_back(key);
+                self.prunable.push_back(key);
             }
         }
-        self.unseen -= visited;
-        if self.worn.len() < self.worn.capacity() / 8 {
+        self.unvisited -= visited;
+        if self.prunable.len() < self.prunable.capacity() / 8 {
             // Release the capacity that a large change, such as a deletion of millions of keys, has left behind.
-            self.worn.shrink_to(2 * self.worn.len());
+            self.prunable.shrink_to(2 * self.prunable.len());
         }
         visited
     }
@@ -450,27 +450,27 @@ impl Index {
 
     /// Whether nothing is left to forget at `floor`.
     pub(super) fn has_forgotten(&self, floor: Revision) -> bool {
-        self.floor >= floor && self.unseen == 0
+        self.floor >= floor && self.unvisited == 0
     }
 
-    /// Drops a key's versions that are superseded at `floor`. Returns whether the key is still worn.
+    /// Drops a key's versions that are superseded at `floor`. Returns whether the key is still prunable.
     fn prune(&mut self, key: &Key, floor: Revision) -> bool {
         let mut dropped: Vec<Version> = Vec::new();
-        let mut are_worn = false;
+        let mut is_prunable = false;
         let mut empty = false;
         self.tree.update(key, |versions| {
-            let keep_from = versions.seen_from(floor);
+            let keep_from = versions.visible_from(floor);
             let superseded = versions.older.partition_point(|version| version.at < keep_from);
             dropped.extend(versions.older.drain(..superseded));
             versions.older.shrink_to_fit();
             empty = versions.older.is_empty() && versions.latest.at < keep_from;
-            are_worn = versions.are_worn();
+            is_prunable = versions.is_prunable();
         });
         if empty {
             dropped.extend(self.tree.remove(key).map(|versions| versions.latest));
         }
         self.bytes -= dropped.iter().map(|version| cost(key, version)).sum::<u64>();
-        are_worn && !empty
+        is_prunable && !empty
     }
 }
 
@@ -518,8 +518,8 @@ mod tests {
 
     /// The history of one key, and the versions that remain after each compaction.
     #[test]
-    fn a_compaction_keeps_what_reads_at_its_revision_see() {
-        let life = || {
+    fn a_compaction_keeps_the_versions_visible_at_its_revision() {
+        let history = || {
             let mut index = Index::default();
             put(&mut index, "foo", 2);
             put(&mut index, "foo", 3);
@@ -530,7 +530,7 @@ mod tests {
             index
         };
         let left = |floor| {
-            let mut index = life();
+            let mut index = history();
             index.forget(floor, usize::MAX);
             (2..=7).filter(|main| index.knows(b"foo", At { main: *main, sub: 0 })).collect::<Vec<_>>()
         };
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_at_the_floor_goes_when_the_floor_passes_it() {
+    fn a_tombstone_is_kept_until_the_floor_passes_it() {
         let mut index = Index::default();
         put(&mut index, "a", 2);
         delete(&mut index, "a", 3);
@@ -554,7 +554,7 @@ mod tests {
         assert!(!index.knows(b"a", At { main: 2, sub: 0 }));
         assert_eq!(index.forget(3, usize::MAX), 0, "nothing more to do at this floor");
         index.forget(4, usize::MAX);
-        assert_eq!((index.latest(b"a"), index.versions(), index.worn.len()), (None, 1, 0));
+        assert_eq!((index.latest(b"a"), index.versions(), index.prunable.len()), (None, 1, 0));
     }
 
     /// Otherwise, a key that is often put would cost a step and memory for each put.
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn forgetting_in_small_steps_ends_where_one_great_step_ends() {
+    fn forgetting_gives_the_same_result_for_any_step_size() {
         let build = || {
             let mut index = Index::default();
             for main in 2..200 {
@@ -581,22 +581,22 @@ mod tests {
             }
             index
         };
-        let (mut great, mut small) = (build(), build());
-        great.forget(150, usize::MAX);
+        let (mut large, mut small) = (build(), build());
+        large.forget(150, usize::MAX);
         let mut rounds = 0;
         while small.forget(150, 1) == 1 {
             rounds += 1;
         }
         assert!(rounds > 10);
-        assert_eq!((great.versions(), great.bytes()), (small.versions(), small.bytes()));
+        assert_eq!((large.versions(), large.bytes()), (small.versions(), small.bytes()));
         for revision in 150..200 {
-            assert_eq!(keys_at(&great, revision), keys_at(&small, revision));
-            assert_eq!(keys_at(&great, revision), keys_at(&build(), revision));
+            assert_eq!(keys_at(&large, revision), keys_at(&small, revision));
+            assert_eq!(keys_at(&large, revision), keys_at(&build(), revision));
         }
     }
 
     #[test]
-    fn usage_has_all_versions_also_those_of_deleted_keys() {
+    fn usage_includes_the_versions_of_deleted_keys() {
         let mut index = Index::default();
         ["/a/1", "/a/1", "/a/2", "/b/1"].iter().zip(2..).for_each(|(name, main)| put(&mut index, name, main));
         delete(&mut index, "/b/1", 6);
@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_agree_with_walks_now_and_a_moment_ago() {
+    fn counts_match_walks_at_current_and_recent_revisions() {
         let mut index = Index::default();
         for main in 2..300 {
             let name = format!("k{:02}", main * 11 % 37);
@@ -629,43 +629,43 @@ mod tests {
                 assert_eq!(index.count_at(&range, At::end_of(revision)), Some(walked), "{from}..{end} at {revision}");
             }
         }
-        index.settle(299);
+        index.finish_restore(299);
         assert_eq!(index.count_at(&all(), At::end_of(298)), None, "a restored index knows no moment ago");
         assert_eq!(index.count_at(&all(), At::end_of(299)), Some(index.live()));
     }
 
-    /// Readers are behind the index while a very large deletion is applied or written. Without the turns, every page of
+    /// Readers are behind the index while a very large deletion is applied or written. Without the deltas, every page of
     /// a list would then walk over all keys.
     #[test]
-    fn counts_before_a_change_that_is_not_shown_take_no_walk() {
-        const KEYS: i64 = 3 * TURNS_MAX as i64;
+    fn counts_before_an_unpublished_change_need_no_walk() {
+        const KEYS: i64 = 3 * DELTAS_MAX as i64;
         let mut index = Index::default();
         let name = |n: i64| format!("k{n:07}");
         (0..KEYS).for_each(|n| put(&mut index, &name(n), 2 + n));
-        let shown = 1 + KEYS;
-        index.show(shown);
+        let published = 1 + KEYS;
+        index.set_published(published);
         let range = |from: &str, end: &str| KeyRange::new(from.to_owned().into(), end.to_owned().into());
         let ranges = [all(), range("k", "l"), range(&name(1000), &name(100_000)), range(&name(7), ""), range("l", "m")];
-        let before = ranges.each_ref().map(|range| index.count_at(range, At::end_of(shown)));
+        let before = ranges.each_ref().map(|range| index.count_at(range, At::end_of(published)));
         for n in 0..KEYS {
-            let at = At { main: shown + 1, sub: n as u32 };
+            let at = At { main: published + 1, sub: n as u32 };
             index.insert(&key(&name(n)), Version { at, create: 0, version: 0, lease: 0, size: 0, digest: 0 });
             if n % 50_000 == 0 || n == KEYS - 1 {
-                assert_eq!(ranges.each_ref().map(|range| index.count_at(range, At::end_of(shown))), before, "{n}");
+                assert_eq!(ranges.each_ref().map(|range| index.count_at(range, At::end_of(published))), before, "{n}");
             }
         }
         assert_eq!(before, [KEYS, KEYS, 99_000, 1, 0].map(|count| Some(count as u64)));
-        assert_eq!(index.count_at(&all(), At::end_of(shown + 1)), Some(0));
-        // Once the revision is shown, the turns are dropped, although no key is created or deleted any more.
-        (0..2 * KEYS as usize / GROUP_MAX / GROUPS_AT_ONCE).for_each(|_| index.show(shown + 1));
-        assert!(index.turns_len <= TURNS_MAX && index.count_at(&all(), At::end_of(shown)).is_none());
-        assert_eq!(index.count_at(&all(), At::end_of(shown + 1)), Some(0));
+        assert_eq!(index.count_at(&all(), At::end_of(published + 1)), Some(0));
+        // Once the revision is published, the deltas are dropped, although no key is created or deleted any more.
+        (0..2 * KEYS as usize / GROUP_MAX / GROUPS_AT_ONCE).for_each(|_| index.set_published(published + 1));
+        assert!(index.deltas_len <= DELTAS_MAX && index.count_at(&all(), At::end_of(published)).is_none());
+        assert_eq!(index.count_at(&all(), At::end_of(published + 1)), Some(0));
     }
 
     #[test]
-    fn counts_before_the_remembered_turns_walk_the_index() {
+    fn counts_before_the_oldest_kept_delta_need_a_walk() {
         let mut index = Index::default();
-        let long = "k".repeat(TURNS_BYTES_MAX / 8);
+        let long = "k".repeat(DELTAS_BYTES_MAX / 8);
         for main in 2..20 {
             if main % 2 == 0 { put(&mut index, &long, main) } else { delete(&mut index, &long, main) }
         }

@@ -139,9 +139,9 @@ impl Registry {
             return Err(Refusal::HelloOutdated);
         }
         let urls = sorted(&hello.peer_urls);
-        let virtual_member =
+        let unstarted_member =
             || self.members.values().find(|m| m.name.is_empty() && !urls.is_empty() && sorted(&m.peer_urls) == urls);
-        let adopted = existing.or_else(virtual_member).cloned();
+        let adopted = existing.or_else(unstarted_member).cloned();
         if adopted.is_none() && self.fenced.contains(&hello.name) {
             return Err(Refusal::HelloRemoved);
         }
@@ -317,7 +317,7 @@ mod tests {
 
     /// Every adapter applies the command, again at each replay, and is killed if that takes minutes.
     #[test]
-    fn long_lists_of_peer_urls_are_compared_in_a_moment() {
+    fn long_lists_of_peer_urls_are_compared_quickly() {
         const URLS: u32 = 200_000;
         let urls = |first: u32| (first..first + URLS).map(|n| n.to_string()).collect::<Vec<_>>();
         let mut registry = Registry::default();

@@ -255,7 +255,7 @@ impl Restore {
         });
         state.sums.live = live;
         state.sum_records();
-        state.index.settle(state.revision);
+        state.index.finish_restore(state.revision);
         match (self.expected, state.hash()) {
             (ExpectedHash::Unknown, _) => Err(Unusable::NoScalars),
             (ExpectedHash::Hash(expected), found) if found != expected => Err(Unusable::Hash { found, expected }),

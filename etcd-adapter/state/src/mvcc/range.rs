@@ -69,24 +69,24 @@ impl RangeScan {
                 && !self.request.has_filters()
             {
                 // Reserve the whole capacity now, so that `found_bytes` is known from the first step on.
-                self.found.reserve_exact(self.enough().min(count as usize));
+                self.found.reserve_exact(self.keys_needed().min(count as usize));
             }
         }
         if self.request.count_only && self.count.is_some() {
             return true;
         }
-        let enough = self.enough();
+        let keys_needed = self.keys_needed();
         let RangeScan { request, count, walked, found, .. } = self;
         let counted = count.is_some();
-        let mut see = |key: &Key, version: &Version| {
+        let mut on_key = |key: &Key, version: &Version| {
             *walked += 1;
-            if !request.count_only && found.len() < enough && passes(request, version) {
+            if !request.count_only && found.len() < keys_needed && passes_filters(request, version) {
                 found.push(Found { key: key.clone(), version: *version });
             }
             // If the count is not known, the walk continues in order to count the keys.
-            !(counted && found.len() >= enough)
+            !(counted && found.len() >= keys_needed)
         };
-        self.next = index.walk(&self.range, self.bound, self.next.as_ref(), steps, &mut see);
+        self.next = index.walk(&self.range, self.bound, self.next.as_ref(), steps, &mut on_key);
         self.next.is_none()
     }
 
@@ -111,9 +111,9 @@ impl RangeScan {
         }
         let mut bytes = 0;
         let next = self.found.iter().skip(read).take(rows_max).take_while(|found| {
-            let has_room = bytes < bytes_max;
+            let fits = bytes < bytes_max;
             bytes += found.version.size as usize;
-            has_room
+            fits
         });
         next.map(|found| found.version.at).collect()
     }
@@ -154,7 +154,7 @@ impl RangeScan {
     }
 
     /// Number of keys that must be found: one more than the limit, if the limit applies before sorting.
-    fn enough(&self) -> usize {
+    fn keys_needed(&self) -> usize {
         let request = &self.request;
         let by_key = matches!(request.sort_target, SortTarget::Key | SortTarget::Unknown);
         let in_key_order = match request.sort_order {
@@ -170,7 +170,7 @@ impl RangeScan {
     }
 }
 
-fn passes(request: &Range, version: &Version) -> bool {
+fn passes_filters(request: &Range, version: &Version) -> bool {
     let within = |n: i64, min: i64, max: i64| (min == 0 || n >= min) && (max == 0 || n <= max);
     within(version.at.main, request.mod_revision_min, request.mod_revision_max)
         && within(version.create, request.create_revision_min, request.create_revision_max)

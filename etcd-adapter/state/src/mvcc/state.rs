@@ -85,7 +85,7 @@ impl State {
 
     /// Sets the newest revision that readers may see, so that the index keeps the counts that they need.
     pub fn show(&mut self, revision: Revision) {
-        self.index.show(revision);
+        self.index.set_published(revision);
     }
 
     /// The revision below which nothing can be read; -1 before the first compaction.

@@ -124,15 +124,15 @@ impl<V: Count> Tree<V> {
         }
     }
 
-    /// Calls `see` with the entries from `from` on, in order, until it returns `false`.
-    pub fn walk<'a>(&'a self, from: &[u8], see: &mut dyn FnMut(&'a Key, &'a V) -> bool) {
-        walk(&self.root, Some(from), false, see);
+    /// Calls `visitor` with the entries from `from` on, in order, until it returns `false`.
+    pub fn walk<'a>(&'a self, from: &[u8], visitor: &mut dyn FnMut(&'a Key, &'a V) -> bool) {
+        walk(&self.root, Some(from), false, visitor);
     }
 
     /// Like [`Tree::walk`], for live values only. Values that are not live cost next to nothing, however many there
     /// are.
-    pub fn walk_live<'a>(&'a self, from: &[u8], see: &mut dyn FnMut(&'a Key, &'a V) -> bool) {
-        walk(&self.root, Some(from), true, see);
+    pub fn walk_live<'a>(&'a self, from: &[u8], visitor: &mut dyn FnMut(&'a Key, &'a V) -> bool) {
+        walk(&self.root, Some(from), true, visitor);
     }
 
     /// Changes the value of a key. Returns whether the key is there.
@@ -210,19 +210,19 @@ fn walk<'a, V: Count>(
     node: &'a Node<V>,
     from: Option<&[u8]>,
     only_live: bool,
-    see: &mut dyn FnMut(&'a Key, &'a V) -> bool,
+    visitor: &mut dyn FnMut(&'a Key, &'a V) -> bool,
 ) -> bool {
     let is_wanted = |live: Live| !only_live || live.keys > 0;
     match node {
         Node::Leaf(heads, entries) => {
             let start = from.map_or(0, |from| find(heads, entries, from).unwrap_or_else(|i| i));
-            entries[start..].iter().all(|(key, value)| !is_wanted(value.live()) || see(key, value))
+            entries[start..].iter().all(|(key, value)| !is_wanted(value.live()) || visitor(key, value))
         }
         Node::Inner(heads, children) => {
             let start = from.map_or(0, |from| child_of(heads, children, from));
             (start..children.len()).all(|i| {
                 let child = &children[i];
-                !is_wanted(child.live) || walk(&child.node, from.filter(|_| i == start), only_live, see)
+                !is_wanted(child.live) || walk(&child.node, from.filter(|_| i == start), only_live, visitor)
             })
         }
     }
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn it_agrees_with_a_plain_map_through_growth_and_shrinking() {
+    fn the_tree_matches_a_btreemap_as_it_grows_and_shrinks() {
         for (seed, keys) in [(1, 40), (2, 400), (3, 6000)] {
             let mut next = numbers(seed);
             let mut tree = Tree::default();

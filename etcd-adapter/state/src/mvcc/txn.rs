@@ -21,7 +21,7 @@ use crate::command::{Compare, DeleteRange, Op, Put, Range, Txn};
 const COMPARED_AT_ONCE: usize = 1000;
 /// Values shorter than this, in bytes, are copied. A slice of an entry keeps the whole entry in memory, and the rows
 /// of small values are kept for a while in great numbers.
-const OWN_BYTES_MAX: usize = 64 << 10;
+const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Why a decision ended early.
 #[derive(Debug)]
@@ -167,7 +167,7 @@ impl<'a> Draft<'a> {
         };
         let value = match old {
             Some(old) if put.ignore_value => self.value_at(old.at)?,
-            _ if put.value.len() < OWN_BYTES_MAX => Bytes::copy_from_slice(&put.value),
+            _ if put.value.len() < COPIED_BYTES_MAX => Bytes::copy_from_slice(&put.value),
             _ => put.value.clone(),
         };
         let at = self.next_at();
@@ -191,7 +191,7 @@ impl<'a> Draft<'a> {
     }
 
     fn value_at(&self, at: At) -> Result<Bytes, ValueLost> {
-        if let Some(value) = self.fresh(at) {
+        if let Some(value) = self.value_written_by_entry(at) {
             return Ok(value.clone());
         }
         let mut values = self.values.values(&[at])?;
@@ -199,7 +199,7 @@ impl<'a> Draft<'a> {
     }
 
     /// The value at a place that the same entry has written.
-    fn fresh(&self, at: At) -> Option<&Bytes> {
+    fn value_written_by_entry(&self, at: At) -> Option<&Bytes> {
         [&self.changes[..], self.earlier].into_iter().find_map(|changes| {
             let i = changes.binary_search_by_key(&at, |row| row.at).ok()?;
             Some(&changes[i].value)
@@ -235,7 +235,7 @@ impl<'a> Draft<'a> {
             let last = comparison.step(&self.state.index, COMPARED_AT_ONCE);
             let mut stored = Vec::new();
             for at in comparison.wanted() {
-                match self.fresh(at) {
+                match self.value_written_by_entry(at) {
                     Some(value) => comparison.compare_value(value),
                     None => stored.push(at),
                 }

@@ -115,9 +115,9 @@ pub trait Values {
     /// The values at these places, in this order.
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost>;
 
-    /// Calls `see` with the same values, in any order and without keeping them.
-    fn show(&self, places: &[At], see: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
-        self.values(places)?.iter().for_each(|value| see(value));
+    /// Calls `visitor` with the same values, in any order and without keeping them.
+    fn show(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
+        self.values(places)?.iter().for_each(|value| visitor(value));
         Ok(())
     }
 }

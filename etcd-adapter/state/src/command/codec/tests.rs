@@ -190,7 +190,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_accepted_has_one_spelling(entry in an_entry(), at: usize, byte: u8) {
+    fn an_accepted_entry_has_exactly_one_encoding(entry in an_entry(), at: usize, byte: u8) {
         let mut bytes = encode(&entry).to_vec();
         let at = at % bytes.len();
         bytes[at] = byte;
@@ -200,7 +200,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_entry_is_malformed(entry in an_entry(), at: usize) {
+    fn a_truncated_entry_is_malformed(entry in an_entry(), at: usize) {
         let bytes = encode(&entry);
         let cut = decode(bytes.slice(..at % bytes.len()));
         prop_assert!(matches!(cut, Err(DecodeError::Malformed(_))), "{:?}", cut);
@@ -209,7 +209,7 @@ proptest! {
 
 /// Journals hold these bytes, so they must not change by mistake.
 #[test]
-fn the_bytes_of_an_entry_are_what_they_were() {
+fn the_encoding_of_an_entry_is_stable() {
     let key = || Bytes::from_static(b"k");
     let txn = Txn {
         compare: vec![Compare {

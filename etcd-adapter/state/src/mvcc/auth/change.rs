@@ -93,9 +93,9 @@ impl Auth {
                 let users = concerned.map(|(name, user)| (name.clone(), Some(without(user)))).collect();
                 Change { users, ..Change::of_role(name, None) }
             }
-            AuthCommand::RoleGrant { permission, .. } if !is_range(permission) => return Err(AuthRefusal::Management),
+            AuthCommand::RoleGrant { permission, .. } if !is_valid_range(permission) => return Err(AuthRefusal::Management),
             AuthCommand::RoleGrant { role: name, permission } => {
-                let permissions = with(self.role(name)?.permissions().to_vec(), permission);
+                let permissions = with_permission(self.role(name)?.permissions().to_vec(), permission);
                 Change::of_role(name, Some(Role::new(permissions)))
             }
             AuthCommand::RoleRevoke { role: name, key, range_end } => {
@@ -160,7 +160,7 @@ impl Auth {
 }
 
 /// Whether the range of a permission can contain any key.
-fn is_range(Permission { key, range_end, .. }: &Permission) -> bool {
+fn is_valid_range(Permission { key, range_end, .. }: &Permission) -> bool {
     !key.is_empty() && (range_end.is_empty() || key < range_end || range_end[..] == [0])
 }
 
@@ -169,7 +169,7 @@ fn is_range(Permission { key, range_end, .. }: &Permission) -> bool {
 /// etcd misses the earlier permission if the role has another one with the same first key, and then keeps both. This
 /// function grants less in that case: when an operator replaces a write permission by a read permission, the write
 /// permission is gone.
-fn with(mut permissions: Vec<Permission>, new: &Permission) -> Vec<Permission> {
+fn with_permission(mut permissions: Vec<Permission>, new: &Permission) -> Vec<Permission> {
     if let Some(old) = permissions.iter_mut().find(|old| old.key == new.key && old.range_end == new.range_end) {
         old.access = new.access;
         return permissions;

@@ -60,7 +60,7 @@ fn as_user(state: &State, user: &str) -> Caller {
 }
 
 /// The result of the permission check for a command from `alice`.
-fn told(state: &State, command: Command) -> Result<(), AuthRefusal> {
+fn check_as_alice(state: &State, command: Command) -> Result<(), AuthRefusal> {
     match state.check_command(Some(&as_user(state, "alice")), &command) {
         Ok(()) => Ok(()),
         Err(Refusal::Auth(refusal)) => Err(refusal),
@@ -92,7 +92,7 @@ use AuthRefusal::PermissionDenied;
 #[test]
 fn a_nested_txn_needs_the_permissions_of_its_parts() {
     let state = state(&[(Write, ("k", ""))]);
-    assert_eq!(told(&state, nested(Op::Put(put("k")))), Ok(()));
+    assert_eq!(check_as_alice(&state, nested(Op::Put(put("k")))), Ok(()));
     for op in [
         read(("k", "")),
         Op::Put(put("other")),
@@ -101,13 +101,13 @@ fn a_nested_txn_needs_the_permissions_of_its_parts() {
         Op::DeleteRange(delete(("k", ""), true)),
         Op::DeleteRange(delete(("k", "l"), false)),
     ] {
-        assert_eq!(told(&state, nested(op.clone())), Err(PermissionDenied), "{op:?}");
+        assert_eq!(check_as_alice(&state, nested(op.clone())), Err(PermissionDenied), "{op:?}");
     }
 }
 
 /// GHSA-xg4h-6gfc-h4m8 of etcd: a watch on an open-ended range was checked as a watch on a single key.
 #[test]
-fn to_read_one_key_is_not_to_read_every_later_one() {
+fn permission_for_one_key_does_not_cover_later_keys() {
     let state = state(&[(Read, ("k", ""))]);
     let reads = |range_end: &str| state.auth.check_read(&as_user(&state, "alice"), b"k", range_end.as_bytes());
     assert_eq!(["", "\0", "l"].map(reads), [Ok(()), Err(PermissionDenied), Err(PermissionDenied)]);
@@ -115,7 +115,7 @@ fn to_read_one_key_is_not_to_read_every_later_one() {
 
 /// CVE-2026-33413 of etcd: these commands were open to clients that had not logged in.
 #[test]
-fn upkeep_is_for_root_alone() {
+fn maintenance_commands_need_the_root_role() {
     let state = state(&[(ReadWrite, ("\0", "\0"))]);
     let by = |user: &str, revision, command: &Command| {
         state.check_command(Some(&Caller { user: user.into(), revision }), command)
@@ -143,11 +143,11 @@ fn ls_12_a_lease_needs_write_permission_for_its_keys() {
     for command in
         [Command::LeaseRevoke { id: 1 }, Command::KeepAlive { id: 1 }, Command::Put(Put { lease: 1, ..put("k") })]
     {
-        assert_eq!(told(&reader, command.clone()), Err(PermissionDenied), "{command:?}");
+        assert_eq!(check_as_alice(&reader, command.clone()), Err(PermissionDenied), "{command:?}");
     }
     for id in [1, 2, 3] {
-        assert_eq!(told(&writer, Command::LeaseRevoke { id }), Ok(()));
-        assert_eq!(told(&writer, Command::KeepAlive { id }), Ok(()));
+        assert_eq!(check_as_alice(&writer, Command::LeaseRevoke { id }), Ok(()));
+        assert_eq!(check_as_alice(&writer, Command::KeepAlive { id }), Ok(()));
     }
     let keys = &writer.leases[&1].keys;
     assert_eq!(writer.auth.check_lease_read(&as_user(&writer, "alice"), keys), Err(PermissionDenied));
@@ -182,7 +182,7 @@ fn au_13_each_operation_needs_its_own_permission() {
         (if_equal("w1"), false),
     ] {
         let expected = if permitted { Ok(()) } else { Err(PermissionDenied) };
-        assert_eq!(told(&state, command.clone()), expected, "{command:?}");
+        assert_eq!(check_as_alice(&state, command.clone()), expected, "{command:?}");
     }
 }
 
@@ -194,7 +194,7 @@ fn au_11_a_change_of_users_invalidates_pending_commands() {
     let put = Command::Put(put("k"));
     assert_eq!(state.check_command(Some(&before), &put), Err(AuthRefusal::OldRevision.into()));
     assert_eq!(state.check_command(Some(&Caller::default()), &put), Err(AuthRefusal::UserEmpty.into()));
-    assert_eq!(told(&state, put.clone()), Ok(()));
+    assert_eq!(check_as_alice(&state, put.clone()), Ok(()));
     change(&mut state.auth, AuthCommand::Disable).unwrap();
     assert_eq!(state.check_command(Some(&Caller::default()), &put), Ok(()));
 }
@@ -248,8 +248,8 @@ fn au_1_2_3_4_5_6_users_and_roles_change_by_etcds_rules() {
         (Disable, Ok(()), 14),
         (UserDelete { name: text("root") }, Ok(()), 15),
     ];
-    for (command, told, revision) in steps {
-        assert_eq!((change(&mut auth, command.clone()), auth.revision()), (told, revision), "{command:?}");
+    for (command, expected, revision) in steps {
+        assert_eq!((change(&mut auth, command.clone()), auth.revision()), (expected, revision), "{command:?}");
     }
     assert_eq!((auth.sum(), auth.is_enabled()), (0, false), "nothing is left");
 }
@@ -257,12 +257,12 @@ fn au_1_2_3_4_5_6_users_and_roles_change_by_etcds_rules() {
 #[test]
 fn a_smaller_permission_replaces_the_one_for_the_same_range() {
     let state = state(&[(Read, ("k", "")), (ReadWrite, ("k", "l")), (Read, ("k", "l"))]);
-    assert_eq!(told(&state, Command::Put(put("k1"))), Err(PermissionDenied));
+    assert_eq!(check_as_alice(&state, Command::Put(put("k1"))), Err(PermissionDenied));
     assert_eq!(state.auth.roles()["role"].permissions(), [permission(Read, ("k", "")), permission(Read, ("k", "l"))]);
 }
 
 #[test]
-fn au_9_logins_end_with_time_password_user_and_auth() {
+fn au_9_expiry_password_change_and_auth_disable_end_logins() {
     let login =
         |user: &str, revision, token, now, until| AuthCommand::Login { user: user.into(), revision, token, now, until };
     let mut auth = state(&[]).auth;
@@ -305,7 +305,7 @@ fn users_roles_and_logins_outlive_the_process() {
     // `finish` verifies the state hash, which covers users, roles and logins.
     let restored = restore.finish().unwrap();
     assert_eq!(restored.auth.token(7), state.auth.token(7));
-    assert_eq!(told(&restored, nested(read(("k", "l")))), Ok(()));
+    assert_eq!(check_as_alice(&restored, nested(read(("k", "l")))), Ok(()));
 }
 
 /// Every key of up to three of these letters. Range bounds have at most two letters, so each gap between two bounds
@@ -328,7 +328,7 @@ fn range() -> impl Strategy<Value = (Bytes, Bytes)> {
 
 proptest! {
     #[test]
-    fn permissions_count_together(
+    fn permissions_of_several_roles_combine(
         roles in vec(vec(range(), 0..4), 0..3),
         (key, range_end) in range(),
         some in vec(0..39usize, 0..6),
