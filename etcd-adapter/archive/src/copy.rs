@@ -22,7 +22,7 @@ use crate::metrics::{Metrics, now_ms};
 use crate::moment::{Moment, last_part};
 use crate::store::{Archive, Timeline};
 
-/// A part is written as soon as its payloads reach this many bytes.
+/// A part (one object in the archive) is written as soon as its payloads reach this many bytes.
 const PART_BYTES: usize = 48 << 20;
 /// Interval between two checks for a new checkpoint.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -37,9 +37,9 @@ pub struct Copier {
     pub archive: Archive,
     /// Longest time that an entry waits to be archived, provided that the archive is reachable.
     pub every: Duration,
-    /// Time between two archived checkpoints. A restore replays what was written since the last one.
+    /// Time between two archived checkpoints. A restore replays the entries after the last checkpoint.
     pub checkpoint_every: Duration,
-    /// How far back a moment can be restored. `None`: all moments are kept.
+    /// The retention period: how far back in time a restore can go. With `None`, nothing is deleted.
     pub keep: Option<Duration>,
     pub metrics: Arc<Metrics>,
 }
@@ -99,8 +99,8 @@ impl Copier {
             }
             let time_ms = self.write(&directory, take(&mut part)).await?;
             if time_ms > 0 {
-                // Store the time even if it is earlier than the last one, because the previous leader's clock may have
-                // been fast.
+                // Store the time even if it is earlier than the stored time, because the previous leader's clock may
+                // have been fast.
                 self.metrics.last_entry.store(time_ms / 1000, Ordering::Relaxed);
             }
             (part_bytes, due) = (0, None);
@@ -174,7 +174,8 @@ async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> an
     // Use the earlier of the journal's time and the local time, so that one fast clock cannot cause early deletion.
     let newest_ms = contents.timed_parts().next_back().map_or(0, |part| part.time_ms);
     let oldest = Moment::Time(newest_ms.min(now_ms()).saturating_sub(keep.as_millis() as u64));
-    // Decide by the times of the parts, because the time of a checkpoint comes from a single clock, which may be wrong.
+    // Find the cutoff by the timestamps of the parts, where the majority outvotes a wrong clock. The timestamp of a
+    // checkpoint is not used, because it comes from a single clock.
     let Some(needed) = last_part(&contents, oldest)? else { return Ok(()) };
     let Some(base) = contents.checkpoints.iter().rfind(|it| it.position < needed) else { return Ok(()) };
     let deleted = archive.delete_before(timeline, base.position).await?;
@@ -217,8 +218,8 @@ mod tests {
             assert_eq!(end.until, Position(hour + 1));
             assert!(contents.bases_before(end.until).next().is_some(), "hour {hour} cannot be restored");
         }
-        // Hour 624 is the oldest one to keep. The last part that ends before it begins at 611, and the last checkpoint
-        // before that part is at 606.
+        // Hour 624 is the oldest hour to keep. The last part that lies entirely before that hour begins at position
+        // 611. The last checkpoint before that part is at position 606.
         assert_eq!((contents.checkpoints[0].position, contents.parts[0].from), (Position(606), Position(601)));
     }
 }

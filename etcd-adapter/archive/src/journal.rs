@@ -26,10 +26,10 @@ pub struct ArchivedJournal {
 }
 
 impl ArchivedJournal {
-    /// Opens a timeline for a replay up to `until`. The journal has the checkpoints from which a replay can reach
-    /// `until`, and all entries after the oldest of them. The replay begins with the newest checkpoint that is not
-    /// damaged. The second return value describes the journal with all its checkpoints, so that the replay can be
-    /// compared with them.
+    /// Opens a timeline for a replay up to `until`. The returned journal has the checkpoints from which a replay can
+    /// reach `until`, and all entries after the oldest of these checkpoints. The replay begins with the newest
+    /// checkpoint that is not damaged. The returned `Description` lists all archived checkpoints, so that the replayed
+    /// state can be compared with each checkpoint that the replay passes.
     pub async fn open(
         archive: &Archive,
         timeline: Timeline,
@@ -85,7 +85,7 @@ fn described(registered: &Registered) -> Checkpoint {
 }
 
 pub(crate) fn read_only() -> Refusal {
-    Refusal::new(Reason::Forbidden, "the past cannot be changed")
+    Refusal::new(Reason::Forbidden, "a journal of an earlier moment is read-only")
 }
 
 /// Cuts a tail stream off before the position `until`.
@@ -140,7 +140,8 @@ impl Journal for ArchivedJournal {
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
         let entries = self.archive.checkpoint(self.timeline, Position(id.0));
-        // The pieces have their own positions. The tail is left unbounded, because the reader knows where they end.
+        // A checkpoint is a journal of its own, whose entries (pieces) begin at position 1. Its tail is left unbounded,
+        // because the reader knows the end from the checkpoint's metadata.
         let description = Description { start: Position(1), tail: Position(u64::MAX), ..self.description.clone() };
         Arc::new(ArchivedJournal { entries, description, ..self.clone() })
     }

@@ -31,12 +31,13 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Exit code for a bad command line.
 const USAGE: u8 = 2;
-/// Shortest time between two listings of the archive before the first trial restore, because requests cost money.
+/// Shortest time between two listings of the archive before the first trial restore, because object stores charge for
+/// each request.
 const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
 /// Marks a `--from` that names a running journal instead of an archive.
 const JOURNAL_PREFIX: &str = "journal:";
 
-/// Archives the journal of a cluster, and brings back any archived moment
+/// Archives the journal of a cluster, and restores the cluster's state at any archived moment
 #[derive(Parser)]
 #[command(
     name = "etcd-archive",
@@ -59,7 +60,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Copy a running journal and its checkpoints to an archive, until told to stop
+    /// Copy a running journal and its checkpoints to an archive, until the process is stopped
     Run(Run),
     /// Show which moments an archive can restore
     List {
@@ -67,7 +68,7 @@ enum Command {
         #[arg(long, value_name = "PLACE")]
         from: String,
     },
-    /// Restore the newest moment for a trial, and compare it with what the adapters reported at the time
+    /// Do a trial restore of the newest moment, and compare the result with the hashes that the adapters reported
     Verify {
         /// The archive
         #[arg(long, value_name = "PLACE")]
@@ -75,11 +76,11 @@ enum Command {
         #[command(flatten)]
         work: Work,
     },
-    /// Make a new journal or an etcd snapshot file of an earlier moment
+    /// Restore an earlier moment into a new journal or an etcd snapshot file
     Restore {
         #[command(flatten)]
         source: Source,
-        /// Write an etcd snapshot to this file, instead of making the journal --journal
+        /// Write an etcd snapshot to this file, instead of creating the journal that --journal names
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
         /// Nodes of the journal in `--from journal:NAME`, if it is in another cluster [default: --journal-endpoints]
@@ -88,7 +89,7 @@ enum Command {
         #[command(flatten)]
         work: Work,
     },
-    /// Serve an earlier moment to etcd clients. What they write is kept in memory, and nowhere else
+    /// Serve an earlier moment to etcd clients. Their writes are kept only in memory
     Serve {
         #[command(flatten)]
         source: Source,
@@ -108,14 +109,14 @@ struct Run {
     /// Longest time until an entry is archived
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     every: Duration,
-    /// Time between two archived checkpoints: a restore replays what was written since the last one
+    /// Time between two archived checkpoints. A restore replays the entries after the last checkpoint
     #[arg(long, value_name = "TIME", default_value = "6h", value_parser = humantime::parse_duration)]
     checkpoint_every: Duration,
     /// Keep the moments of this period, and delete the data that only older moments need [default: keep everything]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     keep: Option<Duration>,
-    /// Time between two trial restores, which compare the result with what the adapters reported. The first one follows
-    /// the start; 0s: none
+    /// Time between two trial restores, which compare the result with the hashes that the adapters reported. The first
+    /// trial runs soon after the start. 0s disables trials
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
     verify_every: Duration,
     /// Where to serve metrics for Prometheus
@@ -127,7 +128,7 @@ struct Run {
 
 #[derive(Args)]
 struct Source {
-    /// The archive, or `journal:NAME` to read a running journal, as far back as that goes
+    /// The archive, or `journal:NAME` to read the untrimmed entries of a running journal
     #[arg(long, value_name = "PLACE")]
     from: String,
     /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC), `2 hours ago`, or a position
@@ -181,7 +182,7 @@ fn main() -> ExitCode {
 }
 
 async fn run(command: Command, flags: Option<&ArgMatches>) -> anyhow::Result<()> {
-    let journal = || journal_of(flags.context("the command has no flags of a journal")?);
+    let journal = || journal_of(flags.context("this command does not take journal flags")?);
     match command {
         Command::Run(run) => archive(run, journal()?).await,
         Command::List { from } => list(&Archive::open(&from)?).await,

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 /// Times are in seconds since 1970, and 0 if the event has not happened in this process.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// When the last archived entry was admitted.
+    /// When the journal's leader admitted the last archived entry.
     pub last_entry: AtomicU64,
     pub last_checkpoint: AtomicU64,
     pub last_verified: AtomicU64,

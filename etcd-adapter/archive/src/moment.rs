@@ -1,10 +1,11 @@
-//! Maps a moment to a position. Entries carry the time at which a leader admitted them, by that leader's clock.
+//! Maps a moment (a point in time) to a position of the journal. Entries carry the time at which a leader admitted
+//! them, by that leader's clock.
 //!
 //! Clocks may be wrong in both directions. An entry stamped by a fast clock must not make restores of later moments
-//! stop too early, and an entry stamped by a slow clock must not pull later writes into a restore. So a moment ends at
-//! the position that the fewest entries contradict. An entry contradicts a position if it lies before the position but
-//! is stamped after the moment, or the reverse. Wrong timestamps are thus outvoted: they shift only nearby moments, by
-//! at most twice the number of wrongly stamped entries.
+//! stop too early, and an entry stamped by a slow clock must not pull later writes into a restore. So a restore ends at
+//! the position that leaves the fewest entries on the wrong side. An entry is on the wrong side if it is included but
+//! stamped after the moment, or if it is left out but stamped at or before the moment. Wrong timestamps are thus
+//! outvoted: they shift only nearby moments, by at most twice the number of wrongly stamped entries.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,11 +19,11 @@ use proto::Position;
 use crate::store::{Archive, Contents};
 
 /// Number of parts that are read to find the end of a moment: the last part that lies entirely before the moment, and
-/// the parts after it. Those later parts may also hold entries of the moment, because a part carries the time of its
-/// latest entry. The number allows for two archivers, which write twice as many parts.
+/// the parts after it. The later parts may also hold entries from before the moment, because the time of a part is the
+/// time of its latest entry. The number allows for two archivers, which write twice as many parts.
 const PARTS_READ: usize = 10;
 /// Number of positions that are read to find the last entry before a position. This is enough, because few positions
-/// are empty.
+/// hold no entry.
 const POSITIONS_READ: u64 = 100;
 /// The last time that `humantime` can format, in milliseconds since 1970: the end of the year 9999.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
@@ -80,7 +81,7 @@ impl fmt::Display for Moment {
     }
 }
 
-/// As in `2026-12-24 14:03:00`, in UTC.
+/// Formats a time in UTC, such as `2026-12-24 14:03:00`.
 pub fn time(time_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(time_ms.min(TIME_MS_MAX)))
         .to_string()
@@ -117,8 +118,8 @@ struct Search {
     next: Position,
     /// Number of entries so far that are stamped at or before the moment, minus the number of those stamped later.
     balance: i64,
-    /// The highest balance so far. The moment ends where the balance is highest, because the fewest entries contradict
-    /// that position.
+    /// The highest balance so far. The moment ends where the balance is highest, because that position leaves the
+    /// fewest entries on the wrong side.
     highest: i64,
     /// Position and time of the entry with the highest balance.
     last: Option<(Position, u64)>,
@@ -138,7 +139,7 @@ impl Search {
         Ok(Search { time_ms, end, next: Position::NONE, balance: 0, highest: 0, last: None })
     }
 
-    /// Entries that were added before are skipped, because the parts of an archive may overlap.
+    /// Counts one entry. Skips an entry that was counted already, because the parts of an archive may overlap.
     fn add(&mut self, position: Position, time_ms: u64) {
         if !(self.next..self.end).contains(&position) {
             return;
@@ -164,8 +165,8 @@ impl Search {
     }
 }
 
-/// The first position of the last part that lies entirely at or before `moment`. Parts with wrong times are outvoted,
-/// as entries are.
+/// The first position of the last part that lies entirely at or before `moment`. The search is the same as for entries,
+/// so a few parts with wrong times are outvoted.
 pub fn last_part(contents: &Contents, moment: Moment) -> anyhow::Result<Option<Position>> {
     let mut search = Search::new(moment, contents.end().unwrap_or_default())?;
     contents.timed_parts().for_each(|part| search.add(part.from, part.time_ms));

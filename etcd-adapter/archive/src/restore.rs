@@ -1,6 +1,6 @@
-//! Restores a moment: replays a journal, as an adapter does when it starts, and compares the result with what the
-//! journal's adapters reported at the time. [`verify`] does the same as a trial restore, to prove that an archive is
-//! usable.
+//! Restores a moment: replays a journal, as an adapter does when it starts, and compares the result with the hashes
+//! that the journal's adapters reported at the time. [`verify`] does a trial restore: it discards the result, and only
+//! proves that an archive is usable.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::store::{Archive, Timeline};
 /// state is compared with that checkpoint. During the replay, values are stored in a directory below `work`.
 pub async fn restore(journal: Arc<dyn Journal>, history: &Description, work: &Path) -> anyhow::Result<Content> {
     let mut config = ephemeral([])?;
-    // No client sends requests, so the journal's entry size limit need not fit any request.
+    // No client sends requests, so the journal's maximum entry size does not have to be large enough for a request.
     config.limits.request_bytes = 0;
     Content::replay(&config, &env(work), journal, history).await
 }
@@ -31,7 +31,7 @@ pub async fn verify(archive: &Archive, timeline: Timeline, work: &Path) -> anyho
     let contents = archive.contents(timeline).await?;
     let end = contents.end().context("the archive is empty")?;
     let base = contents.bases_before(end).rev().take(2).last();
-    let base = base.context("nothing in the archive leads to its end: it lacks a checkpoint")?;
+    let base = base.context("the archive has no checkpoint from which its newest entry can be reached")?;
     let (journal, history) = ArchivedJournal::after(archive, timeline, base..base.next(), end).await?;
     restore(Arc::new(journal), &history, work).await?;
     Ok((base, end))

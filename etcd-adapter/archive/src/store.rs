@@ -8,9 +8,9 @@
 //!     checkpoints/POSITION/registered          its record, as JSON; written last
 //! ```
 //!
-//! A part (`FROM-TO-TIME`) holds runs as the journal's nodes send them (length-prefixed `TailRun` messages), compressed
-//! with zstd, with zstd's checksum enabled. Numbers in names have 20 digits, so listings are in order, and a moment is
-//! found without opening objects.
+//! A part (`FROM-TO-TIME`) holds runs (batches of consecutive entries) as the journal's nodes send them
+//! (length-prefixed `TailRun` messages), compressed with zstd, with zstd's checksum enabled. Numbers in names have 20
+//! digits, so listings are in order, and a moment is found without opening objects.
 //!
 //! Objects are written once and never changed. Two programs that archive the same journal write the same entries, but
 //! may split them into different parts, so readers accept parts that overlap.
@@ -178,7 +178,7 @@ impl Archive {
         written.map(drop).with_context(|| format!("cannot write {path} to the archive"))
     }
 
-    /// All timelines, with what is recorded of their journals.
+    /// All timelines, each with the metadata of its journal.
     pub async fn timelines(&self) -> anyhow::Result<Vec<(Timeline, JournalRecord)>> {
         let listed = self.store.list_with_delimiter(Some(&self.root)).await.context("cannot list the archive")?;
         let mut timelines = Vec::new();
@@ -213,7 +213,7 @@ impl Archive {
         let directories = self.store.list_with_delimiter(Some(&self.checkpoints(timeline))).await?.common_prefixes;
         let records = stream::iter(directories).map(|directory| async move {
             let position = directory.filename().and_then(|name| name.parse().ok()).map(Position);
-            let position = position.with_context(|| format!("{directory} is no checkpoint"))?;
+            let position = position.with_context(|| format!("{directory} is not a checkpoint directory"))?;
             match self.store.get(&directory.clone().join("registered")).await {
                 Ok(record) => {
                     let read = read_record(position, &record.bytes().await?);
@@ -251,7 +251,7 @@ impl Archive {
     /// Writes a part. The runs must be consecutive.
     pub async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<Part> {
         let (from, to) = (runs.first().map(|run| run.from), runs.last().map(|run| run.to));
-        let (from, to) = from.zip(to).context("a part has at least one run")?;
+        let (from, to) = from.zip(to).context("a part must have at least one run")?;
         let times = runs.iter().flat_map(|run| &run.entries).map(|entry| entry.time_ms);
         let time_ms = times.max().unwrap_or_default();
         let plain: Vec<u8> =
@@ -263,7 +263,7 @@ impl Archive {
         Ok(Part { from, to, time_ms, bytes, path })
     }
 
-    /// Reads a part, and checks that it is whole.
+    /// Reads a part, and checks that it is complete and undamaged.
     pub async fn read(&self, part: &Part) -> anyhow::Result<Vec<Run>> {
         let compressed = self.get(&part.path).await?;
         let damaged = || format!("{} is damaged", part.path);
@@ -404,8 +404,8 @@ impl Contents {
         self.parts.iter().fold(from, follow)
     }
 
-    /// Positions after which a replay can begin: those of the checkpoints, and [`Position::NONE`] if the archive has
-    /// the journal's first entry.
+    /// The *bases*, which are the positions after which a replay can begin: the positions of the checkpoints, and
+    /// [`Position::NONE`] if the archive has the journal's first entry.
     fn bases(&self) -> impl DoubleEndedIterator<Item = Position> {
         let is_whole = self.parts.first().is_some_and(|part| part.from <= Position(1));
         is_whole

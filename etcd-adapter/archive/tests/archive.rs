@@ -31,12 +31,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Entries of these journals are smaller than the requests that adapters accept by default.
+/// The maximum entry size of the test journals. It is below the adapters' default request limit, so the next constant
+/// lowers that limit.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 const REQUEST_BYTES_MAX: &str = "--max-request-bytes=500000";
 
-/// A directory for an archive. It is in memory, because the archiver syncs each part, and on a slow disk the journal
-/// would be trimmed before the archiver catches up.
+/// A temporary directory in memory. Archives are kept there, because the archiver syncs each part, and on a slow disk
+/// the journal would be trimmed before the archiver catches up.
 fn memory_dir() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap()
 }
@@ -121,7 +122,7 @@ async fn until(archive: &Archive, timeline: Timeline, has: impl Fn(&Contents) ->
             }
         }
     };
-    timeout(TIMEOUT, waiting).await.expect("it is archived")
+    timeout(TIMEOUT, waiting).await.expect("the archive gets the expected contents")
 }
 
 /// The revision that the cluster had at a moment, according to a restore.
@@ -143,7 +144,8 @@ async fn any_moment_is_restored(archive: &Archive) {
         puts.push(world.put(value).await);
     }
     until(archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
-    // The next checkpoint is due after more data than the last one holds, and the last one may hold all data so far.
+    // The adapter writes the next checkpoint only when the new entries are larger than the last checkpoint, which may
+    // hold all 300 puts. So write more than that.
     for value in 300..1000 {
         puts.push(world.put(value).await);
     }
@@ -172,7 +174,7 @@ async fn any_moment_is_restored(archive: &Archive) {
     copying.abort();
     let (time_ms, revision) = puts[puts.len() - 1 - KEPT];
     assert_eq!(restored(archive, timeline, time_ms).await.unwrap(), revision, "the oldest moment that is kept");
-    assert!(restored(archive, timeline, puts[3].0).await.is_err(), "it is deleted");
+    assert!(restored(archive, timeline, puts[3].0).await.is_err(), "a moment outside the retention period was restored");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -238,7 +240,7 @@ impl Drop for S3 {
     }
 }
 
-/// Asks the server's file system for a directory. Returns whether there is one now.
+/// Creates a directory through the HTTP API of the SeaweedFS filer. Returns whether that succeeded.
 fn make_directory(port: u16, path: &str) -> bool {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return false };
     let request = format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
@@ -263,7 +265,8 @@ async fn any_moment_is_restored_from_an_s3_server() {
     any_moment_is_restored(&server.archive()).await;
 }
 
-/// The archiver is down while the journal is trimmed. Without the gap, it would archive no checkpoint for a year.
+/// The archiver is down while the journal is trimmed. It restarts with a checkpoint interval of a year, so only the gap
+/// can make it archive a checkpoint.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
     let (dir, world) = (memory_dir(), World::begin().await);
@@ -333,23 +336,25 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
 
     damage(dir.path(), "entries");
     let work = tempfile::tempdir().unwrap();
-    let verified = timeout(TIMEOUT, verify(&archive, timeline, work.path())).await.expect("the damage ends it");
+    let verified = timeout(TIMEOUT, verify(&archive, timeline, work.path())).await.expect("the verification ends at the damage");
     assert!(verified.is_err(), "a damaged entry was applied");
 }
 
-/// All objects are readable, so only the comparison with what the adapters confirmed can find the difference.
+/// All objects are readable, so only the comparison with the content hash that the adapters confirmed can find the
+/// difference.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trial_restore_fails_if_a_content_hash_differs() {
     let (dir, world) = (memory_dir(), World::begin().await);
     let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
-    // No interval, because the journal's clock stands still after the last put.
+    // The checkpoint interval is zero, because the journal's clock stands still after the last put.
     let (copying, timeline) = (world.archive_with(&archive, Duration::ZERO, None), world.timeline().await);
     until(&archive, timeline, |contents| contents.end().is_some()).await;
     for value in 0..100 {
         world.put(value).await;
     }
     until(&archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
-    // The newest checkpoint must stay the newest, because a trial begins with the one before.
+    // Stop the adapter, so that it writes no further checkpoint. A trial restore begins at the second-newest
+    // checkpoint, and compares its state only with the newest.
     world.adapter.shutdown().await;
     let checkpoints = world.journal.describe().await.unwrap().checkpoints;
     let newest = checkpoints.iter().rev().find_map(|it| it.registered).unwrap();

@@ -1,4 +1,4 @@
-//! Fuzz targets of the readers. Not part of the product: only tests and the fuzz target use it.
+//! Entry points for fuzzing the readers. Only tests and the fuzz target use this module.
 
 use std::io::Cursor;
 
@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::{Reader, Tail, Unreadable, wal};
 
-/// Reads arbitrary bytes as each kind of file. Also decodes them directly as a request, because inside a log the
-/// checksum would reject them first. Returns the outcome of reading them as a database.
+/// Reads arbitrary bytes as each kind of file. Also decodes the bytes directly as a request, because random bytes
+/// inside a log fail the checksum and never reach that decoder. Returns the outcome of reading the bytes as a database.
 pub fn read(bytes: &[u8]) -> &'static str {
     let _ = log(bytes);
     let _ = wal::command(Bytes::copy_from_slice(bytes));

@@ -1,8 +1,8 @@
 //! etcd's files: the database that each member keeps and that `etcdctl snapshot save` writes, and the member's log.
 //!
 //! [`Writer`] writes a state as such a database, which `etcdutl` accepts and a real etcd can start from. [`Reader`]
-//! reads a database, and [`Tail`] reads the part of a stopped member's log that its database lacks. Both yield the
-//! types of `etcd-state`, so that the result can be imported into a journal.
+//! reads a database, and [`Tail`] reads the entries of a stopped member's write-ahead log that are not in its database
+//! yet. Both yield the types of `etcd-state`, so that the result can be imported into a journal.
 //!
 //! A file may come from anywhere, so no number in it is trusted, and a reader needs little memory whatever sizes the
 //! file claims. Content that cannot be translated exactly is refused.
@@ -30,7 +30,7 @@ pub enum Unreadable {
     Io(#[from] io::Error),
     #[error("a running etcd uses it: stop that etcd, or save a snapshot of it")]
     InUse,
-    #[error("it is no database of etcd")]
+    #[error("it is not an etcd database")]
     NoDatabase,
     #[error("it has {found} bytes and should have {expected}: copy it again")]
     Short { found: u64, expected: u64 },
@@ -40,7 +40,7 @@ pub enum Unreadable {
     Page { page: u64, why: &'static str },
     #[error("it has a malformed {0}: use another copy")]
     Malformed(&'static str),
-    #[error("etcd {0} has written it, which this program does not know: upgrade it")]
+    #[error("it was written by etcd {0}, which this program does not know: upgrade this program")]
     Newer(String),
     /// The log has requests whose effect depends on the permissions at the time etcd applied them.
     #[error(
@@ -48,17 +48,17 @@ pub enum Unreadable {
          last: start that etcd again, and import a snapshot of it"
     )]
     AuthInLog,
-    #[error("there is no log of etcd")]
+    #[error("the directory has no write-ahead log of etcd")]
     NoLog,
     #[error("the log is damaged at byte {offset} of {file}: {why}")]
     Log { file: String, offset: u64, why: &'static str },
-    #[error("the log lacks the entries {from} to {to}: take another member's directory")]
+    #[error("the log lacks the entries {from} to {to}: use another member's directory")]
     Gap { from: u64, to: u64 },
-    #[error("the log has a request of kind {0}, which this program does not know: upgrade it")]
+    #[error("the log has a request of kind {0}, which this program does not know: upgrade this program")]
     UnknownRequest(u64),
 }
 
-/// Decodes a message, unless it has fields that would be lost.
+/// Decodes a message. Returns `None` if the message is malformed, or has unknown fields that decoding would drop.
 fn decode_lossless<M: Message + Default>(bytes: Bytes) -> Option<M> {
     let length = bytes.len();
     M::decode(bytes).ok().filter(|message| message.encoded_len() == length)

@@ -5,8 +5,8 @@
 //! - etcd compacts in the background. The reader uses the *scheduled* compaction, not the finished one, because etcd
 //!   already refuses reads below the scheduled revision. `etcdutl snapshot restore --bump-revision` relies on that,
 //!   too.
-//! - That command raises the revision by writing a version without a key. The reader treats this version as a revision
-//!   in which nothing changed.
+//! - The same command raises the revision by writing a version without a key. The reader treats this version as a
+//!   revision in which nothing changed.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -95,8 +95,8 @@ impl<F: Read + Seek> Reader<F> {
         Ok(Reader { imported, index, voters, database, rows, last: At::default() })
     }
 
-    /// The next rows, in the order of their places. They may include rows that the last compaction has superseded.
-    /// Empty at the end of the database.
+    /// The next rows, in revision order. They may include rows that the last compaction has superseded. Empty at the
+    /// end of the database.
     pub fn rows(&mut self) -> Result<Vec<Row>, Unreadable> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while rows.len() < PIECE_ROWS
@@ -143,7 +143,7 @@ fn all<F: Read + Seek, T>(
 fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, Unreadable> {
     let is_enabled = get(database, AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled[..] == [1]);
     let revision = match get(database, AUTH, AUTH_REVISION)? {
-        Some(value) => u64::from_be_bytes(*value.first_chunk().ok_or(Unreadable::Malformed("revision of users"))?),
+        Some(value) => u64::from_be_bytes(*value.first_chunk().ok_or(Unreadable::Malformed("auth revision"))?),
         None => 0,
     };
     let users = all(database, AUTH_USERS, |item| user(item).ok_or(Unreadable::Malformed("user")))?;
@@ -182,7 +182,7 @@ fn check_version(version: &[u8]) -> Result<(), Unreadable> {
     }
 }
 
-/// Decodes the key of a version into its place and its tombstone flag.
+/// Decodes the key of a version into its place (main and sub revision) and its tombstone flag.
 fn place(key: &[u8]) -> Option<(At, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;

@@ -7,11 +7,11 @@
 //! ```
 //!
 //! Each record has the CRC-32C of the data of all records up to it, across segments. A crash may tear the last record.
-//! A torn record was never synced, so it counts as not written.
+//! A torn record was never synced, so the reader ignores it.
 //!
-//! An entry counts only once the log records it as committed, because until then another leader may replace it. Entries
-//! after the last recorded commit index count only if the member was the only voter, because then its log alone decided
-//! what is committed.
+//! The reader returns an entry only if the log records the entry as committed, because until then another leader may
+//! replace it. There is one exception. If the cluster had a single voter, the reader also returns the entries after the
+//! last recorded commit index, because such a voter commits every entry of its own log.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -106,7 +106,8 @@ struct Segment<R> {
 }
 
 impl Tail<BufReader<File>> {
-    /// Opens the log that belongs to a database. `dir` is the directory `member/wal`, or that of `--wal-dir`.
+    /// Opens the log that belongs to a database. `dir` is the directory `member/wal`, or the directory that etcd's
+    /// `--wal-dir` names.
     pub fn open<F>(dir: &Path, database: &Reader<F>) -> Result<Self, Unreadable> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
@@ -184,7 +185,7 @@ impl<R: Read> Tail<R> {
         self.last.saturating_add(1 + self.waiting.len() as u64)
     }
 
-    /// Whether this member alone decides what is committed.
+    /// Whether the cluster has a single voter, and no waiting entry changes the membership.
     fn has_single_voter(&self) -> bool {
         let is_single_voter = self.voters.as_ref().is_some_and(|voters| voters.len() == 1);
         is_single_voter && self.waiting.iter().all(|entry| entry.kind == 0)
@@ -216,7 +217,7 @@ impl<R: Read> Tail<R> {
                     self.waiting.push_back(entry);
                 }
                 if self.waiting_bytes > WAITING_BYTES_MAX {
-                    return Err(Unreadable::Malformed("log, most of which was never committed,"));
+                    return Err(Unreadable::Malformed("log (too many uncommitted entries)"));
                 }
             }
             kind::STATE => {
@@ -256,7 +257,7 @@ impl<R: Read> Iterator for Tail<R> {
 enum NextRecord {
     Record(Record),
     End,
-    /// `is_torn`: it looks like a write that a crash interrupted.
+    /// A record that cannot be read. `is_torn` is set if the record looks like a write that a crash interrupted.
     Bad {
         why: &'static str,
         is_torn: bool,
@@ -349,7 +350,7 @@ pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
 }
 
 fn request_of<M: Message + Default>(body: Bytes) -> Result<M, Unreadable> {
-    decode_lossless(body).ok_or(Unreadable::Malformed("request in its log, or one with unknown fields,"))
+    decode_lossless(body).ok_or(Unreadable::Malformed("request in its log (or a request with unknown fields)"))
 }
 
 fn alarm(request: AlarmRequest) -> Option<Command> {

@@ -24,9 +24,9 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes the beginning of the file to `out`. The keys in `state` are not used. `lengths` are the lengths of the
-    /// rows that will follow ([`etcd_row::length`]), in order. `version` is the etcd release that the file claims to
-    /// come from, such as `3.7.0`.
+    /// Writes the beginning of the file to `out`. The key-value pairs do not come from `state`; the caller adds them
+    /// with [`Writer::rows`]. `lengths` are the lengths of the rows that will follow ([`etcd_row::length`]), in order.
+    /// `version` is the etcd release that the file claims to come from, such as `3.7.0`.
     pub fn new(
         state: &State,
         term: u64,

@@ -2,8 +2,8 @@
 //! revision.
 //!
 //! The stream begins with the records, in any order: leases, members and the other parts of the state that have no
-//! revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by their places ([`At`]). The stream is
-//! compressed with zstd and cut into pieces at any byte, so a row may be larger than a piece. The last piece is the
+//! revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by main and sub revision ([`At`]). The stream
+//! is compressed with zstd and cut into pieces at any byte, so a row may be larger than a piece. The last piece is the
 //! [`Manifest`], with the counts and hashes that a reader verifies.
 //!
 //! ```text
@@ -73,11 +73,11 @@ pub enum Unreadable {
     Malformed(#[from] Malformed),
     #[error("it cannot be decompressed: {0}")]
     Compression(#[from] io::Error),
-    #[error("it is of format {0}, which this program does not know: upgrade it")]
+    #[error("it is of format {0}, which this program does not know: upgrade this program")]
     Format(u8),
     #[error("it has {found} {what}, but its manifest lists {expected}")]
     Incomplete { what: &'static str, found: u64, expected: u64 },
-    #[error("something follows its end")]
+    #[error("it has data after its end marker")]
     Longer,
 }
 
@@ -115,7 +115,7 @@ impl Encoder {
         self.write()
     }
 
-    /// Adds one row. Rows must be added in the order of their places: by revision, then by their number within it.
+    /// Adds one row. Rows must be added in order: by revision, then by their number within the revision.
     pub fn row(&mut self, row: &Row) -> io::Result<()> {
         debug_assert!(row.at.main >= self.last, "rows come in order");
         self.rows += 1;
@@ -162,7 +162,7 @@ impl Encoder {
     }
 }
 
-/// Cuts a piece off the front.
+/// Cuts a piece off the front of `written`. The piece and the rest both begin with the tag `PART`.
 fn cut(written: &mut Vec<u8>, piece_bytes: usize) -> Bytes {
     let mut rest = vec![PART];
     rest.extend_from_slice(&written[written.len().min(piece_bytes)..]);
@@ -237,8 +237,8 @@ impl Decoder {
         Ok(Decoder { stream, rest, last, records: 0, rows: 0, bytes: 0, ended: false })
     }
 
-    /// Calls `take` with each item that the next piece completes. Returns the manifest with the last piece, after
-    /// checking that nothing is missing.
+    /// Calls `take` with each item that the next piece completes. For the last piece, checks that nothing is missing
+    /// and returns the manifest.
     pub fn piece<E: From<Unreadable>>(
         &mut self,
         piece: &Bytes,

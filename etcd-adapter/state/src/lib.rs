@@ -1,15 +1,15 @@
 //! etcd's semantics as a pure function of the journal (a replicated state machine): the format of entries
-//! ([`command`]), their effect ([`mvcc`]), and the form in which a state is kept and moved ([`checkpoint`]).
+//! ([`command`]), their effect ([`mvcc`]), and the format in which a state is stored and transferred ([`checkpoint`]).
 //!
 //! Nothing here is async, reads a clock, draws randomness, or does input or output, so every adapter that applies
 //! the same entries computes the same state.
 //!
 //! **The effect of an entry never changes.** An adapter that begins with an empty store applies the journal from its
-//! beginning, and it must arrive at the revisions that clients received years ago, even where a bug caused them. So
-//! every change of what a command does, of what is refused or of what is hashed, bug fixes included, depends on the
-//! level of the entry ([`command::EntryBody::level`]): entries below the new level keep the old effect. Recorded
-//! journals test this (`etcd-adapter/tests/mvcc/recorded.rs`), and adapters compare each replay with the hashes that
-//! the journal holds.
+//! beginning, and it must arrive at the revisions that clients received years ago, even where a bug caused them. So any
+//! change to a command's effect, to a refusal or to a hash needs a new feature level, even if the change is a bug fix.
+//! Entries whose level ([`command::EntryBody::level`]) is below the new level keep the old effect. Recorded journals
+//! test this (`etcd-adapter/tests/mvcc/recorded.rs`), and adapters compare each replay with the hashes that the journal
+//! holds.
 
 pub mod checkpoint;
 pub mod command;

@@ -12,7 +12,7 @@ use proto::Position;
 use crate::generate;
 use crate::replica::{Replica, entries};
 
-/// What a replica does after an entry.
+/// How often a replica writes, flushes, crashes and compacts, in entries, and how large its steps are.
 #[derive(Clone, Copy, Debug)]
 struct Pace {
     write_every: usize,
@@ -45,7 +45,7 @@ fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Ve
             None => replica.apply(*position, &body),
         };
         match results.get(next) {
-            Some(before) => assert_eq!(*before, applied, "a replay came to something else"),
+            Some(before) => assert_eq!(*before, applied, "a replay gave a different result"),
             None => results.push(applied),
         }
         next += 1;
@@ -188,7 +188,8 @@ proptest! {
         }
     }
 
-    /// Needed because the state hash alone does not cover the versions between the last compaction and now.
+    /// The content hash is needed because the state hash does not notice a missing version between the last compaction
+    /// and now.
     #[test]
     fn the_content_hash_covers_exactly_the_readable_rows(
         commands in vec(generate::any_command(), 1..30),
@@ -252,8 +253,8 @@ fn content(replica: &Replica, revision: Revision) -> crate::model::Seen {
 }
 
 /// Regression test. A key is put and deleted, both versions are forgotten, and the engine compacts the file with the
-/// tombstone but not the file with the value. Then the process dies. The next process rebuilt the index from the
-/// remaining rows and showed the deleted key again.
+/// tombstone but not the file with the value. Then the process dies. Before the fix, the next process rebuilt the index
+/// from the remaining rows, and the deleted key reappeared.
 #[test]
 fn a_tombstone_outlives_the_value_that_it_hides() {
     let (mut replica, memory) = Replica::memory();
@@ -279,7 +280,8 @@ fn a_tombstone_outlives_the_value_that_it_hides() {
     let reopened = Replica::open(Store::memory(memory.clone()));
     assert_eq!(reopened.state.read().hash(), replica.state.read().hash());
 
-    // The first whole sweep drops the value; only the next one may drop the tombstone.
+    // The first full sweep (the store's garbage collection) drops the value. The tombstone may be dropped only after
+    // that sweep.
     assert_eq!(memory.len(), 4);
     while reopened.store.sweep(5).unwrap() {}
     assert_eq!(memory.len(), 2);

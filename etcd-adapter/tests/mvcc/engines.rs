@@ -212,7 +212,8 @@ fn a_sweep_deletes_only_forgotten_rows() {
     assert_eq!(state.hash(), replica.state.read().hash());
 }
 
-/// Otherwise, a tombstone above the piece would be dropped before the values that it hides.
+/// A sweep compacts the store one range (piece) at a time. If a failed piece counted as swept, a later tombstone could
+/// be dropped while the values that it hides are still in that piece.
 #[test]
 fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     let dir = tempfile::tempdir().unwrap();
@@ -238,7 +239,7 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     assert_eq!(replica.store.swept(), 0);
 }
 
-/// Otherwise, an engine's thread that is preempted while it holds the index lock would block apply.
+/// If the engine's threads took the index lock, a thread that is preempted while it holds the lock would block apply.
 #[test]
 fn rows_are_dropped_without_the_index_lock() {
     let dir = tempfile::tempdir().unwrap();
@@ -257,7 +258,7 @@ fn rows_are_dropped_without_the_index_lock() {
         let locked = replica.state.write();
         let (store, (done, ended)) = (replica.store.clone(), std::sync::mpsc::channel());
         std::thread::spawn(move || done.send(store.compact(At::default(), At::start_of(200))));
-        ended.recv_timeout(Duration::from_secs(20)).expect("it waits for the index").unwrap();
+        ended.recv_timeout(Duration::from_secs(20)).expect("the compaction does not wait for the index lock").unwrap();
         drop(locked);
         assert_eq!(all_rows(&replica.store).len(), 12);
     }
@@ -324,7 +325,7 @@ fn victim() {
             replica.forget(500);
         }
     }
-    panic!("it was not killed");
+    panic!("the victim was not killed");
 }
 
 /// The test requests no flush. RocksDB flushes by itself when a memtable is full, and must flush the records
@@ -350,7 +351,7 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         let mut first = None;
         while first.is_none_or(|first| tables() < Some(first + files)) {
             first = first.or_else(tables);
-            assert!(child.try_wait().unwrap().is_none(), "it ended by itself");
+            assert!(child.try_wait().unwrap().is_none(), "the victim exited before it was killed");
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
         child.kill().unwrap();

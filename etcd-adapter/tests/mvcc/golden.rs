@@ -1,4 +1,4 @@
-//! `HashKV` against the values that etcd 3.7.3 gave for the same commands.
+//! Compares `HashKV` with the values that etcd 3.7.3 gave for the same commands.
 
 use bytes::Bytes;
 use etcd_state::command::*;
@@ -70,7 +70,7 @@ fn hash_kv_is_etcds_own_value_before_and_after_compactions() {
     }
 }
 
-/// If no key is live, etcd has no versions to keep and hashes all rows that are still there.
+/// If no key is live, etcd hashes all rows that the compaction has left, including tombstones.
 #[test]
 fn hash_kv_of_an_emptied_store_covers_tombstones() {
     let (mut replica, _) = Replica::memory();

@@ -20,7 +20,8 @@ use proto::mvccpb;
 
 use crate::replica::{Replica, entries};
 
-/// Deleted keys that are not forgotten yet are visited too, in steps, so a step may find no live key.
+/// A comparison walks the index in steps. It also visits deleted keys that are not garbage-collected yet, so a whole
+/// step may find no live key.
 #[test]
 fn a_comparison_skips_deleted_keys() {
     let (mut replica, _memory) = Replica::memory();
@@ -44,7 +45,8 @@ fn a_comparison_skips_deleted_keys() {
     }
 }
 
-/// Otherwise, other clients could claim the same memory while a scan of millions of keys is running.
+/// If a scan of millions of keys claimed its memory gradually, other clients could meanwhile claim the memory that the
+/// scan still needs.
 #[test]
 fn a_long_read_claims_memory_for_all_its_keys_at_once() {
     const KEYS: usize = 4000;
@@ -69,7 +71,8 @@ fn a_long_read_claims_memory_for_all_its_keys_at_once() {
     });
 }
 
-/// All other connections of the thread wait for each step, and the process exits if a thread is blocked for long.
+/// Steps must be short, because all other connections of the thread wait during a step, and because the process exits
+/// if a thread is blocked for long.
 #[test]
 fn a_sort_by_value_reads_the_values_in_steps() {
     const KEYS: usize = 10_000;
@@ -96,7 +99,7 @@ fn a_sort_by_value_reads_the_values_in_steps() {
     assert!(with_values >= of_keys + KEYS / 1000, "{with_values} steps, and {of_keys} without values");
 }
 
-/// Otherwise, a client that compacts all the time would keep all long reads from finishing.
+/// If a compaction aborted running reads, a client that compacts all the time would keep all long reads from finishing.
 #[test]
 fn a_long_read_continues_after_a_compaction() {
     const KEYS: usize = 4000;
@@ -134,7 +137,7 @@ fn a_long_read_continues_after_a_compaction() {
     });
 }
 
-/// Such a Txn would keep every adapter busy for hours, and again at each replay.
+/// A Txn that visits billions of keys would keep every adapter busy for hours, and again at each replay.
 #[test]
 fn a_txn_over_too_many_keys_is_refused() {
     let (mut replica, _memory) = Replica::memory();
@@ -158,7 +161,8 @@ fn a_txn_over_too_many_keys_is_refused() {
     assert!(matches!(read(&more), Err(ReadError::Refused(Refusal::TooManyKeys))));
 }
 
-/// A slow client's connection may be full for so long that a compaction deletes the replaced versions meanwhile.
+/// The answer to a write may wait for a slow client's connection. Meanwhile, a compaction may delete the previous
+/// versions that the answer must contain.
 #[test]
 fn a_late_answer_is_refused() {
     let (mut replica, _memory) = Replica::memory();
@@ -183,7 +187,7 @@ fn a_late_answer_is_refused() {
     assert!(matches!(block_on(view.range_in_txn(range(), before, claim)), Err(ReadError::Late)));
     assert!(
         block_on(view.replaced(&[], 3, claim)).unwrap().is_empty(),
-        "what deletes nothing at that revision is answered"
+        "a write that replaced no version is still answered"
     );
     assert_eq!(block_on(view.range_in_txn(range(), At::end_of(3), claim)).unwrap().kvs[0].value, "2");
     assert_eq!(view.broken(), None);
@@ -209,7 +213,8 @@ fn an_event_survives_a_compaction_of_its_previous_value() {
     assert_eq!(view.broken(), None);
 }
 
-/// Each call publishes a new revision together with its compaction, and a reader may run between the two atomic writes.
+/// Each call of `publish` raises both the revision and the compact revision. These are two atomic writes, and a reader
+/// may run between them.
 #[test]
 fn a_read_of_the_current_revision_never_fails_as_compacted() {
     let (replica, _memory) = Replica::memory();
@@ -266,7 +271,7 @@ impl Values for CountingValues<'_> {
     }
 }
 
-/// Apply holds the index lock exclusively, so all reads wait until it is done.
+/// Batches keep the Txn short. This matters because apply may hold the index lock exclusively, and then all reads wait.
 #[test]
 fn a_writing_txn_reads_compared_values_in_batches() {
     let (mut replica, _memory) = Replica::memory();
@@ -338,7 +343,7 @@ fn a_txn_that_reads_values_does_not_block_apply() {
         // The store blocks the read the whole time.
         std::thread::sleep(Duration::from_millis(100));
         assert!(!reader.is_finished());
-        assert!(replica.state.try_write_for(Duration::from_millis(500)).is_some(), "the index is held");
+        assert!(replica.state.try_write_for(Duration::from_millis(500)).is_some(), "the reader holds the index lock");
         drop(stall);
         let read = reader.join().unwrap();
         assert!(read.succeeded && read.revision == revision);

@@ -1,5 +1,5 @@
-//! Tests of `mvcc` and `store` against a model that is too simple to be wrong, and of replicas against each other:
-//! the results must not depend on batching, the engine, garbage collection or restarts.
+//! Tests of `mvcc` and `store` against a simple reference model, and of replicas against each other: the results must
+//! not depend on batching, the engine, garbage collection or restarts.
 
 #![allow(clippy::unwrap_used)]
 

@@ -170,7 +170,8 @@ impl World {
         }
     }
 
-    /// The adapter writes a new `Hello`. When that is applied, the outcome of all entries in flight is certain.
+    /// The adapter writes a new `Hello`. Once the `Hello` is applied, the old producer's entries that are still in
+    /// flight can no longer take effect.
     fn give_up(&mut self) {
         self.breaks += 1;
         self.adapter.nonce += 1;
@@ -307,7 +308,8 @@ fn gone_has_no_effect_if_the_producer_wrote_a_later_entry() {
     assert_eq!(state.producers().keys().copied().collect::<Vec<_>>(), [Position(2)]);
 }
 
-/// A process that stops does not know which of its entries is applied last.
+/// A producer may end itself without a matching `last_entry`, because a stopping process does not know which of its
+/// entries is applied last.
 #[test]
 fn cl_1_a_producer_ends_itself_and_its_member_stays_in_the_list() {
     let mut state = State::new(1);
@@ -429,7 +431,7 @@ fn each_change_of_the_leading_producer_begins_a_term() {
     assert_eq!(only(run(&mut state, &entry(Position(1), 1, vec![mv(5, 1)]))), Err(Refusal::BadTransferee));
     assert!(only(run(&mut state, &entry(Position(1), 2, vec![mv(two, 1)]))).is_ok());
     assert_eq!((state.leader(), state.term()), (two, 2));
-    // Two adapters notice that the leader is silent, and the first one takes its place.
+    // A second request to move the leader in term 1 is refused, because the first request has ended that term.
     assert_eq!(only(run(&mut state, &entry(Position(1), 3, vec![mv(one, 1)]))), Err(Refusal::NotLeader));
     let gone = Command::Gone { producer: Position(2), last_entry: Position(2) };
     run(&mut state, &entry(Position(1), 4, vec![gone]));
@@ -465,7 +467,7 @@ fn the_level_rises_when_every_live_producer_has_announced_it() {
         raise
     };
     assert_eq!(only(run(&mut state, &raise(1, 2))), Ok(Answer::Level { level: 1 }));
-    assert_eq!(only(run(&mut state, &raise(2, 2))), Ok(Answer::Level { level: 1 }), "the other has not");
+    assert_eq!(only(run(&mut state, &raise(2, 2))), Ok(Answer::Level { level: 1 }), "`two` is still at level 1");
     assert_eq!(state.next_level(), None);
     let mut other = entry(Position(2), 1, vec![]);
     other.status_report = Some(status_report(true, 2));
@@ -588,7 +590,7 @@ fn a_restore_raises_the_revision_and_ends_all_producers() {
     assert_eq!((state.producers().len(), state.alarms().count()), (0, 0));
 
     let hash = state.hash();
-    assert_eq!(only(run(&mut state, &restored(1))), Ok(Answer::Restored { first: false }), "the first one counts");
+    assert_eq!(only(run(&mut state, &restored(1))), Ok(Answer::Restored { first: false }), "a repeat is ignored");
     assert_eq!(state.hash(), hash);
     let late = run(&mut state, &entry(producer, 2, vec![put(2)]));
     assert_eq!(late.outcome, Outcome::Skipped(Skipped::NotLive));

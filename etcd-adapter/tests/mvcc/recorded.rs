@@ -1,16 +1,17 @@
 //! Recorded journals (golden files): the entries of old versions must keep their effect.
 //!
-//! The other tests compare a program with itself, or with the correct behaviour. Neither notices when a bug fix changes
-//! the effect of an old entry, and with it the revisions that clients hold. Each release adds a file to `recorded/` and
-//! changes none of the others:
+//! The other tests compare a program with itself, or with the correct behaviour. Neither kind of test notices when a
+//! bug fix changes the effect of an old entry, and with it the revisions that clients hold. Each release adds a file to
+//! `recorded/` and changes none of the others:
 //!
 //!     RECORD=0.2.0 cargo test -p etcd-adapter --test mvcc -- --ignored record
 //!
-//! A change that breaks this test must depend on the next level (see the rule in `etcd_state`). Until the first
-//! release, the file may be recorded again instead.
+//! A change that breaks this test needs a new feature level (see the rule in `etcd_state`). Until the first release,
+//! the file may be recorded again instead.
 //!
-//! Each line of a file is either `> ` and the payload of the next entry, or the state after it: `= ` with revision,
-//! state hash and content hash, or `kv ` with a revision and etcd's HashKV at it.
+//! A file has three kinds of lines. `> ` is followed by the payload of the next entry. `= ` is followed by the
+//! revision, state hash and content hash after the previous entry. `kv ` is followed by a revision and etcd's HashKV at
+//! that revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -78,7 +79,7 @@ fn recorded_journals_replay_to_the_recorded_states() {
 
 const KINDS: usize = 21;
 
-/// A new command needs a number here, and a place in [`record`].
+/// Numbers the kinds of commands. A new command needs a number here, and [`record`] must write it.
 fn kind(command: &Command) -> usize {
     match command {
         Command::Put(_) => 0,
@@ -194,7 +195,7 @@ impl Recorder {
 #[test]
 #[ignore = "writes a new file"]
 fn record() {
-    let name = std::env::var("RECORD").expect("RECORD says what the file is called");
+    let name = std::env::var("RECORD").expect("RECORD is set to the name of the file");
     let (replica, _memory) = Replica::memory();
     let (position, producers) = (Position::NONE, BTreeMap::new());
     let mut recorder = Recorder { replica, position, producers, lines: String::new() };

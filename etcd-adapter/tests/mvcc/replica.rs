@@ -81,7 +81,7 @@ impl Replica {
                 Step::Decide => entry.decide(&self.state.read(), &values).unwrap(),
                 Step::Advance => assert!(!self.state.read().is_whole()),
             }
-            assert_eq!(self.live(shown), before, "half of an entry is shown");
+            assert_eq!(self.live(shown), before, "readers see a partly applied entry");
             self.check_leases();
         }
         self.check_leases();
@@ -119,7 +119,7 @@ impl Replica {
         self.store.write(&sealed).unwrap();
     }
 
-    /// Forgets and drops as much as is allowed.
+    /// Runs `steps` steps of garbage collection on the index. If the index is then done, also sweeps the store.
     pub fn forget(&mut self, steps: usize) {
         let Some(flushed) = self.store.flushed().unwrap() else { return };
         let floor = flushed.compact_revision;

@@ -20,7 +20,7 @@ pub use write::{Differs, FIRST, Items, Layout, PAGE_BYTES, Tree, bucket, root};
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
-/// Length of a page's header, and of an element.
+/// Lengths in bytes: of a page's header, of an element, and of a meta.
 const HEADER: usize = 16;
 const ELEMENT: usize = 16;
 const META: usize = 64;
@@ -30,7 +30,7 @@ const LEAF: u16 = 2;
 const META_PAGE: u16 = 4;
 const FREELIST: u16 = 16;
 
-/// The flag of a leaf's element that is a bucket.
+/// The flag that marks an element of a leaf as a bucket.
 const IS_BUCKET: u32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

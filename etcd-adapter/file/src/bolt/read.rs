@@ -114,14 +114,14 @@ impl<F: Read + Seek> Database<F> {
         self.file.seek(SeekFrom::Start(number * self.page_bytes))?;
         self.file.read_exact(&mut bytes)?;
         if u64_at(&bytes, 0) != Some(number) {
-            return Err(damaged("it has another number"));
+            return Err(damaged("its header has a different page number"));
         }
         let more = u64::from(u32_at(&bytes, 12).unwrap_or(0));
         let run = (1 + more) * self.page_bytes;
         if number + more >= self.pages || run > RUN_BYTES_MAX {
             return Err(damaged("it is too long"));
         }
-        *left = left.checked_sub(1 + more).ok_or_else(|| damaged("it is in several places"))?;
+        *left = left.checked_sub(1 + more).ok_or_else(|| damaged("the tree refers to a page more than once"))?;
         bytes.resize(run as usize, 0);
         self.file.read_exact(&mut bytes[self.page_bytes as usize..])?;
         Page::parse(bytes.into()).map_err(damaged)
@@ -133,7 +133,7 @@ impl Page {
         let kind = u32_at(&bytes, 8).ok_or("it is too short")?;
         let (kind, count) = (kind as u16, (kind >> 16) as usize);
         if kind != LEAF && kind != BRANCH {
-            return Err("it is of another kind");
+            return Err("it is neither a leaf nor a branch");
         }
         Ok(Page { bytes, count, is_leaf: kind == LEAF })
     }

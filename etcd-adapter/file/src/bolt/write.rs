@@ -41,7 +41,7 @@ impl Layout {
         Layout::of(items.iter().map(|(key, value)| key.len() + value.len()))
     }
 
-    /// Adds an item by its length. Returns whether a leaf begins with it.
+    /// Adds an item by its length. Returns whether the item begins a new leaf.
     fn add(&mut self, length: usize) -> bool {
         let begins = self.bytes == 0 || self.bytes + ELEMENT + length > PAGE_BYTES;
         if begins {
@@ -87,9 +87,9 @@ fn pages(bytes: usize) -> u64 {
     bytes.div_ceil(PAGE_BYTES) as u64
 }
 
-/// The items are not those that the bucket was laid out for.
+/// The items that were written do not match the [`Layout`] that was computed in advance.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("these are not the items that the file was laid out for")]
+#[error("the items do not match the planned layout of the file")]
 pub struct Differs;
 
 /// The pages of one bucket, while they are written.
@@ -148,7 +148,7 @@ impl Tree {
         self.root = child.1;
     }
 
-    /// Writes the last pages. Returns the number of the root page and that of the page after the tree.
+    /// Writes the last pages. Returns two page numbers: of the root, and of the first page after the tree.
     pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(u64, u64), Differs> {
         self.end_leaf(out);
         if self.written == self.planned { Ok((self.root, self.next)) } else { Err(Differs) }
@@ -237,7 +237,7 @@ pub fn bucket(items: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
 fn tree(items: &Items, flags: u32, next: &mut u64, out: &mut Vec<u8>) -> u64 {
     let mut tree = Tree::new(Layout::of_items(items), *next);
     items.iter().for_each(|(key, value)| tree.add(key, value, flags, out));
-    let (root, end) = tree.finish(out).expect("the layout is that of the same items");
+    let (root, end) = tree.finish(out).expect("the layout was computed from these items");
     *next = end;
     root
 }
@@ -245,7 +245,8 @@ fn tree(items: &Items, flags: u32, next: &mut u64, out: &mut Vec<u8>) -> u64 {
 /// The number of the first page after the metas and the list of free pages.
 pub const FIRST: u64 = FREELIST_AT + 1;
 
-/// Writes the root bucket at the end of the file, from page `next` on. Returns the pages before [`FIRST`].
+/// Writes the root bucket at the end of the file, from page `next` on. Returns the beginning of the file: the pages
+/// before [`FIRST`].
 pub fn root(buckets: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
     let root = tree(buckets, IS_BUCKET, next, out);
     let mut first = Vec::with_capacity(FIRST as usize * PAGE_BYTES);

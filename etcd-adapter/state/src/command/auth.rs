@@ -4,8 +4,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
-/// The client that sent a command, as the adapter that received the command identified it. Apply checks its
-/// permissions.
+/// The client that sent a command, as identified by the receiving adapter. The state machine checks the client's
+/// permissions when it applies the command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub user: String,

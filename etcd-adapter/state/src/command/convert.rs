@@ -72,8 +72,8 @@ fn op(request: wire::RequestOp) -> Op {
     }
 }
 
-/// Converts a comparison. Each target has its own field for the value to compare with. If that field is missing, or
-/// belongs to another target, the value is zero or empty.
+/// Converts a comparison. The value to compare with is in a `oneof` that has one field for each target. If the request
+/// sets no field, or the field of a different target, the value is zero or empty.
 fn compare(request: wire::Compare) -> Compare {
     let with = request.target_union;
     let target = match WireTarget::try_from(request.target) {

@@ -1,9 +1,9 @@
 //! The content of an entry: the commands, their envelope and their encoding.
 //!
 //! An entry is written by one adapter and read by all of them, possibly by other versions, for as long as the
-//! journal holds it. So everything that decides its effect is in the entry, and no command line flag influences
-//! apply. Each reader checks the bytes: malformed input must never cause a panic, nor an allocation larger than the
-//! input.
+//! journal holds it. So the entry itself holds everything that decides its effect, and no command line flag influences
+//! how it is applied. Each reader checks the bytes: malformed input must never cause a panic, nor an allocation larger
+//! than the input.
 
 mod auth;
 mod codec;
@@ -20,14 +20,15 @@ use bytes::Bytes;
 use proto::Position;
 
 /// The highest feature level that this program understands. Apply stops at an entry of a higher level. The level in
-/// force is raised by [`Command::RaiseLevel`].
+/// force (the level that the cluster uses) is raised by [`Command::RaiseLevel`].
 pub const LEVEL: u32 = 1;
 
 /// The decoded content of one journal entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryBody {
-    /// The producer that wrote the entry: the position of its `Hello`. [`Position::NONE`] only in the entry that holds
-    /// that `Hello`, and in an entry with [`Command::Restored`].
+    /// The id of the producer that wrote the entry. A producer is an adapter from one `Hello` command to the next, and
+    /// its id is the position of that `Hello`. The field is [`Position::NONE`] only in the entry of the `Hello` itself,
+    /// and in an entry with [`Command::Restored`].
     pub producer: Position,
     /// The sequence number of the entry within its producer: 1 for the first entry after the `Hello`.
     pub seq: u64,
@@ -63,17 +64,18 @@ impl EntryBody {
     }
 }
 
-/// An adapter's status report. Apply decides nothing from `hash`; adapters compare it.
+/// An adapter's status report. `hash` does not affect the state; the other adapters only compare it with their own
+/// hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatusReport {
-    /// The next position this adapter will apply, and the state hash before it.
+    /// The next position this adapter will apply, and the hash of its state before that position.
     pub applied: Position,
     pub hash: u128,
-    /// The newest revision that this adapter has shown to clients. After a loss of entries, revisions must continue
-    /// above it.
+    /// The newest revision that this adapter has served to clients. If the journal loses entries, new revisions must
+    /// continue above this revision.
     pub revision: i64,
-    /// The adapter's clock in milliseconds since 1970, to find a point in time in the journal. Clocks differ, and
-    /// may be set back.
+    /// The adapter's clock in milliseconds since 1970, which helps to find a point in time in the journal. The
+    /// adapters' clocks differ, and may be set back.
     pub time_ms: u64,
     /// The position from which this adapter would replay after a crash of its process.
     pub flushed: Position,
@@ -92,7 +94,8 @@ pub enum Command {
     Compact {
         revision: i64,
     },
-    /// With id 0, apply chooses the id. The proposer has clamped the TTL, in seconds.
+    /// If `id` is 0, the id is chosen when the command is applied. `ttl` is in seconds, and the proposing adapter has
+    /// already clamped it.
     LeaseGrant {
         id: i64,
         ttl: i64,
@@ -137,8 +140,8 @@ pub enum Command {
     },
     /// Allowed only as the single command of an entry without a producer.
     Hello(Hello),
-    /// Ends a producer that is gone. Has no effect if the producer wrote an entry after `last_entry`, unless the
-    /// producer ends itself.
+    /// Ends a producer that has stopped. If another producer sends the command, it has no effect when `producer` has
+    /// written an entry after `last_entry`. If a producer sends it about itself, `last_entry` is ignored.
     Gone {
         producer: Position,
         last_entry: Position,
@@ -153,17 +156,18 @@ pub enum Command {
     },
     /// The journal was restored, and the newest entries of the old journal may be lost. So the revision rises by
     /// `raise`, above every revision that clients may have seen, and the history is compacted. Clients then list again
-    /// instead of trusting their caches. Producers, alarms, and members that no operator added are removed, and leases
-    /// are renewed. Has no effect unless the generation is newer than the state's, so each adapter may propose it.
-    /// Allowed only as the single command of an entry without a producer.
+    /// instead of trusting their caches. The command also ends all producers, clears all alarms, renews all leases, and
+    /// removes the members that were not added by an operator. It takes effect only if `generation` is newer than the
+    /// state's generation, so several adapters may safely propose it. Allowed only as the single command of an entry
+    /// without a producer.
     Restored {
         generation: u64,
         raise: u64,
     },
     /// Changes users, roles or logins.
     Auth(AuthCommand),
-    /// A message from an adapter to the others, at a position of the journal. Apply decides nothing from it, so an
-    /// adapter that does not know the tag ignores it, and a new tag needs no new level.
+    /// A message from an adapter to the others, at a position of the journal. A note does not change the state. So an
+    /// adapter can ignore a note whose tag it does not know, and a new tag needs no new feature level.
     Note {
         /// One of [`NOTES`].
         tag: u8,
@@ -174,7 +178,8 @@ pub enum Command {
 /// The tags of notes.
 pub const NOTES: std::ops::RangeInclusive<u8> = 64..=127;
 
-/// Starts a producer, by compare-and-set: accepted only if `replaces` is the name's current producer.
+/// Starts a producer. This is a compare-and-set: the `Hello` is accepted only if `replaces` is the current producer of
+/// the member `name`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     pub name: String,
@@ -183,7 +188,7 @@ pub struct Hello {
     /// A random number for each `Hello`. A `Hello` with a nonce that was used before is refused. The nonce's upper half
     /// is the same for all successive processes that use the same data directory.
     pub nonce: u64,
-    /// The name's current producer, as far as the adapter knows; [`Position::NONE`] for none.
+    /// The current producer of the member `name`, as far as the adapter knows; [`Position::NONE`] if it has none.
     pub replaces: Position,
     /// The highest feature level that this adapter understands.
     pub level: u32,

@@ -1,7 +1,8 @@
-//! Validation of requests before they become part of an entry. Pure, and only called by the proposer: apply executes
-//! what entries contain, and gives even an invalid command a definite result.
+//! Validation of requests before they become part of an entry. Only the proposing adapter calls these pure functions.
+//! The state machine does not validate: it executes every command of an entry, and gives even an invalid command a
+//! deterministic result.
 //!
-//! The order of the checks is etcd's, because a request may be wrong in two ways at once.
+//! The checks run in etcd's order, so that a request with two faults gets the same error as from etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 
 use super::*;
 
-/// Why a request was refused. The texts, after etcd's prefix, are part of its API.
+/// Why a request was refused. The texts are etcd's own, without the prefix `etcdserver: `, and are part of etcd's API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
     #[error("key is not provided")]
@@ -46,8 +47,9 @@ pub fn validate(command: &Command, txn_ops_max: usize) -> Result<(), Invalid> {
     }
 }
 
-/// Limit on the memory of a member's peer URLs, in bytes. Each membership change is answered with all members, and
-/// apply keeps the answers to all commands of an entry in memory, which may be a thousand answers.
+/// Limit on the memory of a member's peer URLs, in bytes. The limit is needed because the answer to a membership change
+/// lists all members, and the answers to all commands of an entry are in memory at once. An entry may have a thousand
+/// commands.
 const URLS_BYTES_MAX: usize = 4 << 10;
 
 fn validate_urls(urls: &[String]) -> Result<(), Invalid> {
@@ -114,7 +116,8 @@ fn validate_delete(delete: &DeleteRange) -> Result<(), Invalid> {
     if delete.key.is_empty() { Err(Invalid::EmptyKey) } else { Ok(()) }
 }
 
-/// A nested Txn may use the part of the budget that its enclosing Txns have left.
+/// `budget` is the number of operations that this Txn may have: `--max-txn-ops` minus the operations of the enclosing
+/// Txns.
 fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), Invalid> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len()) as i64;
     if ops > budget || depth > TXN_DEPTH_MAX {
@@ -194,12 +197,12 @@ fn union(a: BTreeSet<Bytes>, b: BTreeSet<Bytes>) -> BTreeSet<Bytes> {
     larger
 }
 
-/// The next key in order.
+/// The smallest key that is greater than `key`.
 fn after(key: &Bytes) -> Bytes {
     [&key[..], &[0]].concat().into()
 }
 
-/// Ranges of keys, each with its first key and its end. Those that overlap or touch are merged.
+/// Ranges of keys, each with its first key and its end. Ranges that overlap or touch are merged.
 #[derive(Default)]
 struct Ranges(BTreeMap<Bytes, Bytes>);
 

@@ -1,6 +1,6 @@
 //! The wire format primitives of entries, rows and meta records: variable-length integers and length-prefixed bytes.
 //!
-//! A reader takes from a slice of known length and never trusts a length in it: malformed input is an error and not
+//! A reader consumes a slice of known length and never trusts a length field in it. Malformed input is an error and not
 //! a panic, and the reader never reserves more memory than there are bytes left to read.
 
 use bytes::{Buf, BufMut, Bytes};

@@ -29,7 +29,7 @@ pub(super) fn check(alarms: &Alarms, command: &Command) -> Result<(), Refusal> {
     if writes && raised(AlarmKind::Corrupt) {
         return Err(Refusal::Corrupt);
     }
-    // Exactly the commands that cost quota may grow the store.
+    // A command can grow the store if and only if it has a quota cost.
     if quota_cost(command) > 0 && raised(AlarmKind::NoSpace) {
         return Err(Refusal::NoSpace);
     }

@@ -1,8 +1,9 @@
 //! Applies one entry (the state machine): admits or skips the entry, decides each command, and commits its changes.
 //!
-//! `decide` reads the state and changes nothing, and a panic in it becomes the command's result. `commit` changes
-//! the state and decides nothing, because it must not be able to fail. Nothing here depends on which adapter applies
-//! the entry, on what else is in the same batch, or on the time.
+//! Each command has two phases. `decide` computes the command's result and changes from the state, without modifying
+//! the state. A panic in `decide` becomes the command's result. `commit` then makes the changes. It checks nothing,
+//! because it must not be able to fail. Nothing here depends on which adapter applies the entry, on what else is in the
+//! same batch, or on the time.
 //!
 //! A large entry may take long, so it is applied in steps ([`Application`]), between which the lock of the state can be
 //! released. A decision that may visit many keys needs only a read lock, and a large set of changes is made in batches.
@@ -24,7 +25,7 @@ use super::{alarms, auth, compaction, lease};
 use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
 
 /// A lease revocation with at most this many keys, or a Txn without ranges and with at most this many operations, is
-/// quick to decide, so it needs no separate [`Step::Decide`].
+/// quick to decide, so it is decided under the write lock, without a separate [`Step::Decide`].
 const FEW_KEYS: usize = 100;
 
 /// A restore never raises the revision to this value or above, so that later writes cannot run out of revisions.
@@ -39,7 +40,7 @@ pub struct Applied {
     pub outcome: Outcome,
     /// One reply for each command, unless the entry was skipped.
     pub replies: Vec<Reply>,
-    /// Rows for the store and events for watchers, in the order of their places.
+    /// The changed keys, in revision order. They are the rows for the store and the events for watchers.
     pub changes: Vec<Row>,
     /// The records that changed and must be written: [`State::record`] encodes them.
     pub dirty: BTreeSet<MetaKey>,
@@ -65,9 +66,9 @@ pub enum Skipped {
     NotLive,
     #[error("it was applied before")]
     Repeated,
-    #[error("number {expected} was not applied yet")]
+    #[error("the entry with sequence number {expected} was not applied yet")]
     Early { expected: u64 },
-    #[error("only a hello and what follows a restore may stand without a producer, and only alone")]
+    #[error("an entry without a producer must hold exactly one command: `Hello` or `Restored`")]
     Misplaced,
 }
 
@@ -99,11 +100,11 @@ pub struct Application<'a> {
     /// Index of the current command, and its stage.
     next: usize,
     stage: Stage,
-    /// The changes of that command, and how many of them are made.
+    /// The key changes of the current command, and how many of them are applied so far.
     changes: Vec<Row>,
     made: usize,
-    /// A lease that ended. It may have very many keys, and freeing them takes long, so it is kept for
-    /// [`Application::finish`], which needs no lock of the state.
+    /// A lease that ended. It may have very many keys, and freeing them takes long, so it is dropped only in
+    /// [`Application::finish`], which runs without the lock of the state.
     ended: Option<Lease>,
 }
 
@@ -113,7 +114,7 @@ enum Stage {
     Changing(Answer),
 }
 
-/// What an [`Application`] needs next.
+/// The method of [`Application`] that the caller must call next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// [`Application::decide`], for which a read lock is enough.
@@ -206,8 +207,8 @@ impl<'a> Application<'a> {
         self.applied
     }
 
-    /// Applies an effect except for its changes of keys. Those are only staged here; [`Application::change`] makes
-    /// them.
+    /// Applies an effect, except for its key changes. This function only stages the key changes, and
+    /// [`Application::change`] applies them.
     fn commit(&mut self, state: &mut State, effect: Effect) {
         let (position, applied) = (self.applied.position, &mut self.applied);
         match effect {
@@ -248,7 +249,7 @@ impl<'a> Application<'a> {
         }
     }
 
-    /// Makes up to `keys_max` of the staged changes. All of them belong to one revision. Returns how many it made.
+    /// Applies up to `keys_max` of the staged changes, which all belong to one revision. Returns how many it applied.
     fn change(&mut self, state: &mut State, keys_max: usize) -> usize {
         let upto = self.changes.len().min(self.made.saturating_add(keys_max));
         if self.made == 0 && upto > 0 {
@@ -515,5 +516,5 @@ fn update_producer(state: &mut State, position: Position, body: &EntryBody, appl
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("a panic without words").to_owned()
+    text.unwrap_or("a panic without a message").to_owned()
 }

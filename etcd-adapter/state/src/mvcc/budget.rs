@@ -1,15 +1,17 @@
 //! The work budget of a Txn: admission control by estimated cost.
 //!
-//! An entry of the journal cannot be skipped: every adapter applies it, and again at each replay. A Txn of one megabyte
-//! can hold tens of thousands of comparisons, each over a range of millions of keys, which would take hours. So the
-//! number of keys that a Txn visits is estimated beforehand, and a Txn far beyond any reasonable use is refused.
+//! An expensive entry cannot be skipped, because every adapter must apply it, and must apply it again at each replay. A
+//! Txn of one megabyte can hold tens of thousands of comparisons, each over a range of millions of keys, which would
+//! take hours. So the number of keys that a Txn visits is estimated beforehand, and a Txn far beyond any reasonable use
+//! is refused.
 //!
 //! The refusal is part of the entry's effect, so it must be the same on every adapter. Therefore the estimate depends
-//! on the state alone: not on where the Txn would have ended early, and not on how many compacted versions a replica
-//! has forgotten. The estimate may change only with a new feature level. It costs two lookups for each range, however
-//! long the range is.
+//! only on the Txn and the replicated state. It ignores that a failed comparison may end the work early, and it ignores
+//! compacted versions, which each replica garbage-collects at its own pace. The estimate may change only with a new
+//! feature level. It costs two lookups for each range, however long the range is.
 //!
-//! Other commands need no budget, because the keys that a delete or a lease revocation visits are gone afterwards.
+//! Other commands need no budget, because the keys that a delete or a lease revocation visits are deleted afterwards,
+//! so a second command cannot visit them again.
 
 use super::key_range::KeyRange;
 use super::state::State;
@@ -74,7 +76,7 @@ impl Budget<'_> {
         self.spend(1 + self.state.index().live_in(&range).keys + self.puts)
     }
 
-    /// Apply does not execute the read, but the adapter that answers does.
+    /// Reads count too. The state machine does not execute them, but the adapter that answers the client does.
     fn range(&mut self, range: &Range) -> Result<(), Refusal> {
         if range.range_end.is_empty() || range.count_only {
             return self.spend(1);
@@ -122,7 +124,8 @@ mod tests {
         Txn { compare: vec![compare; times as usize], ..Txn::default() }
     }
 
-    /// Every adapter must refuse the same Txns, later versions included, so these numbers belong to level 1.
+    /// Every adapter must refuse the same Txns, including adapters of later versions, so these costs are fixed for
+    /// feature level 1.
     #[test]
     fn the_cost_of_each_operation_is_stable() {
         let state = state();

@@ -1,4 +1,4 @@
-//! The comparisons of a Txn: with numbers from the index, or with values from the store.
+//! The comparisons of a Txn: versions, revisions and leases come from the index, and values from the store.
 
 use std::cmp::Ordering;
 
@@ -33,7 +33,7 @@ impl<'a> Comparison<'a> {
         Comparison { compare, range, bound, digest, next: None, places: Vec::new(), keys: 0, all: true }
     }
 
-    /// Visits up to `steps` keys. Returns whether no further keys matter.
+    /// Visits up to `steps` keys. Returns true if no further step is needed.
     pub fn step(&mut self, index: &Index, steps: usize) -> bool {
         let Comparison { compare, range, bound, digest, next, places, keys, all } = self;
         let mut visit = |version: &Version| {
@@ -67,7 +67,7 @@ impl<'a> Comparison<'a> {
         if self.all { std::mem::take(&mut self.places) } else { Vec::new() }
     }
 
-    /// Compares one of the values that [`Comparison::wanted`] named with the target.
+    /// Compares one of the values requested by [`Comparison::wanted`] with the target.
     pub fn compare_value(&mut self, value: &[u8]) {
         if let CompareTarget::Value(target) = &self.compare.target {
             self.all &= verdict(self.compare.result, value.cmp(target));

@@ -1,4 +1,4 @@
-//! How etcd stores a version: its `HashKV` covers these bytes, and its database file consists of them.
+//! The bytes in which etcd stores a version of a key. etcd's database file holds these bytes, and `HashKV` hashes them.
 //!
 //! ```text
 //! key   = revision:8 '_' number within it:8 ['t' if it is a tombstone]      big-endian

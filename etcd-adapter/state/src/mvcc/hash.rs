@@ -1,19 +1,20 @@
-//! The state hash: an order-independent 128-bit checksum over everything that apply decides.
+//! The state hash: an order-independent 128-bit checksum over the whole replicated state.
 //!
 //! Each record adds its hash to the sum, and a record that is removed subtracts it. So the sum costs a few additions
 //! for each entry, does not depend on the order of changes, and can be recomputed from a copy. Two adapters at the same
-//! position must have equal sums. State that may differ between replicas is left out: how much each has forgotten, and
-//! what it has flushed. Only those fields of a status report that affect apply are included.
+//! position must have equal sums. State that may differ between replicas is left out: the progress of garbage
+//! collection, and the flushed position. Only those fields of a status report that affect apply are included.
 //!
-//! The journal holds these hashes, because adapters append theirs, and each replay is compared with them. So the
-//! hash at an old position must never change:
+//! The journal holds these hashes, because each adapter writes its hash in its status reports. Each replay is compared
+//! with the hashes in the journal. So the hash at an old position must never change:
 //!
-//! - The hashed encoding is defined here, in `hash_record.rs` and in `auth/hash.rs`, separate from that of the store.
+//! - The hashed encoding is defined here, in `hash_record.rs` and in `auth/hash.rs`, separately from the store's
+//!   encoding.
 //! - A field with its default value is left out. So a field that a later version adds does not change the hash at
 //!   positions where no command could set it yet.
-//! - Any other change depends on the level in force ([`super::State::level`]), and the entry that raises the level
-//!   recomputes the sums over scalars and registry. The sums over versions and leases never change, because there are
-//!   millions of them and one entry must not take that long.
+//! - Any other change of the encoding needs a new feature level ([`super::State::level`]), and the entry that raises
+//!   the level must recompute the hashes of scalars and registry. The encoding of versions and leases never changes,
+//!   because there may be millions of them, and rehashing them would take too long for one entry.
 
 use proto::Position;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -67,7 +68,7 @@ pub(super) fn of_lease(id: i64, lease: &Lease) -> u128 {
     Record::new(Kind::Lease, id as u64).int(1, lease.ttl).uint(2, lease.renewed_at.0).hash()
 }
 
-/// Includes only the `ready` flag of the last status report, because apply decides nothing from the rest.
+/// Includes only the `ready` flag of the last status report, because the other fields affect no command.
 pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
     Record::new(Kind::Producer, id.0)
         .uint(1, producer.member)

@@ -1,4 +1,5 @@
-//! The hashed encoding of one record of the state. Journals hold these hashes, so the rules in `hash.rs` apply.
+//! The hashed encoding of one record of the state. The state hash is stored in journals, so this encoding may change
+//! only by the rules in `hash.rs`.
 
 use xxhash_rust::xxh3::xxh3_128;
 

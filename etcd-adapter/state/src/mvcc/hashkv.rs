@@ -1,12 +1,12 @@
 //! etcd's `HashKV`, bit for bit: a CRC-32C over the versions in the order of their revisions, encoded as etcd stores
 //! them.
 //!
-//! It covers the *logical* content, regardless of how much this replica has dropped. If the state is compacted while
-//! rows are added, the caller must start over.
+//! It covers the *logical* content, regardless of how many compacted rows this replica has deleted. If the state is
+//! compacted while rows are added, the caller must start over.
 //!
-//! One behaviour is not copied. Until it restarts, an etcd member that is asked for a revision at which it was once
-//! compacted answers with the hash from before that compaction, and with the `compact_revision` before it. Here, as
-//! on a restarted member, the answer is for the present compact revision.
+//! One behaviour of etcd is not copied. etcd caches the hash that it computes during a compaction, until it restarts. A
+//! request for the revision of that compaction gets the cached hash, with the previous `compact_revision`. This module
+//! always answers for the present compact revision, as a restarted etcd member does.
 
 use super::etcd_row;
 use super::index::Index;
@@ -20,14 +20,14 @@ pub struct KvHash {
     pub compact_revision: Revision,
 }
 
-/// A hash in progress. Rows must be added in the order of their places.
+/// A hash in progress. Rows must be added in revision order.
 #[derive(Debug)]
 pub struct HashKv {
     revision: Revision,
     compact_revision: Revision,
     crc: u32,
-    /// The bound at which rows up to the compact revision must be visible; computed when the first such row is
-    /// added.
+    /// A row at or below the compact revision is hashed only if it is visible at this bound. The bound is computed when
+    /// the first such row is added.
     bound: Option<At>,
     buffer: Vec<u8>,
 }

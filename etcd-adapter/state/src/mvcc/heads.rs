@@ -1,4 +1,4 @@
-//! Searches a node of the tree without touching its keys, because each key costs a cache miss.
+//! Searches a node of the tree while reading as few of its keys as possible, because each key costs a cache miss.
 //!
 //! The keys of a node mostly share a prefix. The search compares the first eight bytes *after* that prefix, which are
 //! stored as numbers in one array. Only keys that are equal in those bytes are compared in full, and that is usually

@@ -1,8 +1,9 @@
 //! The MVCC index: every key with its versions since the compact revision, in the order of keys.
 //!
 //! Commands are decided from the index alone. A read at any revision walks it and takes, for each key, the newest
-//! version at or below the revision; the values are then fetched by the places of those versions. Versions are only
-//! added at the end, so a read of an old revision sees the same content throughout, even if it runs in steps.
+//! version at or below the revision; the values are then fetched by the places ([`At`]: main and sub revision) of those
+//! versions. Versions are only added at the end, so a read of an old revision sees the same content throughout, even if
+//! it runs in steps.
 //!
 //! Garbage collection forgets the versions that no read at or above a floor revision can see. It works in small steps,
 //! and for each floor it visits every *prunable* key once. A key is prunable while it has more than one version or is deleted.
@@ -40,7 +41,7 @@ impl Versions {
         !self.latest.is_tombstone()
     }
 
-    /// Whether a higher floor may make some of the versions forgettable.
+    /// Whether garbage collection at a higher floor may remove some of the versions.
     fn is_prunable(&self) -> bool {
         !self.older.is_empty() || self.latest.is_tombstone()
     }
@@ -64,7 +65,7 @@ impl Versions {
     }
 }
 
-/// A *delta* is a change in the number of live keys: a key was created (`created`) or deleted.
+/// A *delta* is a change in the number of live keys: a key was created or deleted.
 #[derive(Clone, Debug)]
 struct Delta {
     at: At,
@@ -79,7 +80,7 @@ impl Delta {
 }
 
 /// Consecutive deltas. The deltas of one range deletion are adjacent, so most groups lie entirely inside or outside of
-/// a range, and a count need not look at their keys.
+/// a range, and a count can use a group's `growth` without reading its keys.
 #[derive(Clone, Debug)]
 struct Group {
     /// In the order of places.
@@ -142,11 +143,11 @@ const GROUP_BYTES_MAX: usize = 1 << 20;
 /// Number of deltas to remember. With them, the count of live keys at a recent revision is derived from the present
 /// count, without a walk.
 const DELTAS_MAX: usize = 1 << 16;
-/// Limit on the key bytes of remembered deltas. Needed because some of these keys are gone from the index and only the
-/// deltas keep them in memory.
+/// Limit on the key bytes of remembered deltas. It is needed because the deltas may keep keys in memory that are gone
+/// from the index.
 const DELTAS_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of groups that [`Index::set_published`] drops in one call, because readers wait meanwhile. About a
-/// millisecond of work.
+/// Maximum number of groups that [`Index::set_published`] drops in one call, because readers wait meanwhile. Dropping
+/// this many takes about a millisecond.
 const GROUPS_AT_ONCE: usize = 32;
 
 /// Bytes that a version counts against the quota, beside its key and value.
@@ -169,7 +170,8 @@ pub struct Index {
     published: Option<Revision>,
     /// All prunable keys, each once.
     prunable: VecDeque<Key>,
-    /// The last floor, and how many keys at the front of `prunable` are still to be visited for it.
+    /// The floor of the last garbage collection, and how many keys at the front of `prunable` are still to be visited
+    /// for it.
     floor: Revision,
     unvisited: usize,
 }
@@ -180,7 +182,7 @@ impl Index {
         self.tree.live().keys
     }
 
-    /// How many versions are known, of live keys and others.
+    /// The number of versions in the index, including those of deleted keys.
     pub fn versions(&self) -> u64 {
         self.tree.live().versions
     }
@@ -206,14 +208,14 @@ impl Index {
         self.tree.get(key)?.1.at(bound)
     }
 
-    /// Whether a version is known.
+    /// Whether the index holds the version of `key` at this place.
     pub fn knows(&self, key: &[u8], at: At) -> bool {
         self.at(key, at).is_some_and(|version| version.at == at)
     }
 
     /// For the next `keys_max` keys, appends the places of all known versions at or below `floor`. Returns the key at
-    /// which to continue. The store may drop rows of `log` at other places up to `floor`, tombstones last: see
-    /// `replica/store` of the adapter.
+    /// which to continue. The store may drop every other row up to `floor`, tombstones last (see `replica/store` of the
+    /// adapter).
     pub fn known(&self, from: &[u8], floor: Revision, keys_max: usize, places: &mut Vec<At>) -> Option<Key> {
         let mut left = keys_max;
         let mut next = None;
@@ -443,7 +445,7 @@ impl Index {
         visited
     }
 
-    /// The last floor. Versions may be forgotten if no read at or above the floor can see them.
+    /// The floor of the last garbage collection. Versions that are invisible at and above it may be gone.
     pub(super) fn floor(&self) -> Revision {
         self.floor
     }
@@ -537,7 +539,7 @@ mod tests {
         assert_eq!(left(1), [2, 3, 4, 5, 6]);
         assert_eq!(left(2), [2, 3, 4, 5, 6]);
         assert_eq!(left(3), [3, 4, 5, 6]);
-        assert_eq!(left(4), [4, 5, 6], "a tombstone at the floor is still told to watchers");
+        assert_eq!(left(4), [4, 5, 6], "a tombstone at the floor is still reported to watchers");
         assert_eq!(left(5), [5, 6]);
         assert_eq!(left(6), [6]);
         assert_eq!(left(7), [0; 0]);
@@ -557,7 +559,7 @@ mod tests {
         assert_eq!((index.latest(b"a"), index.versions(), index.prunable.len()), (None, 1, 0));
     }
 
-    /// Otherwise, a key that is often put would cost a step and memory for each put.
+    /// The cost must not be per version, or a frequently updated key would cost a step and memory for each put.
     #[test]
     fn forgetting_costs_one_step_per_changed_key() {
         let mut index = Index::default();
@@ -568,7 +570,7 @@ mod tests {
         delete(&mut index, "k5", 2000);
         assert_eq!(index.forget(1500, usize::MAX), 10);
         assert_eq!((index.versions(), index.forget(1500, usize::MAX)), (10 + 1000 + 1, 0));
-        assert_eq!((index.forget(2001, usize::MAX), index.versions()), (1, 9 + 1000), "only one had a past");
+        assert_eq!((index.forget(2001, usize::MAX), index.versions()), (1, 9 + 1000), "one prunable key");
     }
 
     #[test]
@@ -630,7 +632,7 @@ mod tests {
             }
         }
         index.finish_restore(299);
-        assert_eq!(index.count_at(&all(), At::end_of(298)), None, "a restored index knows no moment ago");
+        assert_eq!(index.count_at(&all(), At::end_of(298)), None, "a restore keeps no deltas");
         assert_eq!(index.count_at(&all(), At::end_of(299)), Some(index.live()));
     }
 

@@ -53,7 +53,7 @@ impl KeyRange {
         begins_later || greatest < &self.from[..]
     }
 
-    /// Whether a key at or after the beginning is still in the range.
+    /// Whether a key is in the range, given that it is not below `from`.
     pub(super) fn reaches(&self, key: &[u8]) -> bool {
         match &self.to {
             To::Itself => key == &self.from[..],

@@ -1,8 +1,8 @@
 //! Leases: the keys attached to them, and when they were last renewed.
 //!
-//! A lease stores positions instead of times, because apply has no clock. An adapter proposes the expiry
-//! ([`crate::command::Command::Expire`]) and names the renewal from which it measured the TTL. The proposal has no
-//! effect if the lease was renewed since.
+//! A lease stores positions instead of times, because the state machine has no clock. An adapter measures the TTL on
+//! its own clock and then proposes the expiry ([`crate::command::Command::Expire`]), with the position of the renewal
+//! at which it began to measure. The proposal has no effect if the lease was renewed since.
 
 use proto::Position;
 

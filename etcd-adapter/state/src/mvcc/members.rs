@@ -1,19 +1,21 @@
 //! Producers (idempotent writers) and members.
 //!
-//! A **producer** is one member from one `Hello` to the next. An adapter sends a `Hello` at each start, after an outage
-//! of the journal, and after a refusal for lack of space. The id of a producer is the position of its `Hello`. Apply
-//! accepts only the entry `last + 1` of a live producer and skips everything else (`admit` in `apply.rs`), so an entry
-//! that is sent twice or delayed takes effect at most once. A `Hello` is a compare-and-set on the current producer of
-//! its name: it ends the previous producer on all adapters at the same position.
+//! A **producer** is one adapter's session as a writer. It lasts from one `Hello` command to the next. An adapter sends
+//! a `Hello` at each start, after an outage of the journal, and after a refusal for lack of space. The id of a producer
+//! is the position of its `Hello`. Each entry has a sequence number. The state machine accepts only the entry with the
+//! next sequence number of a live producer, and skips all other entries (`admit` in `apply.rs`), so an entry that is
+//! sent twice or delayed takes effect at most once. A `Hello` is a compare-and-set on the member's current producer, so
+//! the previous producer ends on all adapters at the same position.
 //!
 //! A **member** is an item of MemberList. There is one member for each name that a producer has had, and one for each
-//! member that an operator added. As in etcd, a member remains after its process exits, until it is removed. A `Hello`
-//! with the URLs of an added member that was never started adopts that member and keeps its id. The name of a removed
-//! member is fenced until the member is added again.
+//! member that an operator added. As in etcd, a member remains after its process exits, until it is removed. If an
+//! operator has added a member that was never started, a `Hello` with the same peer URLs takes over that member and its
+//! id. The name of a removed member is fenced: a `Hello` with this name is refused until the member is added again.
 //!
 //! The **leader** is the producer that does the work which exactly one adapter must do. It leads until it ends or
-//! another producer is chosen. Each change of the leader begins a new **term**. A command that chooses a leader names
-//! the term that it ends. So if several adapters notice a silent leader, only the first of them replaces it.
+//! another producer is chosen. Each change of the leader begins a new **term**. A command that chooses a leader carries
+//! the current term, and is refused in any other term. So if several adapters notice that the leader has stopped
+//! reporting, only the first of them replaces the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +26,7 @@ pub use super::types::Member;
 use super::types::{Answer, Refusal};
 use crate::command::{Hello, StatusReport};
 
-/// One start of one member.
+/// One adapter's session as a writer, from one `Hello` to the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Producer {
     pub member: u64,
@@ -39,12 +41,12 @@ pub struct Producer {
     pub status_report: Option<StatusReport>,
 }
 
-/// Maximum number of nonces of past `Hello`s to remember. An older `Hello` is checked by the compare-and-set on the
-/// current producer only.
+/// Maximum number of nonces of past `Hello`s to remember. If a delayed `Hello` is older than all of these, only the
+/// compare-and-set on the current producer can refuse it.
 const NONCES_MAX: usize = 256;
 
-/// Limit on stopped members, which have no live producer and were not added by an operator. Adapters whose names change
-/// at each start would otherwise fill the list.
+/// Limit on stopped members, which have no live producer and were not added by an operator. At the limit, the next new
+/// member removes all stopped members. Otherwise, adapters whose names change at each start would fill the member list.
 const STOPPED_MAX: usize = 100;
 
 /// Producers, members, and what must be remembered of removed members and past producers.
@@ -194,7 +196,7 @@ impl Registry {
         (Answer::Gone { gone: record.is_some() }, change)
     }
 
-    /// Ends all producers, and with them the members that no operator added.
+    /// Ends all producers, and removes the members that were not added by an operator.
     pub fn end_all(&self) -> RegistryChange {
         let rest = |member: &Member| member.added.then(|| Member { producer: None, ..member.clone() });
         RegistryChange {
@@ -271,7 +273,8 @@ impl Registry {
 
     /// Whether any member has one of these peer URLs, apart from the member `except`.
     fn has_url_of(&self, urls: &[String], except: Option<u64>) -> bool {
-        // Use a set, because clients control the length of both lists, and apply cannot time out.
+        // Use a set, because clients control the length of both lists, and a quadratic search would stall every
+        // adapter.
         let urls: BTreeSet<&String> = urls.iter().collect();
         let others = self.members.values().filter(|member| Some(member.id) != except);
         others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url))
@@ -315,7 +318,8 @@ mod tests {
 
     use super::*;
 
-    /// Every adapter applies the command, again at each replay, and is killed if that takes minutes.
+    /// Every adapter applies the command, and applies it again at each replay. An adapter is killed if one command
+    /// takes minutes.
     #[test]
     fn long_lists_of_peer_urls_are_compared_quickly() {
         const URLS: u32 = 200_000;

@@ -1,9 +1,9 @@
 //! The encoding of the state in the store's `meta` records, and the restore from them. The state hash has an
 //! encoding of its own ([`super::hash`]), so this encoding may change between versions.
 //!
-//! Apply names the records that an entry changed ([`MetaKey`]). They are encoded once, when a batch is written
-//! ([`super::State::record`]). Whatever follows from the versions (the index, the keys of leases) has no record,
-//! because it is rebuilt from `log`.
+//! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). These records are encoded once,
+//! when a batch is written ([`super::State::record`]). The index and the key lists of leases have no records, because
+//! they are rebuilt from `log`, the store's table of all versions.
 
 use bytes::Bytes;
 use proto::Position;
@@ -55,7 +55,7 @@ fn scalars(state: &State) -> Vec<u8> {
     put_uint(&mut out, state.cluster);
     put_uint(&mut out, state.applied.0);
     out.extend_from_slice(&state.sums.events.to_be_bytes());
-    // The state hash lets a restore detect a copy whose rows and records do not belong together.
+    // The state hash lets `Restore` detect a copy whose rows and records do not belong together.
     out.extend_from_slice(&state.hash().to_be_bytes());
     put_int(&mut out, state.revision);
     put_int(&mut out, state.compact_revision);
@@ -133,11 +133,11 @@ fn past_record(registry: &Registry) -> Vec<u8> {
 pub enum Unusable {
     #[error("a record is malformed: {0}")]
     Record(#[from] Malformed),
-    #[error("there is no record of positions and revisions")]
+    #[error("the record with the applied position and the revision is missing")]
     NoScalars,
     #[error("its rows and records do not belong together: its hash is {found:032x} and should be {expected:032x}")]
     Hash { found: u128, expected: u128 },
-    #[error("the row {0} is out of place")]
+    #[error("the row {0} is out of order, or above the state's revision")]
     Row(super::types::At),
 }
 
@@ -173,11 +173,11 @@ enum ExpectedHash {
     /// The hash is in the scalars record, which has not been added yet.
     Unknown,
     Hash(u128),
-    /// The state was never hashed before.
+    /// Any hash is accepted, because an imported state has no hash to compare with.
     Any,
 }
 
-/// Rebuilds a state: first every record of `meta`, then every row of `log` in order.
+/// Rebuilds a state: the caller adds all records first, and then all rows in revision order.
 #[derive(Debug)]
 pub struct Restore {
     state: State,
@@ -227,8 +227,8 @@ impl Restore {
         self.state.revision
     }
 
-    /// Adds the next row. Rows that were superseded before the last compaction may be missing. A tombstone must not be
-    /// missing if a row that it hides is still present.
+    /// Adds the next row. Rows that were superseded before the last compaction may be missing. But if an old version of
+    /// a deleted key is present, the key's tombstone must be present too.
     pub fn row(&mut self, row: &Row) -> Result<(), Unusable> {
         if row.at.main > self.state.revision {
             return Err(Unusable::Row(row.at));

@@ -12,7 +12,7 @@ pub enum MetaKey {
     Lease(i64),
     Producer(Position),
     Member(u64),
-    /// What must be remembered of past members and producers.
+    /// The leader and its term, the names of removed members, and the nonces of past `Hello`s.
     Past,
     /// All users and roles.
     Auth,

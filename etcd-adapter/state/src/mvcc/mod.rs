@@ -3,14 +3,15 @@
 //! [`apply()`] takes one entry at its position and changes the [`State`]. The same entries give the same state, the
 //! same revisions and the same state hash on every adapter, whatever the batching and however often the process was
 //! restarted. Nothing here is async, reads a clock, draws randomness, or depends on the order of a hash map. The
-//! only I/O is reading values that a command's decision needs ([`Values`]), and that must return the same bytes on
-//! every adapter.
+//! only I/O is reading values that a command's decision needs ([`Values`]), and these reads must return the same bytes
+//! on every adapter.
 //!
-//! A command is decided completely before anything changes, so a panic in the deciding part becomes the command's
-//! result, on every adapter alike.
+//! A command is decided completely before anything changes, so a panic during the decision can become the command's
+//! result, which is the same on every adapter.
 //!
-//! Reads are not answered here. A reply refers to versions by their place ([`At`]). The adapter that answers fetches
-//! them from its store, and must do so before it lets the index forget them ([`State::forget`]).
+//! Reads are not answered here. A reply refers to versions by their place, which is their main and sub revision
+//! ([`At`]). The adapter that answers the client fetches these versions from its store. It must do so before garbage
+//! collection removes them ([`State::forget`]).
 
 mod alarms;
 mod apply;

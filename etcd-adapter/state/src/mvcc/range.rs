@@ -1,11 +1,11 @@
 //! Range reads: which keys, in which order, how many.
 //!
-//! A scan walks the index in steps, so that the caller can release the index lock between them; the versions visible at
-//! a bound do not change. The reader checks that its revision is readable twice: before the first step, and after the
-//! last value was fetched ([`super::State::readable`]).
+//! A scan walks the index in steps, so that the caller can release the index lock between them. This is safe because
+//! later writes do not change the versions that are visible at the scan's revision. The reader checks that its revision
+//! is readable twice: before the first step, and after the last value was fetched ([`super::State::readable`]).
 //!
-//! etcd applies the limit before it sorts if no order was requested, and after it sorts if an order or a filter was
-//! given. `count` ignores both the limit and the filters.
+//! As in etcd, the limit is applied before sorting if the request has neither a sort order nor a filter. Otherwise it
+//! is applied after sorting. `count` ignores both the limit and the filters.
 
 use bytes::Bytes;
 
@@ -18,7 +18,8 @@ use crate::command::{Range, SortOrder, SortTarget};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     pub key: Key,
-    /// etcd answers `keys_only` from its index, which does not hold the lease, so the lease is 0 there.
+    /// etcd answers `keys_only` from its index, which does not hold the lease. So for `keys_only`, `version.lease` is 0
+    /// here too.
     pub version: Version,
 }
 
@@ -103,8 +104,9 @@ impl RangeScan {
         }
     }
 
-    /// The places of the next values that [`RangeScan::finish`] asks for, after the first `read` of them: at most
-    /// `rows_max`, and about `bytes_max` bytes. Empty if it needs no more.
+    /// The places of the next values that [`RangeScan::finish`] needs for a sort by value. `read` is the number of
+    /// values that the caller has already fetched. Returns at most `rows_max` places, whose values total about
+    /// `bytes_max` bytes at most. Empty if no more values are needed.
     pub fn values_to_sort(&self, read: usize, rows_max: usize, bytes_max: usize) -> Vec<At> {
         if self.request.sort_target != SortTarget::Value {
             return Vec::new();
@@ -185,7 +187,7 @@ fn sort_by_value(found: &mut Vec<Found>, descends: bool, values: &dyn Values) ->
     let places: Vec<At> = found.iter().map(|found| found.version.at).collect();
     let values = values.values(&places)?;
     let mut pairs: Vec<(Bytes, Found)> = values.into_iter().zip(found.drain(..)).collect();
-    // Not with `sort_by`, which would clone the values for each comparison.
+    // This module's `sort_by` is not used, because it would clone the values for each comparison.
     if descends {
         pairs.sort_by(|a, b| a.0.cmp(&b.0).reverse())
     } else {

@@ -1,7 +1,8 @@
 //! The replicated state from which commands are decided, and its read accessors.
 //!
 //! `compact_revision ≤ revision`, and every version of the index is at or below `revision`. Only
-//! [`apply`](super::apply()) changes what is decided; [`State::forget`] frees memory and changes no answer.
+//! [`apply`](super::apply()) changes the replicated state. [`State::forget`] is garbage collection: it frees memory and
+//! affects no answer.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +70,7 @@ impl State {
 
     /// Advances the applied position to `next`. All entries below `next` must have been applied.
     pub fn advance(&mut self, next: Position) {
-        assert!(next >= self.applied, "apply goes forward: {next} after {}", self.applied);
+        assert!(next >= self.applied, "the applied position must not go back: {next} after {}", self.applied);
         self.applied = next;
     }
 
@@ -77,8 +78,8 @@ impl State {
         self.revision
     }
 
-    /// Whether no command is partly applied. Otherwise, keys can still be read at earlier revisions, but the keys of
-    /// leases cannot be shown.
+    /// False while a command is partly applied. During that time, keys can still be read at earlier revisions, but the
+    /// key lists of leases must not be returned to clients.
     pub fn is_whole(&self) -> bool {
         self.whole
     }
@@ -93,7 +94,7 @@ impl State {
         self.compact_revision
     }
 
-    /// The feature level in force. No entry above it is written.
+    /// The feature level in force. Adapters write no entry of a higher level.
     pub fn level(&self) -> u32 {
         self.level
     }
@@ -205,7 +206,7 @@ impl State {
         self.compact_revision > 0 && !self.index.has_forgotten(self.compact_revision)
     }
 
-    /// The hash of everything decided so far. Equal positions have equal hashes.
+    /// The state hash. All adapters have the same hash at the same position.
     pub fn hash(&self) -> u128 {
         let sums = &self.sums;
         let sums = [sums.live, sums.events, sums.leases, sums.registry, self.auth.sum()];
@@ -220,7 +221,7 @@ impl State {
     /// Lets the index forget the versions that no read at or above `floor` can see, in at most `steps` steps. Returns
     /// how many steps were taken: fewer than `steps` when nothing is left to do.
     ///
-    /// `floor` must be the minimum of the compact revision in the last *flushed* meta record and all revisions that are
+    /// `floor` must not be above the compact revision in the last *flushed* meta record, nor above any revision that is
     /// still being read.
     pub fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         let floor = floor.min(self.compact_revision);

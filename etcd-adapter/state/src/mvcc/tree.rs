@@ -13,7 +13,8 @@ use std::ops::{Add, Sub};
 use super::heads::Heads;
 use super::types::Key;
 
-/// The number of live values, their total length in bytes, and the number of versions of all values, live or not.
+/// Totals over a set of keys: the number of live keys, the bytes of their values, and the number of versions of all
+/// keys, including deleted keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Live {
     pub keys: u64,
@@ -43,9 +44,9 @@ impl Sum for Live {
     }
 }
 
-/// What the tree needs to know of a value.
+/// A value that contributes to the tree's totals.
 pub(super) trait Count {
-    /// The value's own versions, and its count and length if it is live.
+    /// This value's contribution to the totals. Its `keys` and `bytes` are 0 unless the value is live.
     fn live(&self) -> Live;
 }
 
@@ -129,8 +130,8 @@ impl<V: Count> Tree<V> {
         walk(&self.root, Some(from), false, visitor);
     }
 
-    /// Like [`Tree::walk`], for live values only. Values that are not live cost next to nothing, however many there
-    /// are.
+    /// Like [`Tree::walk`], for live values only. It skips subtrees without live values, so deleted keys cost almost
+    /// nothing.
     pub fn walk_live<'a>(&'a self, from: &[u8], visitor: &mut dyn FnMut(&'a Key, &'a V) -> bool) {
         walk(&self.root, Some(from), true, visitor);
     }
@@ -289,8 +290,8 @@ fn insert<V: Count>(node: &mut Node<V>, key: Key, value: V) -> Option<Child<V>> 
     }
 }
 
-/// Splits off the right part of a node after an insertion at `i`, with spare capacity. Insertions in ascending order
-/// leave full nodes.
+/// Splits off the right part of a node after an insertion at `i`. If the new item is the last, only that item moves, so
+/// that insertions in ascending order leave full nodes behind. Otherwise, half of the items move.
 fn split<T>(items: &mut Vec<T>, i: usize) -> Vec<T> {
     let cut = if i + 1 == items.len() { items.len() - 1 } else { items.len() / 2 };
     let mut right = Vec::with_capacity(NODE_MAX + 1);

@@ -1,8 +1,8 @@
 //! Decides puts, deletes and Txns from the index, without changing it.
 //!
-//! A [`Draft`] collects the changes of one command. Later operations of the same Txn see them; nothing else does. As
-//! in etcd, everything that can refuse a Txn is checked against the state *before* it: the comparisons of nested
-//! Txns, leases, the keys that `ignore_value` needs, the revisions of ranges.
+//! A [`Draft`] collects the changes of one command. Only later operations of the same Txn see these changes. As in
+//! etcd, everything that can refuse a Txn is checked against the state *before* it: the comparisons of nested Txns,
+//! leases, the keys that `ignore_value` needs, the revisions of ranges.
 //!
 //! A key may change twice in one revision, because etcd's check for duplicate keys lets some nested Txns through.
 
@@ -19,8 +19,8 @@ use crate::command::{Compare, DeleteRange, Op, Put, Range, Txn};
 
 /// Number of keys that a comparison visits before it fetches their values from the store in one batch.
 const COMPARED_AT_ONCE: usize = 1000;
-/// Values shorter than this, in bytes, are copied. A slice of an entry keeps the whole entry in memory, and the rows
-/// of small values are kept for a while in great numbers.
+/// Values shorter than this, in bytes, are copied. A slice would keep the whole entry in memory, and the adapter keeps
+/// very many small rows in memory for a while.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Why a decision ended early.
@@ -49,8 +49,8 @@ pub(super) struct Draft<'a> {
     /// The changes that earlier commands of the same entry made.
     earlier: &'a [Row],
     changes: Vec<Row>,
-    /// The index of the last change of each key, among the first `tracked` of `changes`. It is brought up to date
-    /// when an operation begins, so a command of a single operation never pays for it.
+    /// The index of the last change of each key, among the first `tracked` of `changes`. The map is updated only when
+    /// the next operation begins, so it stays empty for a command with a single operation.
     drafted: BTreeMap<Key, usize>,
     tracked: usize,
 }
@@ -198,7 +198,7 @@ impl<'a> Draft<'a> {
         values.pop().ok_or_else(|| ValueLost { at, why: "the store answered with nothing".to_owned() })
     }
 
-    /// The value at a place that the same entry has written.
+    /// The value at `at`, if the current entry wrote that version. Such a value is not in the store yet.
     fn value_written_by_entry(&self, at: At) -> Option<&Bytes> {
         [&self.changes[..], self.earlier].into_iter().find_map(|changes| {
             let i = changes.binary_search_by_key(&at, |row| row.at).ok()?;

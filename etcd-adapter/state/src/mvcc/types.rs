@@ -12,7 +12,8 @@ use crate::command::{AlarmKind, Range};
 /// etcd's counter: 1 on an empty store, one more for each command that changes a key.
 pub type Revision = i64;
 
-/// A key as the index owns it: shared with leases and changes, never a slice of an entry.
+/// A key in an allocation of its own, which the index shares with leases and rows. It is never a slice of an entry,
+/// because a slice would keep the whole entry in memory.
 pub type Key = Arc<[u8]>;
 
 /// The place of one version: its revision, and its number among the changes of that revision.
@@ -58,12 +59,12 @@ impl Version {
     }
 }
 
-/// One version of a key with its value, as `log` stores it and watchers receive it.
+/// One version of a key with its value, as the store keeps it and watchers receive it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Row {
     pub at: At,
     pub key: Key,
-    /// Empty in a tombstone, in which the fields below are 0.
+    /// In a tombstone, the value is empty and the fields below are 0.
     pub value: Bytes,
     pub create: Revision,
     /// 0 in a tombstone.
@@ -110,7 +111,8 @@ impl fmt::Debug for Row {
 }
 
 /// Reads values by their place. Deciding a command needs this for a comparison of values, and for a put that keeps the
-/// old value. An implementation must hold every version that the index knows, whether staged or written.
+/// old value. An implementation must hold every version that the index knows, including versions that are not written
+/// to the store yet.
 pub trait Values {
     /// The values at these places, in this order.
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost>;
@@ -229,7 +231,8 @@ pub enum OpResult {
     Empty,
 }
 
-/// Why a command had no effect. The texts, after etcd's prefix, are part of its API.
+/// Why a command had no effect. Where etcd has the same error, the text is etcd's own, without the prefix
+/// `etcdserver: `, and is part of etcd's API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("key not found")]
@@ -265,7 +268,7 @@ pub enum Refusal {
     DowngradeInProgress,
     #[error(transparent)]
     Auth(#[from] AuthRefusal),
-    /// A `Hello` whose comparison failed, or whose nonce was seen before.
+    /// A `Hello` whose `replaces` is not the member's current producer, or whose nonce was seen before.
     #[error("another process has this name")]
     HelloOutdated,
     /// A `Hello` of a member that was removed.
@@ -274,7 +277,7 @@ pub enum Refusal {
     /// The Txn would visit too many keys: see `budget`.
     #[error("too many keys in the ranges of txn request")]
     TooManyKeys,
-    /// The command is not allowed at this place: a `Hello` beside other commands.
+    /// A `Hello` or `Restored` in an entry that has a producer, or a `Hello` without a name.
     #[error("the command is misplaced")]
     Misplaced,
     /// A panic while the command was decided: a bug, with the same result on every adapter.
@@ -282,8 +285,8 @@ pub enum Refusal {
     Panicked(String),
 }
 
-/// Why a change of users and roles is refused, or why a caller is not permitted. The texts, after etcd's prefix, are
-/// part of its API.
+/// Why a change of users and roles is refused, or why a caller is not permitted. The texts are etcd's own, without the
+/// prefix `etcdserver: `, and are part of etcd's API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthRefusal {
     #[error("root user does not exist")]
@@ -330,7 +333,8 @@ pub struct Lease {
     pub ttl: i64,
     /// The position at which it was granted or last renewed.
     pub renewed_at: Position,
-    /// The live keys attached to it. Not in the lease's record, because they follow from the versions.
+    /// The live keys attached to it. They are not in the lease's stored record, because they are rebuilt from the
+    /// versions.
     pub keys: BTreeSet<Key>,
 }
 

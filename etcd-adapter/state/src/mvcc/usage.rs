@@ -1,7 +1,7 @@
 //! Usage by key prefix, as `du` shows it for directories.
 //!
-//! Kubernetes' keys are paths, such as `/registry/pods/default/web-0`. The index holds sums, so each part costs a few
-//! searches, however many keys it has.
+//! Kubernetes' keys are paths, such as `/registry/pods/default/web-0`. A *part* is a prefix that ends with a `/`, like
+//! a directory. The index holds sums, so each part costs a few searches, however many keys it has.
 
 use bytes::Bytes;
 
@@ -15,8 +15,9 @@ const PARTS_MAX: usize = 1000;
 /// The keys that begin with one part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// Ends with a `/`. One item has the requested prefix here instead. It sums up the keys without a further `/`, the
-    /// keys beyond the thousandth part, and the deleted keys of parts without live keys.
+    /// The common prefix of the keys, which ends with a `/`. The last item of a list may have the requested prefix
+    /// itself here. That item sums up the rest: the keys without a further `/`, the keys beyond the thousandth part,
+    /// and the deleted keys of parts without live keys.
     pub part: Bytes,
     /// Live keys, and the bytes of their newest values.
     pub keys: u64,

@@ -122,7 +122,7 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
         }
         Command::Auth(command) => auth::put_command(out, command),
         Command::Note { tag, body } => {
-            debug_assert!(NOTES.contains(tag), "{tag} is the tag of a command that decides something");
+            debug_assert!(NOTES.contains(tag), "{tag} is not the tag of a note");
             out.push(*tag);
             put_bytes(out, body);
         }

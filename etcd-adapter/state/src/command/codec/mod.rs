@@ -9,8 +9,9 @@
 //!
 //! Numbers are varints (signed ones are zig-zag encoded). Strings and lists are prefixed with their length.
 //!
-//! Tags from 64 to 127 are notes. Their length comes first, so that an adapter that does not know a note can skip it. A
-//! known note may also grow: an older program ignores what follows the fields that it knows.
+//! Tags from 64 to 127 are notes: messages between adapters that do not change the state. A note begins with its
+//! length, so that an adapter that does not know a note can skip it. A known note may also grow: an older program
+//! ignores what follows the fields that it knows.
 //!
 //! Commands of clients have a caller ([`Caller`]). Commands that an adapter proposes by itself have none.
 //!
@@ -30,8 +31,8 @@ pub(crate) use auth::{permission, put_permission};
 pub(crate) use commands::{alarm, alarm_byte};
 use commands::{command, put_command};
 
-/// Maximum depth of nested Txns. The proposer refuses deeper ones, and an entry that has them is malformed. Limited
-/// because decoding and apply recurse, and a stack overflow cannot be caught.
+/// Maximum depth of nested Txns. The proposer refuses deeper ones, and an entry that has them is malformed. The depth
+/// is limited because decoding and apply recurse, and a stack overflow cannot be caught.
 pub const TXN_DEPTH_MAX: usize = 128;
 
 /// Maximum number of commands in one entry.
@@ -45,7 +46,7 @@ const CALLER: u8 = 128;
 /// Why an entry could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A newer version wrote the entry. Apply stops before it and keeps its position.
+    /// A newer version wrote the entry. The adapter stops applying before this entry, and does not skip it.
     #[error("the entry needs level {level}, and this program understands level {LEVEL}")]
     AboveLevel { level: u32 },
     /// No adapter can have written these bytes. Every adapter skips the entry.

@@ -255,7 +255,7 @@ fn a_higher_level_is_distinguished_from_a_malformed_entry() {
         callers: vec![],
     };
     let mut bytes = encode(&entry).to_vec();
-    bytes.extend_from_slice(b"what a newer program may say");
+    bytes.extend_from_slice(b"fields of a newer version");
     assert_eq!(decode(bytes.into()), Err(DecodeError::AboveLevel { level: LEVEL + 1 }));
 }
 

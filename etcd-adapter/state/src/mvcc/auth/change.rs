@@ -1,5 +1,5 @@
-//! What commands change about users, roles and logins. As everywhere in apply, a command is decided completely before
-//! anything changes.
+//! The commands that change users, roles and logins. As everywhere in the state machine, a command is decided
+//! completely before anything changes.
 
 use std::collections::BTreeSet;
 
@@ -108,7 +108,7 @@ impl Auth {
                 Change::of_role(name, Some(Role::new(permissions)))
             }
             AuthCommand::Login { .. } if !self.enabled => return Err(AuthRefusal::NotEnabled),
-            // The password may have changed since it was compared.
+            // The password may have changed since the adapter verified it.
             AuthCommand::Login { revision, .. } if *revision != self.revision => return Err(AuthRefusal::OldRevision),
             AuthCommand::Login { user, token, now, until, .. } => {
                 let mut tokens: Vec<_> =
@@ -126,7 +126,7 @@ impl Auth {
         })
     }
 
-    /// Applies a change. Adds the records that must be written.
+    /// Applies a change. Adds the keys of the changed records to `dirty`.
     pub(in crate::mvcc) fn commit(&mut self, change: Change, dirty: &mut BTreeSet<MetaKey>) {
         let Change { enabled, users, roles, tokens } = change;
         // As in etcd, enabling does not raise the revision.
@@ -167,8 +167,8 @@ fn is_valid_range(Permission { key, range_end, .. }: &Permission) -> bool {
 /// Adds a permission, in place of an earlier one for the same range.
 ///
 /// etcd misses the earlier permission if the role has another one with the same first key, and then keeps both. This
-/// function grants less in that case: when an operator replaces a write permission by a read permission, the write
-/// permission is gone.
+/// function grants less in that case than etcd does: when an operator replaces a write permission by a read permission,
+/// the write permission is gone.
 fn with_permission(mut permissions: Vec<Permission>, new: &Permission) -> Vec<Permission> {
     if let Some(old) = permissions.iter_mut().find(|old| old.key == new.key && old.range_end == new.range_end) {
         old.access = new.access;

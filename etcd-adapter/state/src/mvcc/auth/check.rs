@@ -1,4 +1,4 @@
-//! What a caller may do. The order of the checks is etcd's, because it decides which error a client sees.
+//! Permission checks. They run in etcd's order, because the order decides which error a client sees.
 
 use std::collections::BTreeSet;
 
@@ -63,7 +63,8 @@ impl Auth {
         self.check(caller, permitted, |permitted| have_all(permitted, keys))
     }
 
-    /// Checks the permissions of the caller's roles together.
+    /// Checks the combined permissions of all the caller's roles. `permitted` selects the readable or the writable keys
+    /// of a role, and `suffices` decides whether the selected keys cover the request.
     fn check(
         &self,
         caller: &Caller,
@@ -89,7 +90,8 @@ impl Auth {
 
 impl State {
     /// Runs the checks that do not depend on the command's result: raised alarms, and the permissions of its caller.
-    /// Apply calls this. Proposers do, too, so that a client without permission cannot fill the journal.
+    /// The state machine calls this for each command. The proposing adapter also calls it beforehand, so that a client
+    /// without permission cannot fill the journal.
     pub fn check_command(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Refusal> {
         alarms::check(&self.alarms, command)?;
         match caller {
@@ -136,7 +138,7 @@ impl State {
         if delete.prev_kv { self.auth.check_read(caller, &delete.key, &delete.range_end) } else { Ok(()) }
     }
 
-    /// Checks that the caller may write all keys of a lease, because they are deleted with it.
+    /// Checks that the caller may write all keys of a lease, because the keys are deleted with the lease.
     fn check_lease_writes(&self, caller: &Caller, id: i64) -> Result<(), AuthRefusal> {
         let keys = self.leases.get(&id).map(|lease| &lease.keys);
         keys.map_or(Ok(()), |keys| self.auth.check_lease(caller, keys, |role| &role.writable))

@@ -1,4 +1,5 @@
-//! The hashes of users, roles and tokens. Journals hold them, so the rules in `mvcc/hash.rs` apply.
+//! The hashes of users, roles and tokens. They are part of the state hash, which is stored in journals, so they may
+//! change only by the rules in `mvcc/hash.rs`.
 
 use super::{Role, Token, User};
 use crate::command::Access;

@@ -4,7 +4,7 @@
 //! when it is applied ([`super::State::check_command`]). So a change of permissions takes effect at its position in the
 //! journal, on all adapters alike, even for commands that were proposed before it. A command that an adapter proposes
 //! by itself, such as a lease expiry, has no caller and needs no permission. Reads do not go through the journal, so
-//! the adapter that answers them checks them, with the same functions.
+//! the adapter that serves a read checks its permissions, with the same functions.
 //!
 //! Every change of users and roles raises the auth revision. A client that was identified at an earlier revision is
 //! refused and must authenticate again, because its permissions may have changed.
@@ -27,7 +27,8 @@ use keys::KeySet;
 pub use tokens::Token;
 use tokens::Tokens;
 
-/// The user without whom authentication cannot be enabled, and the role that permits everything.
+/// The name of the root user, which must exist before authentication is enabled, and of the role that permits
+/// everything.
 const ROOT: &str = "root";
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,5 +1,5 @@
 //! The records of users, roles and logins in the store. Users and roles are one record, because they are few and rarely
-//! change. Each login has its own.
+//! change. Each login has a record of its own.
 
 use super::{Auth, Role, Token, User};
 use crate::command::wire::{FieldReader, Malformed, put_bytes, put_uint};

@@ -132,7 +132,7 @@ fn maintenance_commands_need_the_root_role() {
         assert_eq!(by("alice", 9, &command), Err(PermissionDenied.into()), "{command:?}");
         assert_eq!(by("nobody", 9, &command), Err(AuthRefusal::UserNotFound.into()), "{command:?}");
         assert_eq!(by("root", 1, &command), Ok(()), "{command:?}");
-        assert_eq!(state.check_command(None, &command), Ok(()), "an adapter says it by itself: {command:?}");
+        assert_eq!(state.check_command(None, &command), Ok(()), "a command without a caller is permitted: {command:?}");
     }
 }
 
@@ -199,7 +199,7 @@ fn au_11_a_change_of_users_invalidates_pending_commands() {
     assert_eq!(state.check_command(Some(&Caller::default()), &put), Ok(()));
 }
 
-/// Each command with etcd's answer, and the revision of users and roles after it.
+/// Each command with etcd's answer, and the auth revision after the command.
 #[test]
 fn au_1_2_3_4_5_6_users_and_roles_change_by_etcds_rules() {
     use AuthCommand::*;
@@ -275,10 +275,10 @@ fn au_9_expiry_password_change_and_auth_disable_end_logins() {
     change(&mut auth, AuthCommand::Renew { token: 9, until: 40 }).unwrap();
     let known = |auth: &Auth| (1..=9).filter(|token| auth.token(*token).is_some()).collect::<Vec<u128>>();
     change(&mut auth, login("root", revision, 4, 25, 50)).unwrap();
-    assert_eq!(known(&auth), [1, 2, 4], "3 has ended");
+    assert_eq!(known(&auth), [1, 2, 4], "token 3 has expired");
     change(&mut auth, login("root", revision, 5, 26, 3_600_000)).unwrap();
     change(&mut auth, login("alice", revision, 6, 27, 50)).unwrap();
-    assert_eq!(known(&auth), [1, 2, 4, 6], "5 is from a clock that is ahead");
+    assert_eq!(known(&auth), [1, 2, 4, 6], "token 5 came from a clock that is ahead");
     let password = PasswordHash("new".into());
     change(&mut auth, AuthCommand::UserChangePassword { name: "alice".into(), password }).unwrap();
     assert_eq!(known(&auth), [4]);

@@ -1,17 +1,19 @@
 //! Logins by name and password. Every adapter knows all logins, so a client may switch to another adapter at any time.
 //!
-//! Apply has no clock, so all times come from entries, and thus from the adapters' clocks. A clock that is wrong by
-//! more than the TTL makes clients log in again. A login from a clock that was far ahead must not stay valid until the
-//! other clocks catch up, so adapters refuse it, and the next login removes it: see [`Token::is_from_the_future`].
+//! The state machine has no clock, so all times come from entries, and thus from the adapters' clocks. A clock that is
+//! wrong by more than the TTL makes clients log in again. A login from a clock that was far ahead must not stay valid
+//! until the other clocks catch up. So adapters refuse its token, and the next login removes it from the state. See
+//! [`Token::is_from_the_future`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of logins. Beyond it, the login that expires first is dropped, and its client logs in again.
+/// Maximum number of logins. Beyond this limit, the login that expires first is dropped, and its client logs in again.
 const TOKENS_MAX: usize = 100_000;
-/// Maximum number of expired logins that a new login removes. More than one, so that expired logins do not accumulate.
+/// Maximum number of expired logins that a new login removes. The limit is above one, so that expired logins do not
+/// accumulate.
 const REMOVED_MAX: usize = 100;
-/// How much later than a fresh login another login may expire, in milliseconds. Far above the skew between synchronised
-/// clocks, and below the error of a clock that was set in the wrong time zone.
+/// How much later than a fresh login another login may expire, in milliseconds. The value is far above the skew between
+/// synchronised clocks, and below the error of a clock that was set in the wrong time zone.
 const AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
