@@ -174,7 +174,10 @@ async fn any_moment_is_restored(archive: &Archive) {
     copying.abort();
     let (time_ms, revision) = puts[puts.len() - 1 - KEPT];
     assert_eq!(restored(archive, timeline, time_ms).await.unwrap(), revision, "the oldest moment that is kept");
-    assert!(restored(archive, timeline, puts[3].0).await.is_err(), "a moment outside the retention period was restored");
+    assert!(
+        restored(archive, timeline, puts[3].0).await.is_err(),
+        "a moment outside the retention period was restored"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -336,7 +339,8 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
 
     damage(dir.path(), "entries");
     let work = tempfile::tempdir().unwrap();
-    let verified = timeout(TIMEOUT, verify(&archive, timeline, work.path())).await.expect("the verification ends at the damage");
+    let verified =
+        timeout(TIMEOUT, verify(&archive, timeline, work.path())).await.expect("the verification ends at the damage");
     assert!(verified.is_err(), "a damaged entry was applied");
 }
 

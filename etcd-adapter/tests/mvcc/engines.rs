@@ -376,7 +376,12 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         assert!(compacted < 1 || late <= 700, "{late} rows of 700 keys are left below the compaction");
         assert_eq!(again.kv_hash(again.state.read().revision()), before);
     }
-    assert!(recovered_positions.is_sorted() && recovered_positions[0] > Position(1) && recovered_positions[0] < recovered_positions[2], "{recovered_positions:?}");
+    assert!(
+        recovered_positions.is_sorted()
+            && recovered_positions[0] > Position(1)
+            && recovered_positions[0] < recovered_positions[2],
+        "{recovered_positions:?}"
+    );
 }
 
 #[test]

@@ -224,7 +224,8 @@ fn members(recorder: &mut Recorder) {
     recorder.propose("one", vec![Command::MemberRemove { id: two }, Command::RaiseLevel { level: 2 }]);
     recorder.hello("two");
     let last_entry = recorder.replica.state.read().producer(producer).unwrap().last_entry;
-    recorder.propose("one", vec![Command::Gone { producer, last_entry }, Command::Note { tag: 64, body: "later".into() }]);
+    recorder
+        .propose("one", vec![Command::Gone { producer, last_entry }, Command::Note { tag: 64, body: "later".into() }]);
     let target = Some("3.6.0".to_owned());
     recorder.propose("one", vec![Command::Downgrade { target: target.clone() }, Command::Downgrade { target }]);
     recorder.propose("one", vec![Command::Downgrade { target: None }]);

@@ -6,9 +6,10 @@
 //! it runs in steps.
 //!
 //! Garbage collection forgets the versions that no read at or above a floor revision can see. It works in small steps,
-//! and for each floor it visits every *prunable* key once. A key is prunable while it has more than one version or is deleted.
-//! So the cost depends on the number of keys that changed, and not on the size of the index or the number of versions.
-//! A tombstone *at* the floor is kept until the floor has passed it, because a watch that begins there must report it.
+//! and for each floor it visits every *prunable* key once. A key is prunable while it has more than one version or is
+//! deleted. So the cost depends on the number of keys that changed, and not on the size of the index or the number of
+//! versions. A tombstone *at* the floor is kept until the floor has passed it, because a watch that begins there must
+//! report it.
 
 use std::collections::VecDeque;
 
@@ -253,7 +254,8 @@ impl Index {
             left -= 1;
             let visible_from = versions.visible_from(floor);
             let all = versions.older.iter().chain([&versions.latest]);
-            all.filter(|version| visible_from <= version.at && version.at <= bound).for_each(|version| visitor(key, version));
+            all.filter(|version| visible_from <= version.at && version.at <= bound)
+                .for_each(|version| visitor(key, version));
             true
         });
         next
@@ -292,9 +294,10 @@ impl Index {
         Some(self.live_in(range).keys.wrapping_add_signed(-growth))
     }
 
-    /// Calls `visitor` with the keys that were live at `bound`, in order, beginning at `from` if it is given. Stops when
-    /// `visitor` returns `false` or after `steps` keys. Returns the key at which to continue, or `None` at the end of the
-    /// range or when `visitor` stopped the walk. Deleted keys count as steps too, unless nothing has changed since `bound`.
+    /// Calls `visitor` with the keys that were live at `bound`, in order, beginning at `from` if it is given. Stops
+    /// when `visitor` returns `false` or after `steps` keys. Returns the key at which to continue, or `None` at the end
+    /// of the range or when `visitor` stopped the walk. Deleted keys count as steps too, unless nothing has changed
+    /// since `bound`.
     pub fn walk(
         &self,
         range: &KeyRange,
@@ -636,8 +639,8 @@ mod tests {
         assert_eq!(index.count_at(&all(), At::end_of(299)), Some(index.live()));
     }
 
-    /// Readers are behind the index while a very large deletion is applied or written. Without the deltas, every page of
-    /// a list would then walk over all keys.
+    /// Readers are behind the index while a very large deletion is applied or written. Without the deltas, every page
+    /// of a list would then walk over all keys.
     #[test]
     fn counts_before_an_unpublished_change_need_no_walk() {
         const KEYS: i64 = 3 * DELTAS_MAX as i64;

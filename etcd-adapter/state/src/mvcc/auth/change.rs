@@ -93,7 +93,9 @@ impl Auth {
                 let users = concerned.map(|(name, user)| (name.clone(), Some(without(user)))).collect();
                 Change { users, ..Change::of_role(name, None) }
             }
-            AuthCommand::RoleGrant { permission, .. } if !is_valid_range(permission) => return Err(AuthRefusal::Management),
+            AuthCommand::RoleGrant { permission, .. } if !is_valid_range(permission) => {
+                return Err(AuthRefusal::Management);
+            }
             AuthCommand::RoleGrant { role: name, permission } => {
                 let permissions = with_permission(self.role(name)?.permissions().to_vec(), permission);
                 Change::of_role(name, Some(Role::new(permissions)))
