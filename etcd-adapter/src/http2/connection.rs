@@ -42,7 +42,7 @@ pub struct Connection<I, A: Handler> {
     input: Box<[u8]>,
     /// Bytes of `input` that are filled: an incomplete frame, or frames for which the last round had no time left.
     filled: usize,
-    left: bool,
+    has_unhandled_input: bool,
     /// Bytes of the session's output that are written.
     written: usize,
     flushed: bool,
@@ -75,7 +75,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
             session: Session::new(handler, transport.concurrent_streams, transport.keepalive_min_time, memory),
             input: vec![0; INPUT_BYTES].into(),
             filled: 0,
-            left: false,
+            has_unhandled_input: false,
             written: 0,
             flushed: true,
             stopping: Box::pin(stop.cancelled_owned()),
@@ -90,27 +90,27 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
 
     /// Reads once, unless input is left from the last round, and handles the input. True: there may be more.
     fn poll_read(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        if self.session.is_overfull() || self.session.is_finished() {
+        if self.session.must_stop_reading() || self.session.is_finished() {
             return Ok(false);
         }
-        if self.session.is_behind() && self.last_read.elapsed() < READ_WITHIN {
+        if self.session.must_poll_first() && self.last_read.elapsed() < READ_WITHIN {
             return Ok(false);
         }
-        if !self.left {
-            let mut room = ReadBuf::new(&mut self.input[self.filled..]);
-            match Pin::new(&mut self.io).poll_read(context, &mut room) {
+        if !self.has_unhandled_input {
+            let mut buffer = ReadBuf::new(&mut self.input[self.filled..]);
+            match Pin::new(&mut self.io).poll_read(context, &mut buffer) {
                 Poll::Pending => return Ok(false),
                 Poll::Ready(read) => read?,
             }
-            if room.filled().is_empty() {
+            if buffer.filled().is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            self.filled += room.filled().len();
+            self.filled += buffer.filled().len();
         }
         self.last_read = Instant::now();
         let end = self.filled;
         let consumed = self.session.receive(&self.input[..end]);
-        self.left = self.session.is_late();
+        self.has_unhandled_input = self.session.is_time_up();
         self.input.copy_within(consumed..end, 0);
         self.filled = end - consumed;
         Ok(true)
@@ -141,9 +141,9 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.io).poll_shutdown(context))?;
         for _ in 0..READS_MAX {
-            let mut room = ReadBuf::new(&mut self.input);
-            let read = ready!(Pin::new(&mut self.io).poll_read(context, &mut room));
-            if read.is_err() || room.filled().is_empty() {
+            let mut buffer = ReadBuf::new(&mut self.input);
+            let read = ready!(Pin::new(&mut self.io).poll_read(context, &mut buffer));
+            if read.is_err() || buffer.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -168,7 +168,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
             let next = match self.purpose {
                 TimerPurpose::End => return Err(io::ErrorKind::TimedOut.into()),
                 TimerPurpose::Silence if self.is_silent(now) => {
-                    self.session.ask_whether_alive();
+                    self.session.send_keepalive_ping();
                     self.purpose = TimerPurpose::Answer(now);
                     now + self.timeout
                 }
@@ -203,12 +203,12 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Future for Connection<I, A> 
                 let read = this.poll_read(context)?;
                 let done = this.session.run();
                 more = read || done;
-                if !more || this.session.is_late() {
+                if !more || this.session.is_time_up() {
                     break;
                 }
             }
             this.poll_timer(context)?;
-            let full = this.session.is_full();
+            let full = this.session.is_output_full();
             let written = this.poll_write(context)?.is_ready();
             if written && this.session.is_finished() {
                 return this.poll_end(context);
@@ -218,7 +218,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Future for Connection<I, A> 
             if !more {
                 return Poll::Pending;
             }
-            if this.session.is_late() {
+            if this.session.is_time_up() {
                 break;
             }
         }

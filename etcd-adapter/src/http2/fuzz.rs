@@ -52,7 +52,7 @@ pub enum Call {
 
 impl Echo {
     /// Number of unary calls that are neither answered nor cancelled.
-    pub fn under_way(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.0.begun.load(Ordering::Relaxed) - self.0.ended.load(Ordering::Relaxed)
     }
 
@@ -137,19 +137,19 @@ pub fn session(data: &[u8]) -> &'static str {
     let mut session = Session::new(echo.clone(), Some(STREAMS_MAX as u32), Duration::ZERO, account(MEMORY_BYTES));
     session.register(Waker::noop());
     let (mut begin, mut end) = (0, 0);
-    while end < bytes.len() && !session.is_finished() && !session.is_overfull() {
+    while end < bytes.len() && !session.is_finished() && !session.must_stop_reading() {
         end = bytes.len().min(end + step);
         loop {
             session.begin_round();
             let consumed = session.receive(&bytes[begin..end]);
             assert!(consumed <= end - begin, "it took more than it was given");
             begin += consumed;
-            if !session.is_late() {
+            if !session.is_time_up() {
                 break;
             }
         }
         // `run` must return false at some point, because calls that are ready wake only themselves.
-        while session.run() && !session.is_full() {
+        while session.run() && !session.is_output_full() {
             session.begin_round();
         }
         check_counts(&mut session);
@@ -157,7 +157,7 @@ pub fn session(data: &[u8]) -> &'static str {
         // input causes at most two bytes of output, or one frame.
         let most = REPLY_BYTES_MAX + 2 * (end - begin + step) + 2 * frame::PAYLOAD_MAX;
         assert!(session.out.len() <= most, "it writes without end");
-        assert!(echo.under_way() <= STREAMS_MAX, "more calls than streams");
+        assert!(echo.in_flight() <= STREAMS_MAX, "more calls than streams");
         assert!(end - begin <= frame::HEADER_BYTES + frame::PAYLOAD_MAX + step, "it reads without end");
         if reads {
             check_frames(&session.out);
@@ -166,7 +166,7 @@ pub fn session(data: &[u8]) -> &'static str {
     }
     match () {
         () if session.is_finished() => "an error",
-        () if session.is_full() => "full",
+        () if session.is_output_full() => "full",
         () if echo.begun() > 0 => "calls",
         () => "silence",
     }
@@ -179,17 +179,17 @@ pub fn account(bytes_max: usize) -> Account {
 
 /// Asserts that the sums of a session equal those of its streams.
 pub fn check_counts<A: Handler>(session: &mut Session<A>) {
-    let (mut gathered, mut promised, mut bodies, mut unsent, mut parked) = (0, 0, 0, 0, 0);
+    let (mut request_bytes, mut admitted_bytes, mut bodies, mut unsent, mut parked) = (0, 0, 0, 0, 0);
     for (_, stream) in session.streams.iter_mut() {
-        gathered += stream.gathered;
-        promised += stream.promised;
+        request_bytes += stream.request_bytes;
+        admitted_bytes += stream.admitted_bytes;
         bodies += stream.body;
         unsent += stream.unsent();
         parked += stream.parked();
     }
     assert_eq!(
-        (session.gathered, session.promised, session.bodies, session.unsent, session.parked),
-        (gathered, promised, bodies, unsent, parked)
+        (session.request_bytes, session.admitted_bytes, session.bodies, session.unsent, session.parked),
+        (request_bytes, admitted_bytes, bodies, unsent, parked)
     );
 }
 

@@ -12,11 +12,11 @@ use super::hpack::{BadBlock, Decoder};
 pub const LIST_BYTES_MAX: usize = 128 << 10;
 /// Cached header blocks per connection, and the longest block that is cached, in bytes. A client usually has a few
 /// different blocks.
-const REMEMBERED_MAX: usize = 8;
-const REMEMBERED_BYTES_MAX: usize = 1 << 10;
+const CACHED_MAX: usize = 8;
+const CACHED_BYTES_MAX: usize = 1 << 10;
 /// Largest decoded size of a cached block, in bytes. A block of a few bytes can decode to many kilobytes, but headers
 /// longer than the client's header table are unusual.
-const REMEMBERED_SIZE_MAX: usize = 8 << 10;
+const CACHED_SIZE_MAX: usize = 8 << 10;
 
 /// The headers of one request, in the order in which they came.
 #[derive(Debug, Default)]
@@ -83,11 +83,11 @@ impl Fields {
                 [] | [b':', ..] => return false,
                 _ => {
                     regular = true;
-                    let of_connections = matches!(
+                    let is_connection_specific = matches!(
                         name,
                         b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade"
                     );
-                    if of_connections || (name == b"te" && value != b"trailers") {
+                    if is_connection_specific || (name == b"te" && value != b"trailers") {
                         return false;
                     }
                     if !name
@@ -136,7 +136,7 @@ pub enum Head<C> {
 /// changed in between, because most calls of a client have the same headers.
 pub struct Heads<C> {
     decoder: Decoder,
-    remembered: Vec<CachedHead<C>>,
+    cached: Vec<CachedHead<C>>,
     next: usize,
 }
 
@@ -148,7 +148,7 @@ struct CachedHead<C> {
 
 impl<C> Default for Heads<C> {
     fn default() -> Self {
-        Heads { decoder: Decoder::default(), remembered: Vec::new(), next: 0 }
+        Heads { decoder: Decoder::default(), cached: Vec::new(), next: 0 }
     }
 }
 
@@ -156,12 +156,12 @@ impl<C> Heads<C> {
     pub fn read(&mut self, block: &[u8], handler: &impl Handler<Call = C>) -> Result<Arc<Head<C>>, BadBlock> {
         let generation = self.decoder.generation();
         let known = |known: &&CachedHead<C>| known.generation == generation && *known.block == *block;
-        if let Some(known) = self.remembered.iter().find(known) {
+        if let Some(known) = self.cached.iter().find(known) {
             return Ok(known.head.clone());
         }
         let mut fields = Fields::default();
         self.decoder.read(block, |name, value| fields.push(name, value))?;
-        let is_short = block.len() <= REMEMBERED_BYTES_MAX && fields.size() <= REMEMBERED_SIZE_MAX;
+        let is_short = block.len() <= CACHED_BYTES_MAX && fields.size() <= CACHED_SIZE_MAX;
         let head = Arc::new(match () {
             () if fields.is_too_long() => Head::TooLong,
             () if !fields.are_well_formed() => Head::Malformed(Reason::Protocol),
@@ -169,11 +169,11 @@ impl<C> Heads<C> {
         });
         if self.decoder.generation() == generation && is_short {
             let entry = CachedHead { generation, block: block.into(), head: head.clone() };
-            match self.remembered.get_mut(self.next) {
+            match self.cached.get_mut(self.next) {
                 Some(oldest) => *oldest = entry,
-                None => self.remembered.push(entry),
+                None => self.cached.push(entry),
             }
-            self.next = (self.next + 1) % REMEMBERED_MAX;
+            self.next = (self.next + 1) % CACHED_MAX;
         }
         Ok(head)
     }
@@ -219,9 +219,9 @@ mod tests {
         let mut long = fuzz::request("/Echo");
         long.resize(long.len() + 20, 0x80 | 62);
         assert!(heads.read(&long, &echo).is_ok());
-        assert_eq!(heads.remembered.len(), 0);
+        assert_eq!(heads.cached.len(), 0);
         assert!(heads.read(&fuzz::request("/Echo"), &echo).is_ok());
-        assert_eq!(heads.remembered.len(), 1);
+        assert_eq!(heads.cached.len(), 1);
     }
 
     #[test]

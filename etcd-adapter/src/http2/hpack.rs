@@ -12,7 +12,7 @@ pub const NO_TABLE: u8 = 0x20;
 /// Overhead in bytes that the RFC adds to the name and value of each table entry.
 const ENTRY_BYTES: usize = 32;
 /// Bytes that each buffer for decoded text keeps between two blocks. Enough for the tokens of most clients.
-const SPELLED_BYTES_KEPT: usize = 1 << 10;
+const DECODED_BYTES_KEPT: usize = 1 << 10;
 
 /// The block violates the RFC. No later block of the connection can be decoded either.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub struct Decoder {
     limit: usize,
     generation: u64,
     /// Buffers for Huffman-decoded names and values.
-    spelled: [Vec<u8>; 2],
+    decoded: [Vec<u8>; 2],
 }
 
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Default for Decoder {
             bytes: 0,
             limit: TABLE_BYTES_MAX,
             generation: 0,
-            spelled: [Vec::new(), Vec::new()],
+            decoded: [Vec::new(), Vec::new()],
         }
     }
 }
@@ -90,15 +90,15 @@ impl Decoder {
                     continue;
                 }
                 _ => {
-                    let remembered = first & 0x40 != 0;
-                    let [spelled_name, spelled_value] = &mut self.spelled;
-                    let name = match read_integer(&mut block, if remembered { 6 } else { 4 })? {
-                        0 => read_text(&mut block, spelled_name)?,
+                    let indexed = first & 0x40 != 0;
+                    let [decoded_name, decoded_value] = &mut self.decoded;
+                    let name = match read_integer(&mut block, if indexed { 6 } else { 4 })? {
+                        0 => read_text(&mut block, decoded_name)?,
                         index => entry(&self.table, index)?.0,
                     };
-                    let value = read_text(&mut block, spelled_value)?;
+                    let value = read_text(&mut block, decoded_value)?;
                     on_header(name, value);
-                    if remembered {
+                    if indexed {
                         let entry = Entry { text: [name, value].concat().into(), name_bytes: name.len() };
                         self.insert(entry);
                     }
@@ -107,9 +107,9 @@ impl Decoder {
             begun = true;
         }
         // Otherwise each idle connection would keep the memory of its longest header, which is half a mebibyte at most.
-        for text in &mut self.spelled {
+        for text in &mut self.decoded {
             text.clear();
-            text.shrink_to(SPELLED_BYTES_KEPT);
+            text.shrink_to(DECODED_BYTES_KEPT);
         }
         Ok(())
     }
@@ -160,8 +160,8 @@ fn read_integer(block: &mut &[u8], bits: u32) -> Result<usize, BadBlock> {
     Ok(value)
 }
 
-/// Reads a string. It borrows from the block or, if it was Huffman-coded, from `spelled`.
-fn read_text<'b: 't, 't>(block: &mut &'b [u8], spelled: &'t mut Vec<u8>) -> Result<&'t [u8], BadBlock> {
+/// Reads a string. It borrows from the block or, if it was Huffman-coded, from `decoded`.
+fn read_text<'b: 't, 't>(block: &mut &'b [u8], decoded: &'t mut Vec<u8>) -> Result<&'t [u8], BadBlock> {
     let compressed = block.first().ok_or(BadBlock)? & 0x80 != 0;
     let length = read_integer(block, 7)?;
     let (text, rest) = block.split_at_checked(length).ok_or(BadBlock)?;
@@ -169,9 +169,9 @@ fn read_text<'b: 't, 't>(block: &mut &'b [u8], spelled: &'t mut Vec<u8>) -> Resu
     if !compressed {
         return Ok(text);
     }
-    spelled.clear();
-    huffman::decode(text, spelled).ok_or(BadBlock)?;
-    Ok(spelled)
+    decoded.clear();
+    huffman::decode(text, decoded).ok_or(BadBlock)?;
+    Ok(decoded)
 }
 
 /// Writes an integer that begins in the last `bits` bits of its first byte, after the flags.
@@ -359,8 +359,8 @@ mod tests {
             headers += 1;
         });
         assert_eq!((read, headers), (Ok(()), 1));
-        let kept: usize = decoder.spelled.iter().map(Vec::capacity).sum();
-        assert!(kept <= 2 * SPELLED_BYTES_KEPT, "{kept} bytes");
+        let kept: usize = decoder.decoded.iter().map(Vec::capacity).sum();
+        assert!(kept <= 2 * DECODED_BYTES_KEPT, "{kept} bytes");
     }
 
     proptest! {

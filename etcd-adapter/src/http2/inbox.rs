@@ -19,13 +19,13 @@ use super::frame::{self, GRPC_PREFIX_BYTES};
 pub struct ConsumedBytes {
     bytes: AtomicUsize,
     /// Number of consumed bytes at which the connection is woken to send a WINDOW_UPDATE.
-    enough: usize,
+    threshold: usize,
     waker: Waker,
 }
 
 impl ConsumedBytes {
-    pub fn new(enough: usize, waker: Waker) -> ConsumedBytes {
-        ConsumedBytes { bytes: AtomicUsize::new(0), enough, waker }
+    pub fn new(threshold: usize, waker: Waker) -> ConsumedBytes {
+        ConsumedBytes { bytes: AtomicUsize::new(0), threshold, waker }
     }
 
     pub fn collect(&self) -> usize {
@@ -37,7 +37,7 @@ impl ConsumedBytes {
 
     fn add(&self, bytes: usize) {
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before < self.enough && before + bytes >= self.enough {
+        if before < self.threshold && before + bytes >= self.threshold {
             self.waker.wake_by_ref();
         }
     }
@@ -49,9 +49,9 @@ struct State {
     begun: Bytes,
     unread: BytesMut,
     /// The gRPC message that has not arrived completely. `None` if the body does not consist of gRPC messages.
-    half: Option<HalfMessage>,
+    partial: Option<PartialMessage>,
     /// Bytes that the handler consumed and the stream has not collected yet.
-    taken: usize,
+    consumed: usize,
     end: Option<End>,
     reader: Option<Waker>,
     /// The handler has dropped the body.
@@ -60,13 +60,13 @@ struct State {
 
 /// A gRPC message of which only a part has arrived.
 #[derive(Default)]
-struct HalfMessage {
+struct PartialMessage {
     prefix: [u8; GRPC_PREFIX_BYTES],
     /// Bytes that have arrived, including the prefix.
     bytes: usize,
 }
 
-impl HalfMessage {
+impl PartialMessage {
     /// Processes the next bytes of the body. They may complete this message, and begin others.
     fn receive(&mut self, mut chunk: &[u8]) {
         while !chunk.is_empty() {
@@ -99,7 +99,7 @@ enum End {
 struct Shared {
     state: Mutex<State>,
     stream: Waker,
-    stream_enough: usize,
+    stream_threshold: usize,
     connection: Arc<ConsumedBytes>,
 }
 
@@ -110,20 +110,20 @@ pub struct Inbox(Arc<Shared>);
 pub struct RequestBody(Arc<Shared>);
 
 /// Creates both sides. The reader gets `begun` first. `is_grpc` means that the body consists of gRPC messages. `stream`
-/// is woken once `stream_enough` bytes were consumed.
+/// is woken once `stream_threshold` bytes were consumed.
 pub fn inbox(
     begun: Bytes,
     is_grpc: bool,
     stream: Waker,
-    stream_enough: usize,
+    stream_threshold: usize,
     connection: Arc<ConsumedBytes>,
 ) -> (Inbox, RequestBody) {
-    let mut half = is_grpc.then(HalfMessage::default);
-    if let Some(half) = &mut half {
-        half.receive(&begun);
+    let mut partial = is_grpc.then(PartialMessage::default);
+    if let Some(partial) = &mut partial {
+        partial.receive(&begun);
     }
-    let state = Mutex::new(State { begun, half, ..State::default() });
-    let shared = Arc::new(Shared { state, stream, stream_enough, connection });
+    let state = Mutex::new(State { begun, partial, ..State::default() });
+    let shared = Arc::new(Shared { state, stream, stream_threshold, connection });
     (Inbox(shared.clone()), RequestBody(shared))
 }
 
@@ -133,8 +133,8 @@ impl Inbox {
         let mut state = self.0.state.lock();
         let is_open = !state.abandoned;
         if is_open && !chunk.is_empty() {
-            if let Some(half) = &mut state.half {
-                half.receive(chunk);
+            if let Some(partial) = &mut state.partial {
+                partial.receive(chunk);
             }
             state.unread.extend_from_slice(chunk);
             wake(state);
@@ -155,7 +155,7 @@ impl Inbox {
         if state.abandoned {
             return 0;
         }
-        state.unread.len().max(state.half.as_ref().map_or(0, |half| half.bytes))
+        state.unread.len().max(state.partial.as_ref().map_or(0, |partial| partial.bytes))
     }
 
     pub fn end(&self) {
@@ -165,7 +165,7 @@ impl Inbox {
     /// Bytes consumed since the last call. 0 while they are too few for a WINDOW_UPDATE.
     pub fn collect(&self) -> usize {
         let mut state = self.0.state.lock();
-        if state.taken >= self.0.stream_enough { std::mem::take(&mut state.taken) } else { 0 }
+        if state.consumed >= self.0.stream_threshold { std::mem::take(&mut state.consumed) } else { 0 }
     }
 
     fn finish(&self, end: End) {
@@ -200,12 +200,12 @@ impl http_body::Body for RequestBody {
         }
         if !state.unread.is_empty() {
             let chunk = std::mem::take(&mut state.unread).freeze();
-            let before = state.taken;
-            state.taken += chunk.len();
-            let enough = before < self.0.stream_enough && state.taken >= self.0.stream_enough;
+            let before = state.consumed;
+            state.consumed += chunk.len();
+            let is_due = before < self.0.stream_threshold && state.consumed >= self.0.stream_threshold;
             drop(state);
             self.0.connection.add(chunk.len());
-            if enough {
+            if is_due {
                 self.0.stream.wake_by_ref();
             }
             return Poll::Ready(Some(Ok(Frame::data(chunk))));
@@ -235,7 +235,7 @@ impl Drop for RequestBody {
         let mut state = self.0.state.lock();
         state.abandoned = true;
         let left = std::mem::take(&mut state.unread).len();
-        state.taken += left;
+        state.consumed += left;
         drop(state);
         self.0.connection.add(left);
         if left > 0 {
@@ -254,8 +254,8 @@ mod tests {
     #[tokio::test]
     async fn many_small_frames_take_no_more_memory_than_a_large_one() {
         const WINDOW: usize = 65_535;
-        let taken = Arc::new(ConsumedBytes::new(usize::MAX, Waker::noop().clone()));
-        let (inbox, mut body) = inbox(Bytes::new(), false, Waker::noop().clone(), usize::MAX, taken);
+        let consumed = Arc::new(ConsumedBytes::new(usize::MAX, Waker::noop().clone()));
+        let (inbox, mut body) = inbox(Bytes::new(), false, Waker::noop().clone(), usize::MAX, consumed);
         assert!((0..WINDOW).all(|_| inbox.push(b"x")));
         let held = body.0.state.lock().unread.capacity();
         assert!(held <= 2 * WINDOW, "{held} bytes");
@@ -267,9 +267,9 @@ mod tests {
     async fn half_a_message_is_held_until_the_rest_arrives() {
         let message = |length: u8| [&[0, 0, 0, 0, length][..], &[7].repeat(length.into())[..]].concat();
         let messages = [message(0), message(100), message(3)].concat();
-        let (waker, taken) = (Waker::noop(), Arc::new(ConsumedBytes::new(usize::MAX, Waker::noop().clone())));
+        let (waker, consumed) = (Waker::noop(), Arc::new(ConsumedBytes::new(usize::MAX, Waker::noop().clone())));
         for step in 1..=messages.len() {
-            let (inbox, mut body) = inbox(Bytes::new(), true, waker.clone(), usize::MAX, taken.clone());
+            let (inbox, mut body) = inbox(Bytes::new(), true, waker.clone(), usize::MAX, consumed.clone());
             let mut arrived = 0;
             for chunk in messages.chunks(step) {
                 assert!(inbox.push(chunk));

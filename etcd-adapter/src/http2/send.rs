@@ -29,11 +29,11 @@ const GRPC_OK: &[u8] = b"\x00\x0bgrpc-status\x010";
 const PIECES_MAX: usize = 16;
 
 impl<C> Stream<C> {
-    /// Holds the memory of the response. `overdue` is woken if the response must be dropped because other responses
+    /// Holds the memory of the response. `eviction` is woken if the response must be dropped because other responses
     /// need its memory.
-    fn hold(&mut self, memory: Option<ResponseMemory>, overdue: &Arc<Flag>) {
+    fn hold(&mut self, memory: Option<ResponseMemory>, eviction: &Arc<Flag>) {
         if let Some(memory) = memory {
-            memory.sending().on_lost(overdue.clone().into());
+            memory.sending().on_lost(eviction.clone().into());
             self.held = Some(memory);
         }
     }
@@ -49,7 +49,7 @@ impl<C> Stream<C> {
     /// count, and any other streamed response counts as one frame at most.
     pub fn parked(&self) -> usize {
         match &self.work {
-            _ if self.page => self.unsent(),
+            _ if self.is_page => self.unsent(),
             _ if self.receiving || self.held.is_some() => 0,
             Work::Streaming(_) => self.unsent().min(frame::PAYLOAD_MAX + size_of::<Self>()),
             _ => self.unsent(),
@@ -94,9 +94,9 @@ fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
 
 impl<A: Handler> Session<A> {
     /// Runs one slot: grows the client's window by the bytes that the handler consumed, and polls the call.
-    pub(super) fn go_on(&mut self, slot: usize) {
+    pub(super) fn poll_slot(&mut self, slot: usize) {
         for _ in 0..PIECES_MAX {
-            let Some((stream, waker)) = self.streams.turn(slot) else { return };
+            let Some((stream, waker)) = self.streams.prepare_poll(slot) else { return };
             if let Some(inbox) = &stream.inbox {
                 let consumed = inbox.collect();
                 stream.grow_window(consumed, &mut self.out);
@@ -112,21 +112,21 @@ impl<A: Handler> Session<A> {
                 return;
             }
             if matches!(stream.work, Work::Answering(_)) {
-                self.gathered -= std::mem::take(&mut stream.gathered);
-                self.promised -= std::mem::take(&mut stream.promised);
+                self.request_bytes -= std::mem::take(&mut stream.request_bytes);
+                self.admitted_bytes -= std::mem::take(&mut stream.admitted_bytes);
             }
             let mut context = Context::from_waker(waker);
             // Catch panics, so that a call that panics does not end the other calls of its connection.
             let polled = || PAYER.sync_scope(self.memory.payer.clone(), || poll(&mut stream.work, &mut context));
             let step = catch_unwind(AssertUnwindSafe(polled)).unwrap_or(Step::Broken);
-            self.round.worked();
+            self.round.count_step();
             match step {
                 Step::Waits => return,
                 Step::Broken => return self.reset(id, Reason::Internal),
                 Step::Message(Ok(answer)) => return self.send_message(slot, answer),
-                Step::Message(Err(status)) if is_untouched(&status) => return self.send_elsewhere(id),
+                Step::Message(Err(status)) if is_untouched(&status) => return self.refuse_and_close(id),
                 Step::Response(response) if response.extensions().get().is_some_and(is_untouched) => {
-                    return self.send_elsewhere(id);
+                    return self.refuse_and_close(id);
                 }
                 Step::Message(Err(status)) => self.send_head(slot, status.into_http()),
                 Step::Response(response) => self.send_head(slot, response),
@@ -134,7 +134,7 @@ impl<A: Handler> Session<A> {
                     stream.pending = piece;
                     self.unsent += stream.unsent();
                     self.parked += stream.parked();
-                    self.account();
+                    self.update_account();
                     self.send(slot);
                 }
                 Step::Trailers(trailers) => {
@@ -148,7 +148,7 @@ impl<A: Handler> Session<A> {
                     return self.send(slot);
                 }
             }
-            if self.is_blocked() || self.round.is_late() {
+            if self.is_blocked() || self.round.is_time_up() {
                 break;
             }
         }
@@ -157,7 +157,7 @@ impl<A: Handler> Session<A> {
 
     /// Refuses a call that another adapter can answer. The client retries only once, so a GOAWAY frame is sent first,
     /// which makes the client retry on another connection.
-    fn send_elsewhere(&mut self, id: u32) {
+    fn refuse_and_close(&mut self, id: u32) {
         self.close();
         self.reset(id, Reason::RefusedStream);
     }
@@ -174,7 +174,7 @@ impl<A: Handler> Session<A> {
         let Some(stream) = self.streams.get(slot) else { return };
         let id = stream.id;
         self.pings.has_sent = true;
-        write_block(id, false, GRPC_HEAD, &mut self.table_refused, &mut self.out);
+        write_block(id, false, GRPC_HEAD, &mut self.announce_no_table, &mut self.out);
         let length = message.len() as i64;
         if message.len() > frame::PAYLOAD_MAX
             || length > stream.credit + self.stream_window
@@ -182,7 +182,7 @@ impl<A: Handler> Session<A> {
         {
             stream.work = Work::Sending;
             stream.pending = message;
-            stream.hold(held, &self.overdue);
+            stream.hold(held, &self.eviction);
             self.unsent += stream.unsent();
             self.parked += stream.parked();
             stream.last = Some(Last::Trailers(GRPC_OK.to_vec()));
@@ -200,10 +200,10 @@ impl<A: Handler> Session<A> {
     fn send_head(&mut self, slot: usize, response: Response<Body>) {
         let Some(stream) = self.streams.get(slot) else { return };
         let (mut head, body) = response.into_parts();
-        stream.hold(head.extensions.remove(), &self.overdue);
+        stream.hold(head.extensions.remove(), &self.eviction);
         let kind = head.headers.get(header::CONTENT_TYPE);
-        stream.page = !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        let end = stream.bare || body.is_end_stream();
+        stream.is_page = !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        let end = stream.is_head_request || body.is_end_stream();
         if let Some(length) = body.size_hint().exact()
             && length > 0
         {
@@ -213,7 +213,7 @@ impl<A: Handler> Session<A> {
         hpack::write_status(head.status.as_u16(), &mut block);
         write_headers(&head.headers, &mut block);
         self.pings.has_sent = true;
-        write_block(stream.id, end, &block, &mut self.table_refused, &mut self.out);
+        write_block(stream.id, end, &block, &mut self.announce_no_table, &mut self.out);
         if end { self.finish(slot) } else { stream.work = Work::Streaming(body) }
     }
 
@@ -223,8 +223,8 @@ impl<A: Handler> Session<A> {
         self.pings.has_sent = true;
         if !stream.pending.is_empty() {
             let window = stream.credit + self.stream_window;
-            let room = window.min(self.send_window).clamp(0, frame::PAYLOAD_MAX as i64) as usize;
-            let length = room.min(stream.pending.len());
+            let sendable = window.min(self.send_window).clamp(0, frame::PAYLOAD_MAX as i64) as usize;
+            let length = sendable.min(stream.pending.len());
             if length > 0 {
                 let end = length == stream.pending.len() && matches!(stream.last, Some(Last::Data));
                 let flags = if end { flag::END_STREAM } else { 0 };
@@ -261,7 +261,7 @@ impl<A: Handler> Session<A> {
                 self.finish(slot);
             }
             Some(Last::Trailers(block)) => {
-                write_block(stream.id, true, &block, &mut self.table_refused, &mut self.out);
+                write_block(stream.id, true, &block, &mut self.announce_no_table, &mut self.out);
                 self.finish(slot);
             }
         }
@@ -270,19 +270,19 @@ impl<A: Handler> Session<A> {
     /// Sends one frame for each blocked stream in turn, as far as the connection's window and the time slice allow.
     pub(super) fn send_waiting(&mut self) {
         while self.send_window > 0
-            && !self.is_full()
+            && !self.is_output_full()
             && let Some(slot) = self.outgoing.pop(self.stream_window)
         {
             if let Some(stream) = self.streams.get(slot) {
                 stream.place = Place::Nowhere;
             }
-            self.round.worked();
+            self.round.count_step();
             self.send(slot);
             if self.streams.get(slot).is_some_and(|stream| stream.pending.is_empty()) {
                 self.ready.push_back(slot);
             }
             // Checked after sending, so that each round sends at least one frame, however long it spent on receiving.
-            if self.is_late() {
+            if self.is_time_up() {
                 break;
             }
         }
@@ -303,8 +303,8 @@ impl<A: Handler> Session<A> {
 
     /// Resets the streams whose responses were dropped for lack of memory. This must work even while the connection is
     /// blocked.
-    pub(super) fn end_overdue(&mut self) {
-        if !self.overdue.taken() {
+    pub(super) fn reset_evicted(&mut self) {
+        if !self.eviction.take() {
             return;
         }
         let lost = |stream: &Stream<_>| stream.held.as_ref().is_some_and(|held| held.sending().is_lost());
@@ -338,8 +338,8 @@ fn write_headers(headers: &HeaderMap, block: &mut Vec<u8>) {
 
 /// Writes a header block, in as many frames as it needs. If the client asked for a smaller header table, the block
 /// begins with the instruction that sets the table size to 0.
-fn write_block(id: u32, end: bool, block: &[u8], table_refused: &mut bool, out: &mut Vec<u8>) {
-    let mut first: &[u8] = if std::mem::take(table_refused) { &[hpack::NO_TABLE] } else { &[] };
+fn write_block(id: u32, end: bool, block: &[u8], announce_no_table: &mut bool, out: &mut Vec<u8>) {
+    let mut first: &[u8] = if std::mem::take(announce_no_table) { &[hpack::NO_TABLE] } else { &[] };
     let mut pieces = block.chunks(frame::PAYLOAD_MAX - 1).peekable();
     let mut kind = kind::HEADERS;
     let mut flags = if end { flag::END_STREAM } else { 0 };

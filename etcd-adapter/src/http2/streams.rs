@@ -38,11 +38,11 @@ pub struct Stream<C> {
     pub unreported: usize,
     /// Memory of the request in bytes. Counted until its unary call begins or, for other requests, until the handler
     /// ends.
-    pub gathered: usize,
+    pub request_bytes: usize,
     /// Request memory of a streaming call, which reads while it responds, as of the last count.
     pub body: usize,
-    /// Length of the message if it was admitted beyond the window, for as long as `gathered` counts it.
-    pub promised: usize,
+    /// Length of the message if it was admitted beyond the window, for as long as `request_bytes` counts it.
+    pub admitted_bytes: usize,
     /// The send window of this stream minus the client's initial window: the bytes that its WINDOW_UPDATEs granted,
     /// minus the bytes sent.
     pub credit: i64,
@@ -57,9 +57,9 @@ pub struct Stream<C> {
     /// The stream's place in the queues for flow control.
     pub place: Place,
     /// Whether the response must have no body.
-    pub bare: bool,
+    pub is_head_request: bool,
     /// Whether the response is a page, that is, a non-gRPC response such as `/metrics`.
-    pub page: bool,
+    pub is_page: bool,
 }
 
 /// The state of a call.
@@ -146,9 +146,9 @@ impl<C> Streams<C> {
     }
 
     /// The stream of a slot that is about to be polled, and its waker.
-    pub fn turn(&mut self, slot: usize) -> Option<(&mut Stream<C>, &Waker)> {
+    pub fn prepare_poll(&mut self, slot: usize) -> Option<(&mut Stream<C>, &Waker)> {
         let slot = self.slots.get_mut(slot)?;
-        slot.wake.taken();
+        slot.wake.rearm();
         Some((slot.stream.as_mut()?, &slot.waker))
     }
 

@@ -57,7 +57,7 @@ impl SlotWake {
 
     /// Allows further wakes, because the slot is about to be polled. A swap and not a store, so that a concurrent wake
     /// either sees the new value, or happened before the poll that follows.
-    pub fn taken(&self) {
+    pub fn rearm(&self) {
         self.queued.swap(false, Ordering::AcqRel);
     }
 }
@@ -74,7 +74,7 @@ impl Flag {
     }
 
     /// Whether the flag was raised since the last call. Lowers it.
-    pub fn taken(&self) -> bool {
+    pub fn take(&self) -> bool {
         self.raised.load(Ordering::Relaxed) && self.raised.swap(false, Ordering::AcqRel)
     }
 }

@@ -44,13 +44,13 @@ const WAITING_MAX: usize = 10_000;
 const RESETS_MAX: usize = 1000;
 /// Once in this interval, a client may cancel all its open calls regardless of the rate limit, because the program that
 /// made them may have exited.
-const TOGETHER_EVERY: Duration = Duration::from_secs(10);
+const MASS_CANCEL_INTERVAL: Duration = Duration::from_secs(10);
 /// Burst allowance of the reset rate limit, in seconds. After a stall of this process, the resets of several seconds
 /// are read at once.
 const STALL_SECONDS: u64 = 10;
 /// Cancelling a call that is at least this old does not count as a rapid reset, because many callers may reach their
 /// deadlines together.
-const WAITED: Duration = Duration::from_millis(20);
+const RAPID_RESET_AGE: Duration = Duration::from_millis(20);
 /// The slot number that wakes the connection but no stream.
 const NO_SLOT: usize = usize::MAX;
 /// Payloads of the server's pings: before a graceful close, and to a silent client.
@@ -89,19 +89,19 @@ pub struct Session<A: Handler> {
     phase: Phase,
     /// The highest stream id that the client has used, and the highest that was processed.
     last_id: u32,
-    last_taken: u32,
+    last_processed_id: u32,
     concurrent_max: usize,
     resets: Rate,
     /// When the client last cancelled calls together, and the highest stream id at that time.
-    together: Option<(Instant, u32)>,
+    mass_cancel: Option<(Instant, u32)>,
     pub(super) pings: Pings,
     pub(super) round: Round,
     /// Number of ready streams to poll before reading from the socket again. At most the length of `ready`.
-    turns: usize,
+    polls_before_read: usize,
     /// Sums over all streams, in the order of the fields: the memory of requests whose calls have not begun; the bytes
     /// of messages admitted beyond their windows; [`Stream::body`]; [`Stream::unsent`]; [`Stream::parked`].
-    pub(super) gathered: usize,
-    pub(super) promised: usize,
+    pub(super) request_bytes: usize,
+    pub(super) admitted_bytes: usize,
     pub(super) bodies: usize,
     pub(super) unsent: usize,
     pub(super) parked: usize,
@@ -112,11 +112,11 @@ pub struct Session<A: Handler> {
     pub(super) resume_at: usize,
     /// Streams whose long messages wait to be admitted, the oldest first.
     waiting: BTreeSet<u32>,
-    taken: Arc<ConsumedBytes>,
+    consumed: Arc<ConsumedBytes>,
     /// Wakes the connection when handlers have consumed enough bytes for a WINDOW_UPDATE.
     window_wake: Arc<SlotWake>,
     /// Raised when a response must be dropped because other responses need its memory.
-    pub(super) overdue: Arc<Flag>,
+    pub(super) eviction: Arc<Flag>,
     receive_window: i64,
     /// Consumed bytes that no WINDOW_UPDATE has reported yet.
     unreported: usize,
@@ -125,24 +125,24 @@ pub struct Session<A: Handler> {
     pub(super) stream_window: i64,
     /// The client asked for a smaller header table than the default. The next header block must announce that we use no
     /// dynamic table.
-    pub(super) table_refused: bool,
+    pub(super) announce_no_table: bool,
 }
 
 /// A protocol error, and whether it ends the stream or the connection.
-enum Wrong {
+enum FrameError {
     Stream(u32, Reason),
     Connection(Reason),
 }
 
-impl From<Reason> for Wrong {
-    fn from(reason: Reason) -> Wrong {
-        Wrong::Connection(reason)
+impl From<Reason> for FrameError {
+    fn from(reason: Reason) -> FrameError {
+        FrameError::Connection(reason)
     }
 }
 
-impl From<hpack::BadBlock> for Wrong {
-    fn from(_: hpack::BadBlock) -> Wrong {
-        Wrong::Connection(Reason::Compression)
+impl From<hpack::BadBlock> for FrameError {
+    fn from(_: hpack::BadBlock) -> FrameError {
+        FrameError::Connection(Reason::Compression)
     }
 }
 
@@ -163,7 +163,7 @@ impl<A: Handler> Session<A> {
         Session {
             handler,
             streams: Streams::new(wakes.clone()),
-            overdue: Flag::new(window_wake.clone()),
+            eviction: Flag::new(window_wake.clone()),
             wakes,
             ready: VecDeque::new(),
             outgoing: Outgoing::default(),
@@ -172,15 +172,15 @@ impl<A: Handler> Session<A> {
             block: None,
             phase: Phase::Beginning,
             last_id: 0,
-            last_taken: 0,
+            last_processed_id: 0,
             concurrent_max: concurrent_max.map_or(usize::MAX, |most| most as usize),
             resets: Rate::new(STALL_SECONDS),
-            together: None,
+            mass_cancel: None,
             pings: Pings::new(pings_every),
             round: Round::begin(),
-            turns: 0,
-            gathered: 0,
-            promised: 0,
+            polls_before_read: 0,
+            request_bytes: 0,
+            admitted_bytes: 0,
             bodies: 0,
             unsent: 0,
             parked: 0,
@@ -188,13 +188,13 @@ impl<A: Handler> Session<A> {
             paused: BTreeSet::new(),
             resume_at: 0,
             waiting: BTreeSet::new(),
-            taken: Arc::new(ConsumedBytes::new(CONNECTION_WINDOW as usize / 4, window_wake.clone().into())),
+            consumed: Arc::new(ConsumedBytes::new(CONNECTION_WINDOW as usize / 4, window_wake.clone().into())),
             window_wake,
             receive_window: i64::from(CONNECTION_WINDOW),
             unreported: 0,
             send_window: i64::from(frame::WINDOW_DEFAULT),
             stream_window: i64::from(frame::WINDOW_DEFAULT),
-            table_refused: false,
+            announce_no_table: false,
         }
     }
 
@@ -209,45 +209,45 @@ impl<A: Handler> Session<A> {
     }
 
     /// Whether the time slice is used up, so that other connections must get their turn.
-    pub fn is_late(&self) -> bool {
-        self.round.is_late()
+    pub fn is_time_up(&self) -> bool {
+        self.round.is_time_up()
     }
 
     /// Whether there is so much pending output that no more responses may be made.
-    pub fn is_full(&self) -> bool {
+    pub fn is_output_full(&self) -> bool {
         self.out.len() >= OUT_BYTES_MAX
     }
 
     /// Whether so many responses wait for the client's windows that no more may be made. The session still reads,
     /// because only input can enlarge the windows.
-    fn is_clogged(&self) -> bool {
+    fn is_window_blocked(&self) -> bool {
         self.parked >= PARKED_BYTES_MAX || !self.memory.allows(self.parked)
     }
 
     /// Updates the memory account of this connection.
-    pub(super) fn account(&mut self) {
-        self.memory.set(self.gathered + self.bodies + self.unsent + self.out.len());
+    pub(super) fn update_account(&mut self) {
+        self.memory.set(self.request_bytes + self.bodies + self.unsent + self.out.len());
     }
 
     /// Whether this connection holds more than its share of the memory, so that new requests are refused.
-    fn is_over(&mut self) -> bool {
-        self.account();
+    fn is_over_share(&mut self) -> bool {
+        self.update_account();
         self.memory.is_over()
     }
 
     /// Whether no call may be polled, because the client does not read its responses.
     pub(super) fn is_blocked(&self) -> bool {
-        self.is_full() || self.is_clogged()
+        self.is_output_full() || self.is_window_blocked()
     }
 
     /// Whether earlier requests must be polled before more is read.
-    pub fn is_behind(&self) -> bool {
-        self.turns > 0 && !self.is_blocked()
+    pub fn must_poll_first(&self) -> bool {
+        self.polls_before_read > 0 && !self.is_blocked()
     }
 
     /// Whether so much output or so many calls are pending that nothing may be read.
-    pub fn is_overfull(&self) -> bool {
-        let waits = self.is_full() || self.is_behind();
+    pub fn must_stop_reading(&self) -> bool {
+        let waits = self.is_output_full() || self.must_poll_first();
         self.out.len() >= REPLY_BYTES_MAX || (waits && self.ready.len() >= WAITING_MAX)
     }
 
@@ -270,25 +270,25 @@ impl<A: Handler> Session<A> {
     pub fn receive(&mut self, input: &[u8]) -> usize {
         let mut at = 0;
         while self.phase != Phase::Failed
-            && !self.is_late()
+            && !self.is_time_up()
             && let Some(header) = Header::read(&input[at..])
         {
             let begin = at + frame::HEADER_BYTES;
             let result = match input[begin..].get(..header.length) {
-                _ if header.length > frame::PAYLOAD_MAX => Err(Wrong::Connection(Reason::FrameSize)),
+                _ if header.length > frame::PAYLOAD_MAX => Err(FrameError::Connection(Reason::FrameSize)),
                 Some(payload) => self.on_frame(header, payload),
                 None => return at,
             };
-            let goes_on = match result {
+            let handled = match result {
                 Ok(()) => Ok(()),
-                Err(Wrong::Stream(id, reason)) => self.reset_wrong(id, reason),
-                Err(Wrong::Connection(reason)) => Err(reason),
+                Err(FrameError::Stream(id, reason)) => self.reset_after_error(id, reason),
+                Err(FrameError::Connection(reason)) => Err(reason),
             };
-            if let Err(reason) = goes_on {
+            if let Err(reason) = handled {
                 self.fail(reason);
             }
             at = begin + header.length;
-            self.round.worked();
+            self.round.count_step();
         }
         if self.phase == Phase::Failed { input.len() } else { at }
     }
@@ -297,25 +297,25 @@ impl<A: Handler> Session<A> {
     pub fn run(&mut self) -> bool {
         self.wakes.drain(&mut self.ready);
         // Clear the flag before its causes are handled, so that a later cause wakes the connection again.
-        self.window_wake.taken();
-        self.end_overdue();
+        self.window_wake.rearm();
+        self.reset_evicted();
         let mut done = false;
         // Calls that are woken during this pass are polled in the next pass.
-        if self.turns == 0 {
-            self.turns = self.ready.len();
+        if self.polls_before_read == 0 {
+            self.polls_before_read = self.ready.len();
         }
-        while self.turns > 0 && !self.is_blocked() && !self.is_late() {
-            self.turns -= 1;
+        while self.polls_before_read > 0 && !self.is_blocked() && !self.is_time_up() {
+            self.polls_before_read -= 1;
             let Some(slot) = self.ready.pop_front() else { break };
-            self.go_on(slot);
+            self.poll_slot(slot);
             done = true;
         }
         self.send_waiting();
         // Update the account first, because the next steps check the connection's share.
-        self.account();
+        self.update_account();
         self.resume_paused();
         self.update_windows();
-        done || self.is_late() || (!self.ready.is_empty() && !self.is_blocked())
+        done || self.is_time_up() || (!self.ready.is_empty() && !self.is_blocked())
     }
 
     /// Begins a graceful close: sends a GOAWAY frame, and a ping whose reply shows that the client has received it.
@@ -327,7 +327,7 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    pub fn ask_whether_alive(&mut self) {
+    pub fn send_keepalive_ping(&mut self) {
         frame::write_ping(0, PING_ALIVE, &mut self.out);
     }
 
@@ -336,16 +336,16 @@ impl<A: Handler> Session<A> {
         tracing::debug!("a client broke the rules of HTTP/2: {reason:?}");
         // gRPC clients recognise this text, and then ping less often.
         let debug_text = if self.pings.are_too_many() { "too_many_pings" } else { "" };
-        frame::write_go_away(self.last_taken, reason, debug_text, &mut self.out);
+        frame::write_go_away(self.last_processed_id, reason, debug_text, &mut self.out);
         self.phase = Phase::Failed;
         self.outgoing.clear();
         self.ready.clear();
         self.streams.clear();
         self.waiting.clear();
         self.paused.clear();
-        (self.turns, self.gathered, self.promised) = (0, 0, 0);
+        (self.polls_before_read, self.request_bytes, self.admitted_bytes) = (0, 0, 0);
         (self.bodies, self.unsent, self.parked) = (0, 0, 0);
-        self.account();
+        self.update_account();
     }
 
     /// Ends one stream with a RST_STREAM frame.
@@ -358,7 +358,7 @@ impl<A: Handler> Session<A> {
 
     /// Resets a stream on which the client violated the protocol. This counts towards the reset rate limit, because a
     /// violation is as cheap for a client as cancelling the call.
-    fn reset_wrong(&mut self, id: u32, reason: Reason) -> Result<(), Reason> {
+    fn reset_after_error(&mut self, id: u32, reason: Reason) -> Result<(), Reason> {
         let open = self.streams.find(id).is_some();
         self.reset(id, reason);
         if reason == Reason::RefusedStream {
@@ -371,18 +371,18 @@ impl<A: Handler> Session<A> {
     /// Counts a call that ended before it was answered, and fails above the rate limit.
     fn count_reset(&mut self, id: u32) -> Result<(), Reason> {
         let now = self.round.began();
-        if self.together.is_none_or(|(since, _)| now.duration_since(since) >= TOGETHER_EVERY) {
-            self.together = Some((now, self.last_id));
+        if self.mass_cancel.is_none_or(|(since, _)| now.duration_since(since) >= MASS_CANCEL_INTERVAL) {
+            self.mass_cancel = Some((now, self.last_id));
         }
-        let is_together = self.together.is_some_and(|(_, last)| id <= last);
-        if !is_together && self.resets.exceeds(RESETS_MAX) { Err(Reason::EnhanceYourCalm) } else { Ok(()) }
+        let is_mass_cancel = self.mass_cancel.is_some_and(|(_, last)| id <= last);
+        if !is_mass_cancel && self.resets.exceeds(RESETS_MAX) { Err(Reason::EnhanceYourCalm) } else { Ok(()) }
     }
 
     /// Removes a stream, which cancels its call.
     pub(super) fn remove(&mut self, slot: usize) -> Option<Stream<A::Call>> {
         let stream = self.streams.remove(slot)?;
-        self.gathered -= stream.gathered;
-        self.promised -= stream.promised;
+        self.request_bytes -= stream.request_bytes;
+        self.admitted_bytes -= stream.admitted_bytes;
         self.bodies -= stream.body;
         self.unsent -= stream.unsent();
         self.parked -= stream.parked();
@@ -392,7 +392,7 @@ impl<A: Handler> Session<A> {
         Some(stream)
     }
 
-    fn on_frame(&mut self, header: Header, payload: &[u8]) -> Result<(), Wrong> {
+    fn on_frame(&mut self, header: Header, payload: &[u8]) -> Result<(), FrameError> {
         if self.phase == Phase::Beginning && header.kind != kind::SETTINGS {
             return Err(Reason::Protocol.into());
         }
@@ -414,7 +414,7 @@ impl<A: Handler> Session<A> {
             kind::SETTINGS => self.on_settings(header, payload),
             kind::PING => self.on_ping(header, payload),
             kind::WINDOW_UPDATE => self.on_window_update(header.stream, payload),
-            kind::PRIORITY if payload.len() != 5 => Err(Wrong::Stream(header.stream, Reason::FrameSize)),
+            kind::PRIORITY if payload.len() != 5 => Err(FrameError::Stream(header.stream, Reason::FrameSize)),
             kind::PUSH_PROMISE => Err(Reason::Protocol.into()),
             // GOAWAY needs no action: the client begins no more calls, and those in progress are answered. Frames of
             // unknown kinds are ignored, as the protocol demands.
@@ -422,7 +422,7 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    fn on_reset(&mut self, id: u32, payload: &[u8]) -> Result<(), Wrong> {
+    fn on_reset(&mut self, id: u32, payload: &[u8]) -> Result<(), FrameError> {
         if payload.len() != 4 {
             return Err(Reason::FrameSize.into());
         }
@@ -433,13 +433,13 @@ impl<A: Handler> Session<A> {
         let waited = self.round.began().duration_since(stream.begun);
         // Cancelling an answered call never counts as a rapid reset, because some clients open and cancel one call for
         // each lease renewal.
-        if !stream.answered && waited < WAITED {
+        if !stream.answered && waited < RAPID_RESET_AGE {
             self.count_reset(id)?;
         }
         Ok(())
     }
 
-    fn on_settings(&mut self, header: Header, payload: &[u8]) -> Result<(), Wrong> {
+    fn on_settings(&mut self, header: Header, payload: &[u8]) -> Result<(), FrameError> {
         if header.has(flag::ACK) {
             return if payload.is_empty() { Ok(()) } else { Err(Reason::FrameSize.into()) };
         }
@@ -453,7 +453,7 @@ impl<A: Handler> Session<A> {
                 setting::INITIAL_WINDOW_SIZE if i64::from(value) > frame::WINDOW_MAX => {
                     return Err(Reason::FlowControl.into());
                 }
-                setting::HEADER_TABLE_SIZE if (value as usize) < hpack::TABLE_BYTES_MAX => self.table_refused = true,
+                setting::HEADER_TABLE_SIZE if (value as usize) < hpack::TABLE_BYTES_MAX => self.announce_no_table = true,
                 // Apply only the last value of the frame, so that many values in one frame cost nothing.
                 setting::INITIAL_WINDOW_SIZE => window = Some(i64::from(value)),
                 // The value is only validated, because our frames never exceed the protocol's minimum.
@@ -473,7 +473,7 @@ impl<A: Handler> Session<A> {
         Ok(())
     }
 
-    fn on_ping(&mut self, header: Header, payload: &[u8]) -> Result<(), Wrong> {
+    fn on_ping(&mut self, header: Header, payload: &[u8]) -> Result<(), FrameError> {
         let Ok(payload) = <[u8; 8]>::try_from(payload) else { return Err(Reason::FrameSize.into()) };
         if !header.has(flag::ACK) {
             frame::write_ping(flag::ACK, payload, &mut self.out);
@@ -484,7 +484,7 @@ impl<A: Handler> Session<A> {
         } else if payload == PING_CLOSING && self.phase == Phase::Closing {
             // The client replied to the ping, so it has received the preceding GOAWAY, and all streams that it opened
             // before that have arrived.
-            frame::write_go_away(self.last_taken, Reason::NoError, "", &mut self.out);
+            frame::write_go_away(self.last_processed_id, Reason::NoError, "", &mut self.out);
             self.phase = Phase::Closed;
         }
         Ok(())

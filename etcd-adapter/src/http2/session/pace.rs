@@ -10,7 +10,7 @@ use tokio::time::Instant;
 const ROUND_MAX: Duration = Duration::from_millis(4);
 /// Maximum number of steps between two reads of the clock. The clock is read more often at the start of a round,
 /// because a single step may be slow.
-const LOOK_EVERY: usize = 16;
+const CLOCK_STEPS_MAX: usize = 16;
 const SECOND: Duration = Duration::from_secs(1);
 /// Number of consecutive too-early pings that a client may send before it is disconnected.
 const EARLY_MAX: usize = 2;
@@ -20,13 +20,13 @@ pub(in crate::http2) struct Round {
     began: Instant,
     /// Steps of work so far, and the step at which the clock is read next.
     steps: usize,
-    look_at: usize,
-    late: bool,
+    next_clock_read: usize,
+    time_up: bool,
 }
 
 impl Round {
     pub(super) fn begin() -> Round {
-        Round { began: Instant::now(), steps: 0, look_at: 1, late: false }
+        Round { began: Instant::now(), steps: 0, next_clock_read: 1, time_up: false }
     }
 
     pub(super) fn began(&self) -> Instant {
@@ -34,17 +34,17 @@ impl Round {
     }
 
     /// Counts a step: a frame that was received or sent, or a call that was polled.
-    pub(in crate::http2) fn worked(&mut self) {
+    pub(in crate::http2) fn count_step(&mut self) {
         self.steps += 1;
-        if self.steps == self.look_at {
-            self.look_at += self.steps.min(LOOK_EVERY);
-            self.late = self.began.elapsed() >= ROUND_MAX;
+        if self.steps == self.next_clock_read {
+            self.next_clock_read += self.steps.min(CLOCK_STEPS_MAX);
+            self.time_up = self.began.elapsed() >= ROUND_MAX;
         }
     }
 
     /// The time slice is used up, and other connections must get their turn.
-    pub(in crate::http2) fn is_late(&self) -> bool {
-        self.late
+    pub(in crate::http2) fn is_time_up(&self) -> bool {
+        self.time_up
     }
 }
 
@@ -111,11 +111,11 @@ mod tests {
     async fn a_round_is_late_soon_after_a_slow_call() {
         for quick in [0, 1, 5, 1000] {
             let mut round = Round::begin();
-            (0..quick).for_each(|_| round.worked());
-            assert!(!round.is_late());
+            (0..quick).for_each(|_| round.count_step());
+            assert!(!round.is_time_up());
             tokio::time::advance(ROUND_MAX).await;
-            (0..LOOK_EVERY.min(quick + 1)).for_each(|_| round.worked());
-            assert!(round.is_late(), "after {quick} quick ones");
+            (0..CLOCK_STEPS_MAX.min(quick + 1)).for_each(|_| round.count_step());
+            assert!(round.is_time_up(), "after {quick} quick ones");
         }
     }
 

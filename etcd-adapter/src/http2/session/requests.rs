@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::windows::{STREAM_WINDOW, WINDOW_STEP};
-use super::{Phase, Session, WAITING_MAX, Wrong};
+use super::{Phase, Session, WAITING_MAX, FrameError};
 use crate::http2::Handler;
 use crate::http2::frame::{self, GRPC_PREFIX_BYTES, Header, Reason, flag};
 use crate::http2::head::{Head, LIST_BYTES_MAX};
@@ -32,7 +32,7 @@ pub(super) struct Block {
 }
 
 impl<A: Handler> Session<A> {
-    pub(super) fn on_headers(&mut self, header: Header, block: &[u8]) -> Result<(), Wrong> {
+    pub(super) fn on_headers(&mut self, header: Header, block: &[u8]) -> Result<(), FrameError> {
         if header.has(flag::END_HEADERS) {
             self.on_block(header.stream, header.flags, block)
         } else {
@@ -42,7 +42,7 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    pub(super) fn on_continuation(&mut self, header: Header, payload: &[u8]) -> Result<(), Wrong> {
+    pub(super) fn on_continuation(&mut self, header: Header, payload: &[u8]) -> Result<(), FrameError> {
         let Some(mut block) = self.block.take() else { return Err(Reason::Protocol.into()) };
         if block.stream != header.stream {
             return Err(Reason::Protocol.into());
@@ -60,16 +60,16 @@ impl<A: Handler> Session<A> {
     }
 
     /// Handles a complete header block: a new request, or trailers.
-    fn on_block(&mut self, id: u32, flags: u8, block: &[u8]) -> Result<(), Wrong> {
+    fn on_block(&mut self, id: u32, flags: u8, block: &[u8]) -> Result<(), FrameError> {
         let end = flags & flag::END_STREAM != 0;
         if id <= self.last_id {
             self.heads.skip(block)?;
             let Some(slot) = self.streams.find(id) else { return Ok(()) };
             if !self.streams.get(slot).is_some_and(|stream| stream.receiving) {
-                return Err(Wrong::Stream(id, Reason::StreamClosed));
+                return Err(FrameError::Stream(id, Reason::StreamClosed));
             }
             // A second header block is trailers, which must end the request.
-            return if end { self.on_end(slot) } else { Err(Wrong::Stream(id, Reason::Protocol)) };
+            return if end { self.on_end(slot) } else { Err(FrameError::Stream(id, Reason::Protocol)) };
         }
         if id.is_multiple_of(2) {
             return Err(Reason::Protocol.into());
@@ -79,18 +79,18 @@ impl<A: Handler> Session<A> {
             // The second GOAWAY told the client that these streams are not processed.
             return Ok(self.heads.skip(block)?);
         }
-        self.last_taken = id;
+        self.last_processed_id = id;
         let head = self.heads.read(block, &self.handler)?;
         // Backpressure: refuse the request if the client holds more than its share of the memory, or does not read its
         // responses. The client may retry, because nothing was done.
-        let enough = self.is_over() || (self.is_clogged() && self.ready.len() >= WAITING_MAX);
-        if self.streams.len() >= self.concurrent_max || enough {
-            return Err(Wrong::Stream(id, Reason::RefusedStream));
+        let overloaded = self.is_over_share() || (self.is_window_blocked() && self.ready.len() >= WAITING_MAX);
+        if self.streams.len() >= self.concurrent_max || overloaded {
+            return Err(FrameError::Stream(id, Reason::RefusedStream));
         }
         self.begin(id, end, head)
     }
 
-    fn begin(&mut self, id: u32, end: bool, head: Arc<Head<A::Call>>) -> Result<(), Wrong> {
+    fn begin(&mut self, id: u32, end: bool, head: Arc<Head<A::Call>>) -> Result<(), FrameError> {
         let mut stream = Stream {
             id,
             begun: self.round.began(),
@@ -99,25 +99,25 @@ impl<A: Handler> Session<A> {
             receiving: !end,
             receive_window: i64::from(STREAM_WINDOW),
             unreported: 0,
-            gathered: 0,
+            request_bytes: 0,
             body: 0,
-            promised: 0,
+            admitted_bytes: 0,
             credit: 0,
             pending: Bytes::new(),
             last: None,
             answered: false,
             held: None,
             place: Place::Nowhere,
-            bare: false,
-            page: false,
+            is_head_request: false,
+            is_page: false,
         };
         // The stream and its headers take memory before any of the body arrives.
         if let Head::Request { fields, .. } = &*head {
-            stream.gathered = size_of::<Stream<A::Call>>() + fields.size();
-            self.gathered += stream.gathered;
+            stream.request_bytes = size_of::<Stream<A::Call>>() + fields.size();
+            self.request_bytes += stream.request_bytes;
         }
         match &*head {
-            Head::Malformed(reason) => return Err(Wrong::Stream(id, *reason)),
+            Head::Malformed(reason) => return Err(FrameError::Stream(id, *reason)),
             Head::TooLong => {
                 let slot = self.streams.insert(stream);
                 self.refuse(slot, http::StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
@@ -139,23 +139,23 @@ impl<A: Handler> Session<A> {
     }
 
     /// Gives the request to a handler that reads the body piece by piece. `begun` is the part that was read already.
-    fn serve(&mut self, slot: usize, head: &Head<A::Call>, begun: Bytes) -> Result<(), Wrong> {
+    fn serve(&mut self, slot: usize, head: &Head<A::Call>, begun: Bytes) -> Result<(), FrameError> {
         let waker = self.streams.waker(slot);
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         let Head::Request { fields, .. } = head else { return Ok(()) };
-        let request = fields.request().ok_or(Wrong::Stream(stream.id, Reason::Protocol))?;
-        stream.gathered += fields.map_size();
-        self.gathered += fields.map_size();
+        let request = fields.request().ok_or(FrameError::Stream(stream.id, Reason::Protocol))?;
+        stream.request_bytes += fields.map_size();
+        self.request_bytes += fields.map_size();
         let kind = request.headers().get(http::header::CONTENT_TYPE);
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        let (inbox, body) = inbox(begun, is_grpc, waker, WINDOW_STEP, self.taken.clone());
+        let (inbox, body) = inbox(begun, is_grpc, waker, WINDOW_STEP, self.consumed.clone());
         stream.inbox = Some(inbox);
-        stream.bare = request.method() == http::Method::HEAD;
+        stream.is_head_request = request.method() == http::Method::HEAD;
         stream.work = Work::Serving(self.handler.serve(request.map(|()| body)));
         Ok(())
     }
 
-    pub(super) fn on_data(&mut self, header: Header, payload: &[u8]) -> Result<(), Wrong> {
+    pub(super) fn on_data(&mut self, header: Header, payload: &[u8]) -> Result<(), FrameError> {
         let (id, length) = (header.stream, payload.len());
         self.receive_window -= length as i64;
         if self.receive_window < 0 {
@@ -167,14 +167,14 @@ impl<A: Handler> Session<A> {
         let Some(slot) = self.streams.find(id) else {
             return if id > self.last_id { Err(Reason::Protocol.into()) } else { Ok(()) };
         };
-        let is_over = self.is_over();
+        let is_over_share = self.is_over_share();
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         if !stream.receiving {
-            return Err(Wrong::Stream(id, Reason::StreamClosed));
+            return Err(FrameError::Stream(id, Reason::StreamClosed));
         }
         stream.receive_window -= length as i64;
         if stream.receive_window < 0 {
-            return Err(Wrong::Stream(id, Reason::FlowControl));
+            return Err(FrameError::Stream(id, Reason::FlowControl));
         }
         // Clients retry a refused request, so a request must not be refused once its handler may be executing it. The
         // JSON gateway proposes a write as soon as it has read the object, which may be before the request ends.
@@ -183,8 +183,8 @@ impl<A: Handler> Session<A> {
             Work::Serving(_) => stream.inbox.as_ref().is_some_and(Inbox::has_reader),
             _ => false,
         };
-        if is_over && stream.promised == 0 && may_refuse {
-            return Err(Wrong::Stream(id, Reason::RefusedStream));
+        if is_over_share && stream.admitted_bytes == 0 && may_refuse {
+            return Err(FrameError::Stream(id, Reason::RefusedStream));
         }
         let end = header.has(flag::END_STREAM);
         match &mut stream.work {
@@ -196,9 +196,9 @@ impl<A: Handler> Session<A> {
                     return Ok(());
                 }
                 message.extend_from_slice(content);
-                if stream.promised == 0 {
-                    stream.gathered += content.len();
-                    self.gathered += content.len();
+                if stream.admitted_bytes == 0 {
+                    stream.request_bytes += content.len();
+                    self.request_bytes += content.len();
                 }
                 let begins = begins_message(message, self.handler.message_bytes_max());
                 // The message is kept, so only the padding counts as consumed.
@@ -207,7 +207,7 @@ impl<A: Handler> Session<A> {
                     self.serve_gathered(slot)?;
                 } else if !end && stream.lacks_window().is_some() {
                     self.waiting.insert(id);
-                    self.let_in();
+                    self.admit_waiting();
                 }
             }
             _ => {
@@ -219,8 +219,8 @@ impl<A: Handler> Session<A> {
                     consumed -= content.len();
                     self.unreported -= content.len();
                     if matches!(stream.work, Work::Serving(_)) {
-                        stream.gathered += content.len();
-                        self.gathered += content.len();
+                        stream.request_bytes += content.len();
+                        self.request_bytes += content.len();
                     }
                 }
                 stream.grow_window(consumed, &mut self.out);
@@ -229,7 +229,7 @@ impl<A: Handler> Session<A> {
                     self.memory.count_refused();
                     // Not REFUSED_STREAM, because earlier messages were answered. Clients resume watches and lease
                     // renewals after an internal error.
-                    return Err(Wrong::Stream(id, Reason::Internal));
+                    return Err(FrameError::Stream(id, Reason::Internal));
                 }
             }
         }
@@ -237,7 +237,7 @@ impl<A: Handler> Session<A> {
     }
 
     /// Handles the end of the request on this stream.
-    fn on_end(&mut self, slot: usize) -> Result<(), Wrong> {
+    fn on_end(&mut self, slot: usize) -> Result<(), FrameError> {
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         self.parked -= stream.parked();
         stream.receiving = false;
@@ -257,7 +257,7 @@ impl<A: Handler> Session<A> {
     }
 
     /// Passes gathered bytes that are not a valid unary message to the handler, which returns the proper error.
-    fn serve_gathered(&mut self, slot: usize) -> Result<(), Wrong> {
+    fn serve_gathered(&mut self, slot: usize) -> Result<(), FrameError> {
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         let Work::Gathering { head, message, .. } = std::mem::replace(&mut stream.work, Work::Sending) else {
             return Ok(());
@@ -273,17 +273,17 @@ impl<A: Handler> Session<A> {
     fn answer(&mut self, slot: usize, call: A::Call, message: Bytes) {
         let length = message.len();
         let answering = self.handler.answer(call, message);
-        let waits = self.turns > 0 || self.is_blocked() || self.is_late();
+        let waits = self.polls_before_read > 0 || self.is_blocked() || self.is_time_up();
         let Some(stream) = self.streams.get(slot) else { return };
         stream.work = Work::Answering(answering);
         // Poll the call at once, because most calls finish immediately. Queue it instead if earlier calls wait, the
         // client does not read, or the time slice is used up.
         if !waits {
-            return self.go_on(slot);
+            return self.poll_slot(slot);
         }
-        let more = length.saturating_sub(stream.gathered);
-        stream.gathered += more;
-        self.gathered += more;
+        let more = length.saturating_sub(stream.request_bytes);
+        stream.request_bytes += more;
+        self.request_bytes += more;
         self.ready.push_back(slot);
     }
 }

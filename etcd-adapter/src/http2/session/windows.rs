@@ -3,7 +3,7 @@
 //! WINDOW_UPDATE frames are sent in large steps, and only for bytes that were consumed: this is the backpressure for
 //! clients. A message that is longer than the window of its stream is admitted as a whole, when there is memory for it.
 
-use super::{Session, Wrong};
+use super::{Session, FrameError};
 use crate::http2::Handler;
 use crate::http2::frame::{self, Reason};
 use crate::http2::outgoing::Place;
@@ -17,15 +17,15 @@ pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 pub(super) const WINDOW_STEP: usize = STREAM_WINDOW as usize / 2;
 
 impl<A: Handler> Session<A> {
-    pub(super) fn on_window_update(&mut self, id: u32, payload: &[u8]) -> Result<(), Wrong> {
+    pub(super) fn on_window_update(&mut self, id: u32, payload: &[u8]) -> Result<(), FrameError> {
         if payload.len() != 4 {
             return Err(Reason::FrameSize.into());
         }
         let more = i64::from(frame::number(payload).unwrap_or_default() & 0x7fff_ffff);
         if id == 0 {
             self.send_window += more;
-            let wrong = if more == 0 { Reason::Protocol } else { Reason::FlowControl };
-            return if more == 0 || self.send_window > frame::WINDOW_MAX { Err(wrong.into()) } else { Ok(()) };
+            let reason = if more == 0 { Reason::Protocol } else { Reason::FlowControl };
+            return if more == 0 || self.send_window > frame::WINDOW_MAX { Err(reason.into()) } else { Ok(()) };
         }
         if id > self.last_id {
             return Err(Reason::Protocol.into());
@@ -33,13 +33,13 @@ impl<A: Handler> Session<A> {
         let Some(slot) = self.streams.find(id) else { return Ok(()) };
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         if more == 0 {
-            return Err(Wrong::Stream(id, Reason::Protocol));
+            return Err(FrameError::Stream(id, Reason::Protocol));
         }
         // A later SETTINGS frame may raise a window beyond the maximum. That is harmless and is not checked, because
         // the check would iterate over all streams.
         stream.credit += more;
         if stream.credit + self.stream_window > frame::WINDOW_MAX {
-            return Err(Wrong::Stream(id, Reason::FlowControl));
+            return Err(FrameError::Stream(id, Reason::FlowControl));
         }
         if let Place::Closed(_) = stream.place {
             self.outgoing.remove(slot, stream.place);
@@ -50,8 +50,8 @@ impl<A: Handler> Session<A> {
 
     /// Admits messages that are longer than a window, oldest first. Only a few are admitted at a time, so that they
     /// have the memory to complete. The others wait, and keep the part that has arrived.
-    pub(super) fn let_in(&mut self) {
-        while !self.is_full()
+    pub(super) fn admit_waiting(&mut self) {
+        while !self.is_output_full()
             && let Some(id) = self.waiting.first().copied()
         {
             let slot = self.streams.find(id);
@@ -62,7 +62,7 @@ impl<A: Handler> Session<A> {
                 // One message is admitted whatever its length, unless other connections leave no memory at all.
                 // Together, admitted messages get half of the connection's share, so that small requests can still be
                 // served.
-                if self.promised > 0 && !self.memory.allows(2 * (self.gathered + rest)) {
+                if self.admitted_bytes > 0 && !self.memory.allows(2 * (self.request_bytes + rest)) {
                     return;
                 }
                 if self.memory.is_pool_full() {
@@ -73,10 +73,10 @@ impl<A: Handler> Session<A> {
                 frame::write_window_update(id, length as u32, &mut self.out);
                 stream.receive_window += length as i64;
                 // The whole message counts from now on, because the client may send all of it.
-                stream.gathered += rest;
-                self.gathered += rest;
-                stream.promised += length;
-                self.promised += length;
+                stream.request_bytes += rest;
+                self.request_bytes += rest;
+                stream.admitted_bytes += length;
+                self.admitted_bytes += length;
             }
             self.waiting.pop_first();
         }
@@ -84,9 +84,9 @@ impl<A: Handler> Session<A> {
 
     /// Admits waiting messages, and grows the connection's window in large steps.
     pub(super) fn update_windows(&mut self) {
-        self.let_in();
-        self.unreported += self.taken.collect();
-        if !self.is_full() && self.unreported >= CONNECTION_WINDOW as usize / 4 {
+        self.admit_waiting();
+        self.unreported += self.consumed.collect();
+        if !self.is_output_full() && self.unreported >= CONNECTION_WINDOW as usize / 4 {
             frame::write_window_update(0, self.unreported as u32, &mut self.out);
             self.receive_window += self.unreported as i64;
             self.unreported = 0;

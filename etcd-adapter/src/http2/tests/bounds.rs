@@ -20,7 +20,7 @@ use crate::memory::{Account, Pool, ResponseMemory};
 struct Slow(Arc<AtomicUsize>);
 
 impl Slow {
-    fn asked(&self) -> usize {
+    fn call_count(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -120,16 +120,16 @@ fn a_round_ends_in_time_and_calls_keep_their_order() {
     let mut input = Vec::new();
     (1..12).step_by(2).for_each(|stream| fuzz::write_call(stream, "/Slow", b"x", &mut input));
     let (mut rest, mut rounds) = (&input[..], 0);
-    while slow.asked() < 6 {
+    while slow.call_count() < 6 {
         session.begin_round();
         rest = &rest[session.receive(rest)..];
         session.run();
         rounds += 1;
-        assert!(slow.asked() <= rounds, "{} in {rounds} rounds", slow.asked());
+        assert!(slow.call_count() <= rounds, "{} in {rounds} rounds", slow.call_count());
     }
     assert_eq!(answered(&session.out), [1, 3, 5, 7, 9, 11]);
-    assert!(!run(&mut session) && !session.is_behind());
-    assert_eq!(session.gathered, 0);
+    assert!(!run(&mut session) && !session.must_poll_first());
+    assert_eq!(session.request_bytes, 0);
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn slow_calls_in_a_row_let_others_go_between_them() {
     // later.
     let others = tokio::spawn(async move {
         let mut turns = 0;
-        while slow.asked() < CALLS {
+        while slow.call_count() < CALLS {
             let mut waited = false;
             std::future::poll_fn(|context| {
                 context.waker().wake_by_ref();
@@ -176,7 +176,7 @@ fn a_full_connection_gets_no_more_small_answers() {
     assert!(begun * BYTES > PARKED_BYTES_MAX / 2, "{begun}");
     assert!(begun * BYTES <= PARKED_BYTES_MAX + BYTES, "{begun}");
     assert!(!run(&mut session), "it would go on for ever");
-    assert!(!session.is_overfull(), "it would not hear of room");
+    assert!(!session.must_stop_reading(), "it would not hear of room");
     // Both cancelled calls and larger windows free memory for other responses.
     receive(&mut session, |out| {
         (1..200).step_by(2).for_each(|stream| frame::write_reset(stream, Reason::NoError, out))
@@ -238,10 +238,10 @@ fn half_a_request_counts_until_it_is_whole_or_gone() {
         (1..10).step_by(2).for_each(|stream| fuzz::write(kind, flags, stream, payload, out));
     };
     receive(&mut session, |out| each(kind::HEADERS, flag::END_HEADERS, &block, out));
-    let bare = session.gathered / 5;
-    assert!(bare > block.len(), "{bare}");
+    let per_stream = session.request_bytes / 5;
+    assert!(per_stream > block.len(), "{per_stream}");
     receive(&mut session, |out| each(kind::DATA, 0, half, out));
-    assert_eq!(session.gathered, 5 * (bare + 500));
+    assert_eq!(session.request_bytes, 5 * (per_stream + 500));
     receive(&mut session, |out| {
         fuzz::write(kind::DATA, flag::END_STREAM, 1, rest, out);
         frame::write_reset(3, Reason::NoError, out);
@@ -249,11 +249,11 @@ fn half_a_request_counts_until_it_is_whole_or_gone() {
         fuzz::write(kind::DATA, 0, 5, &whole, out);
         fuzz::write(kind::DATA, flag::END_STREAM, 7, b"", out);
     });
-    let handlers = session.gathered - whole.len() - 3 * (bare + 500);
+    let handlers = session.request_bytes - whole.len() - 3 * (per_stream + 500);
     assert!(handlers > 2 * block.len(), "handlers have theirs, as a map, until they end");
     receive(&mut session, |out| fuzz::write(kind::DATA, flag::END_STREAM, 5, b"", out));
     while run(&mut session) {}
-    assert_eq!((session.streams.len(), session.gathered), (1, bare + 500));
+    assert_eq!((session.streams.len(), session.request_bytes), (1, per_stream + 500));
 }
 
 /// Go's client sends one frame of each request in turn, as far as each window allows.
@@ -274,26 +274,26 @@ fn requests_above_the_budget_are_admitted_in_turn() {
     // The unsent rest of each message, and its window.
     let mut calls = vec![(&message[..], frame::WINDOW_DEFAULT as usize); CALLS];
     while echo.begun() < CALLS {
-        for (call, (rest, room)) in calls.iter_mut().enumerate() {
-            let (piece, later) = rest.split_at(rest.len().min(*room).min(frame::PAYLOAD_MAX));
+        for (call, (rest, window)) in calls.iter_mut().enumerate() {
+            let (piece, later) = rest.split_at(rest.len().min(*window).min(frame::PAYLOAD_MAX));
             if !piece.is_empty() {
                 let end = if later.is_empty() { flag::END_STREAM } else { 0 };
                 receive(&mut session, |out| fuzz::write(kind::DATA, end, stream_of(call), piece, out));
             }
-            (*rest, *room) = (later, *room - piece.len());
+            (*rest, *window) = (later, *window - piece.len());
         }
         // Other streams make progress while these requests wait.
         receive(&mut session, |out| fuzz::write(kind::DATA, 0, 1, b"x", out));
         while run(&mut session) {}
         assert_eq!((answered(&session.out), resets(&session.out)), (vec![1], Vec::new()));
-        assert!(session.gathered < fuzz::MEMORY_BYTES / 3, "{}", session.gathered);
+        assert!(session.request_bytes < fuzz::MEMORY_BYTES / 3, "{}", session.request_bytes);
         for (header, payload) in frames(&session.out) {
             if header.kind == kind::WINDOW_UPDATE && header.stream > 1 {
                 calls[(header.stream as usize - 3) / 2].1 += frame::number(payload).unwrap() as usize;
             }
         }
         session.out.clear();
-        assert!(echo.begun() == CALLS || calls.iter().any(|(rest, room)| !rest.is_empty() && *room > 0), "all wait");
+        assert!(echo.begun() == CALLS || calls.iter().any(|(rest, window)| !rest.is_empty() && *window > 0), "all wait");
     }
 }
 
@@ -314,7 +314,7 @@ fn headers_of_open_requests_have_a_share_of_the_memory() {
     while resets(&session.out).is_empty() {
         stream += 2;
         receive(&mut session, |out| fuzz::write(kind::HEADERS, flag::END_HEADERS, stream, &block, out));
-        assert!(session.gathered < fuzz::MEMORY_BYTES / 3 + (1 << 20), "it takes headers without end");
+        assert!(session.request_bytes < fuzz::MEMORY_BYTES / 3 + (1 << 20), "it takes headers without end");
     }
     let refused = Some(Reason::RefusedStream as u32);
     assert_eq!(resets(&session.out), [(stream, refused)]);
@@ -372,9 +372,9 @@ fn half_messages_of_open_calls_have_a_share_of_the_memory() {
 }
 
 /// A service whose calls need no request body and never finish, like a write that was sent to the journal.
-struct Sent;
+struct NeverFinishes;
 
-impl Handler for Sent {
+impl Handler for NeverFinishes {
     type Call = ();
 
     fn unary(&self, _: &Fields) -> Option<()> {
@@ -399,7 +399,7 @@ impl Handler for Sent {
 /// refused then, the client would retry it and write twice.
 #[test]
 fn a_call_that_has_its_request_is_never_refused() {
-    let mut session = begun_within(Sent, &[], 0);
+    let mut session = begun_within(NeverFinishes, &[], 0);
     let block = fuzz::request("/v3/kv/put");
     let is_refused = (1..10_000).step_by(2).any(|stream| {
         receive(&mut session, |out| fuzz::write(kind::HEADERS, flag::END_HEADERS, stream, &block, out));

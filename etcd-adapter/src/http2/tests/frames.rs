@@ -28,19 +28,19 @@ async fn headers_in_pieces_padding_and_trailers_are_understood() {
 #[tokio::test]
 async fn cached_headers_are_valid_until_the_table_changes() {
     let mut client = Client::new().await;
-    let remembered = |path: &str| {
+    let indexed = |path: &str| {
         let mut block = vec![0x83, 0x86, 0x44];
         hpack::write_text(path.as_bytes(), &mut block);
         block
     };
     let by_number = [0x83, 0x86, 0x80 | 62];
-    client.write(kind::HEADERS, flag::END_HEADERS, 1, &remembered("/Echo"));
+    client.write(kind::HEADERS, flag::END_HEADERS, 1, &indexed("/Echo"));
     client.write(kind::DATA, flag::END_STREAM, 1, &enveloped(b"1"));
     for stream in [3, 5] {
         client.write(kind::HEADERS, flag::END_HEADERS, stream, &by_number);
         client.write(kind::DATA, flag::END_STREAM, stream, &enveloped(b"x"));
     }
-    client.write(kind::HEADERS, flag::END_HEADERS, 7, &remembered("/Fail"));
+    client.write(kind::HEADERS, flag::END_HEADERS, 7, &indexed("/Fail"));
     client.write(kind::DATA, flag::END_STREAM, 7, &enveloped(b"1"));
     client.write(kind::HEADERS, flag::END_HEADERS, 9, &by_number);
     client.write(kind::DATA, flag::END_STREAM, 9, &enveloped(b"x"));
@@ -119,12 +119,12 @@ async fn too_many_streams_are_refused_and_others_go_on() {
     }
     client.send().await;
     client.assert_reset(5, Reason::RefusedStream).await;
-    assert_eq!(client.echo.under_way(), 2);
+    assert_eq!(client.echo.in_flight(), 2);
     frame::write_reset(1, Reason::NoError, &mut client.out);
     client.write_call(7, "/Echo", b"y");
     client.send().await;
     client.assert_answered(7, b"y").await;
-    assert_eq!(client.echo.under_way(), 1, "the other one was cancelled");
+    assert_eq!(client.echo.in_flight(), 1, "the other one was cancelled");
     client.echo.release();
     client.assert_answered(3, b"x").await;
 }
@@ -133,7 +133,7 @@ async fn too_many_streams_are_refused_and_others_go_on() {
 #[tokio::test]
 async fn errors_of_the_connection_end_it() {
     type Write = fn(&mut Client);
-    let wrong: [(Reason, Write); 22] = [
+    let violations: [(Reason, Write); 22] = [
         (Reason::FrameSize, |client| client.write(kind::DATA, 0, 1, &[0; (16 << 10) + 1])),
         (Reason::FrameSize, |client| client.write(kind::PING, 0, 0, &[0; 7])),
         (Reason::FrameSize, |client| client.write(kind::SETTINGS, 0, 0, &[0; 5])),
@@ -160,7 +160,7 @@ async fn errors_of_the_connection_end_it() {
             client.write(kind::PING, 0, 0, &[0; 8]);
         }),
     ];
-    for (number, (reason, write)) in wrong.into_iter().enumerate() {
+    for (number, (reason, write)) in violations.into_iter().enumerate() {
         let mut client = Client::new().await;
         write(&mut client);
         client.send().await;
@@ -225,7 +225,7 @@ async fn errors_of_a_stream_reset_it() {
     client.write_call(19, "/Echo", b"well");
     client.send().await;
     client.assert_answered(19, b"well").await;
-    assert_eq!(client.echo.under_way(), 0);
+    assert_eq!(client.echo.in_flight(), 0);
 }
 
 #[tokio::test]
@@ -264,7 +264,7 @@ async fn calls_begun_and_cancelled_without_end_are_an_attack() {
     // The write may fail, because the server disconnects before it has read everything.
     let _ = client.pipe.write_all(&client.out).await;
     client.assert_gone(Reason::EnhanceYourCalm).await;
-    assert_eq!(client.echo.under_way(), 0);
+    assert_eq!(client.echo.in_flight(), 0);
     assert!(client.echo.begun() < 1500, "{}", client.echo.begun());
 }
 
@@ -313,18 +313,18 @@ async fn calls_begun_and_broken_without_end_are_an_attack() {
     // The write may fail, because the server disconnects before it has read everything.
     let _ = client.pipe.write_all(&client.out).await;
     client.assert_gone_after(kind::RST_STREAM, Reason::EnhanceYourCalm).await;
-    assert_eq!(client.echo.under_way(), 0);
+    assert_eq!(client.echo.in_flight(), 0);
     assert!(client.echo.begun() < 1500, "{}", client.echo.begun());
 }
 
 /// grpc-java over OkHttp reads a limit of 2^32 - 1 as -1 and never begins a call.
 #[tokio::test]
 async fn settings_leave_out_a_limit_of_streams_that_there_is_not() {
-    for (limit, told) in [(None, None), (Some(7), Some((3, 7)))] {
+    for (limit, expected) in [(None, None), (Some(7), Some((3, 7)))] {
         let session = Session::new(Echo::default(), limit, Duration::ZERO, fuzz::account(0));
         let header = Header::read(&session.out).unwrap();
         let settings = frame::settings(&session.out[HEADER_BYTES..HEADER_BYTES + header.length]);
-        assert_eq!(settings.into_iter().find(|(name, _)| *name == 3), told);
+        assert_eq!(settings.into_iter().find(|(name, _)| *name == 3), expected);
     }
 }
 

@@ -37,9 +37,9 @@ fn post(path: &str) -> Request<()> {
 async fn send(mut stream: SendStream<Bytes>, mut data: Bytes) -> Result<(), h2::Error> {
     while !data.is_empty() {
         stream.reserve_capacity(data.len());
-        let room = std::future::poll_fn(|context| stream.poll_capacity(context)).await;
-        let Some(room) = room else { return Ok(()) };
-        let piece = data.split_to(room?.min(data.len()));
+        let capacity = std::future::poll_fn(|context| stream.poll_capacity(context)).await;
+        let Some(capacity) = capacity else { return Ok(()) };
+        let piece = data.split_to(capacity?.min(data.len()));
         stream.send_data(piece, false)?;
     }
     stream.send_data(Bytes::new(), true)
@@ -124,11 +124,11 @@ async fn a_call_is_cancelled_when_its_client_leaves() {
     let client = connect(echo.clone(), &Builder::new()).await;
     let (response, mut stream) = client.clone().ready().await.unwrap().send_request(post("/Hold"), false).unwrap();
     stream.send_data(enveloped(b"x"), true).unwrap();
-    while echo.under_way() == 0 {
+    while echo.in_flight() == 0 {
         tokio::task::yield_now().await;
     }
     drop((response, stream));
-    while echo.under_way() > 0 {
+    while echo.in_flight() > 0 {
         tokio::task::yield_now().await;
     }
     assert!(call(client, "/Echo", enveloped(b"x")).await.is_ok());
@@ -136,9 +136,9 @@ async fn a_call_is_cancelled_when_its_client_leaves() {
 
 /// A service that answers with the method and path that a handler sees. One of its calls panics.
 #[derive(Clone)]
-struct Odd;
+struct Teapot;
 
-impl Handler for Odd {
+impl Handler for Teapot {
     type Call = ();
 
     fn unary(&self, headers: &Fields) -> Option<()> {
@@ -155,10 +155,10 @@ impl Handler for Odd {
 
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
-            let told = format!("{} {}", request.method(), request.uri());
+            let text = format!("{} {}", request.method(), request.uri());
             Response::builder()
                 .status(StatusCode::IM_A_TEAPOT)
-                .body(Body::new(http_body_util::Full::from(told)))
+                .body(Body::new(http_body_util::Full::from(text)))
                 .unwrap()
         })
     }
@@ -166,7 +166,7 @@ impl Handler for Odd {
 
 #[tokio::test]
 async fn a_call_that_panics_harms_no_other() {
-    let client = connect(Odd, &Builder::new()).await;
+    let client = connect(Teapot, &Builder::new()).await;
     let error = call(client.clone(), "/Panic", enveloped(b"x")).await.unwrap_err();
     assert_eq!(error.reason(), Some(h2::Reason::INTERNAL_ERROR));
     assert!(call(client, "/else", Bytes::new()).await.is_ok());
@@ -174,7 +174,7 @@ async fn a_call_that_panics_harms_no_other() {
 
 #[tokio::test]
 async fn pages_are_answered_with_their_length() {
-    let client = connect(Odd, &Builder::new()).await;
+    let client = connect(Teapot, &Builder::new()).await;
     for (method, body) in [(Method::GET, "GET /page?x=1"), (Method::HEAD, "")] {
         let request = Request::builder().method(method).uri("http://odd/page?x=1").body(()).unwrap();
         let (response, _) = client.clone().ready().await.unwrap().send_request(request, true).unwrap();

@@ -22,9 +22,9 @@ async fn a_client_that_does_not_answer_a_ping_is_disconnected() {
 /// Otherwise the call would stay in the wait queue of a lock.
 #[tokio::test(start_paused = true)]
 async fn a_call_of_a_vanished_client_ends_within_a_minute() {
-    let patient = Transport { keepalive_interval: Duration::from_secs(7200), ..transport(100) };
+    let rare_pings = Transport { keepalive_interval: Duration::from_secs(7200), ..transport(100) };
     let echo = Echo::default();
-    let (mut pipe, served) = serve(echo.clone(), patient, CancellationToken::new());
+    let (mut pipe, served) = serve(echo.clone(), rare_pings, CancellationToken::new());
     let began = tokio::time::Instant::now();
     let mut out = Vec::new();
     frame::write_settings(&[], &mut out);
@@ -35,7 +35,7 @@ async fn a_call_of_a_vanished_client_ends_within_a_minute() {
     fuzz::write_call(1, "/Hold", b"x", &mut out);
     pipe.write_all(&out).await.unwrap();
     served.await.unwrap().unwrap_err();
-    assert_eq!(echo.under_way(), 0);
+    assert_eq!(echo.in_flight(), 0);
     assert!(began.elapsed() < Duration::from_secs(660), "{:?}", began.elapsed());
 }
 
@@ -89,7 +89,7 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
     frame::write_settings(&[(4, 0)], &mut out);
     frame::write_window_update(0, 1 << 30, &mut out);
     fuzz::write_call(1, "/Large", &BYTES.to_be_bytes(), &mut out);
-    let (mut told, mut ended) = (0, false);
+    let (mut received, mut ended) = (0, false);
     loop {
         client.write_all(&std::mem::take(&mut out)).await.unwrap();
         let mut bytes = [0; HEADER_BYTES];
@@ -110,14 +110,14 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
                 frame::write_window_update(1, 1 << 30, &mut out);
             }
             kind::DATA => {
-                told += header.length;
+                received += header.length;
                 frame::write_ping(0, *b"12345678", &mut out);
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             _ => {}
         }
     }
-    assert_eq!((told, ended), (BYTES as usize + 5, true));
+    assert_eq!((received, ended), (BYTES as usize + 5, true));
     drop(client);
     served.await.unwrap().unwrap();
 }
@@ -128,8 +128,8 @@ async fn calls_end_with_their_connection() {
     client.write_call(1, "/Hold", b"x");
     client.send().await;
     client.assert_silence().await;
-    assert_eq!(client.echo.under_way(), 1);
+    assert_eq!(client.echo.in_flight(), 1);
     drop(client.pipe);
     client.served.await.unwrap().unwrap_err();
-    assert_eq!(client.echo.under_way(), 0);
+    assert_eq!(client.echo.in_flight(), 0);
 }
