@@ -38,7 +38,7 @@ func progress(stream int) step { return step{kind: "progress", stream: stream} }
 func grant(id, ttl int64) step { return req("grant", &pb.LeaseGrantRequest{ID: id, TTL: ttl}) }
 func lock(what string) step    { return step{kind: "lock", msg: &pb.PutRequest{Key: []byte(what)}} }
 
-func call1(m proto.Message) step { return req("contend", m) }
+func contendStep(m proto.Message) step { return req("contend", m) }
 
 // sized returns a put whose value has the given number of bytes.
 func sized(bytes int) step {
@@ -154,8 +154,8 @@ func cases() []namedCase {
 			get(&pb.RangeRequest{Key: k, RangeEnd: whole, KeysOnly: true}), get(&pb.RangeRequest{Key: k, RangeEnd: whole, CountOnly: true, Limit: 1}),
 			get(&pb.RangeRequest{Key: k, RangeEnd: whole, MinModRevision: now - 1}), get(&pb.RangeRequest{Key: k, RangeEnd: whole, MaxModRevision: now - 2, Limit: 1}),
 			get(&pb.RangeRequest{Key: k, RangeEnd: whole, MinCreateRevision: now - 2}), get(&pb.RangeRequest{Key: k, RangeEnd: whole, MaxCreateRevision: now - 3}))},
-		{"TX-1 too many operations", []step{txn(ops(make128(129)...)), txn(ops(make128(128)...)),
-			txn(ops(txnOp(ops(make128(128)...)))), txn(ops(txnOp(ops(make128(127)...))))}},
+		{"TX-1 too many operations", []step{txn(ops(rangeOps(129)...)), txn(ops(rangeOps(128)...)),
+			txn(ops(txnOp(ops(rangeOps(128)...)))), txn(ops(txnOp(ops(rangeOps(127)...))))}},
 		{"TX-2 operations without a key, or without anything", []step{txn(ops(&pb.RequestOp{})), txn(&pb.TxnRequest{Compare: []*pb.Compare{{}}}),
 			txn(ops(putOp(&pb.PutRequest{}))), txn(ops(delOp(&pb.DeleteRangeRequest{}))), txn(ops(rangeOp(&pb.RangeRequest{})))}},
 		{"TX-3 one key twice", []step{txn(ops(putOp(&pb.PutRequest{Key: k}), putOp(&pb.PutRequest{Key: k}))),
@@ -275,15 +275,15 @@ func cases() []namedCase {
 		{"GW-1 every path takes a request and no other text", []step{{kind: "no JSON"}}},
 		{"SRV-1 calls that break a rule of gRPC", []step{{kind: "broken calls"}}},
 		{"LM-1 requests that are too large", []step{sized(1_572_000), sized(1_573_000), sized(2_097_152), sized(3_000_000)}},
-		{"LE-1 LE-2 contending without waiting", []step{grant(1, 100), grant(-4, 100), call1(&lockpb.LockRequest{Name: k, Lease: 1}), call1(&lockpb.LockRequest{Name: k, Lease: 1}),
-			call1(&lockpb.UnlockRequest{Key: []byte("k/1")}), call1(&lockpb.LockRequest{Name: k, Lease: -4}), call1(&lockpb.UnlockRequest{}), call1(&lockpb.LockRequest{Lease: 1}),
-			call1(&lockpb.LockRequest{Name: k, Lease: 99}), call1(&electionpb.CampaignRequest{Name: []byte("e"), Lease: -4, Value: k}), call1(&electionpb.LeaderRequest{Name: []byte("e")}),
-			call1(&electionpb.CampaignRequest{Name: []byte("e"), Lease: -4, Value: whole}), call1(&electionpb.LeaderRequest{Name: []byte("e")}), req("observe", &electionpb.LeaderRequest{Name: []byte("e")}),
-			call1(&electionpb.ProclaimRequest{Leader: &electionpb.LeaderKey{Name: []byte("e"), Key: []byte("e/-4"), Lease: -4, Rev: -1}, Value: k}),
-			call1(&electionpb.ResignRequest{Leader: &electionpb.LeaderKey{Name: []byte("e"), Key: []byte("e/-4"), Lease: -4, Rev: -1}}), call1(&electionpb.LeaderRequest{Name: []byte("e")})}},
-		{"LE-2 a failed proclaim is followed by a resign", []step{put("e/1", "somebody's"), call1(&electionpb.CampaignRequest{Name: []byte("e"), Lease: 1, Value: k}),
-			call1(&electionpb.LeaderRequest{Name: []byte("e")}), put("e/1", "again"), grant(1, 100), call1(&electionpb.CampaignRequest{Name: []byte("e"), Lease: 1, Value: k}),
-			call1(&electionpb.LeaderRequest{Name: []byte("e")})}},
+		{"LE-1 LE-2 contending without waiting", []step{grant(1, 100), grant(-4, 100), contendStep(&lockpb.LockRequest{Name: k, Lease: 1}), contendStep(&lockpb.LockRequest{Name: k, Lease: 1}),
+			contendStep(&lockpb.UnlockRequest{Key: []byte("k/1")}), contendStep(&lockpb.LockRequest{Name: k, Lease: -4}), contendStep(&lockpb.UnlockRequest{}), contendStep(&lockpb.LockRequest{Lease: 1}),
+			contendStep(&lockpb.LockRequest{Name: k, Lease: 99}), contendStep(&electionpb.CampaignRequest{Name: []byte("e"), Lease: -4, Value: k}), contendStep(&electionpb.LeaderRequest{Name: []byte("e")}),
+			contendStep(&electionpb.CampaignRequest{Name: []byte("e"), Lease: -4, Value: whole}), contendStep(&electionpb.LeaderRequest{Name: []byte("e")}), req("observe", &electionpb.LeaderRequest{Name: []byte("e")}),
+			contendStep(&electionpb.ProclaimRequest{Leader: &electionpb.LeaderKey{Name: []byte("e"), Key: []byte("e/-4"), Lease: -4, Rev: -1}, Value: k}),
+			contendStep(&electionpb.ResignRequest{Leader: &electionpb.LeaderKey{Name: []byte("e"), Key: []byte("e/-4"), Lease: -4, Rev: -1}}), contendStep(&electionpb.LeaderRequest{Name: []byte("e")})}},
+		{"LE-2 a failed proclaim is followed by a resign", []step{put("e/1", "somebody's"), contendStep(&electionpb.CampaignRequest{Name: []byte("e"), Lease: 1, Value: k}),
+			contendStep(&electionpb.LeaderRequest{Name: []byte("e")}), put("e/1", "again"), grant(1, 100), contendStep(&electionpb.CampaignRequest{Name: []byte("e"), Lease: 1, Value: k}),
+			contendStep(&electionpb.LeaderRequest{Name: []byte("e")})}},
 		{"LE-1 locks", []step{grant(1, 100), grant(2, 100), lock("locks")}},
 		{"LE-2 elections", []step{grant(1, 100), grant(2, 100), lock("elections")}},
 	}
@@ -297,7 +297,7 @@ func big(key string) step {
 	return req("put", &pb.PutRequest{Key: []byte(key), Value: make([]byte, 1_000_000)})
 }
 
-func make128(count int) (all []*pb.RequestOp) {
+func rangeOps(count int) (all []*pb.RequestOp) {
 	for range count {
 		all = append(all, rangeOp(&pb.RangeRequest{Key: k}))
 	}

@@ -58,9 +58,9 @@ func differ(about, etcd, subject string) error {
 
 type withHeader interface{ GetHeader() *pb.ResponseHeader }
 
-// plain returns the text of an answer without the values that may differ: ids of the cluster and of members, terms,
+// normalized returns the text of an answer without the values that may differ: ids of the cluster and of members, terms,
 // indexes, and ids of leases that a server chose. It marks headers that lack ids or the term.
-func (s *side) plain(a answer) string {
+func (s *side) normalized(a answer) string {
 	if a.err != nil {
 		st := status.Convert(a.err)
 		return fmt.Sprintf("%s %q", st.Code(), st.Message())
@@ -74,12 +74,12 @@ func (s *side) plain(a answer) string {
 		}
 		header.ClusterId, header.MemberId, header.RaftTerm = 0, 0, 0
 	}
-	s.blank(msg)
+	s.numberChosenIDs(msg)
 	return text(msg) + problem
 }
 
-// blank replaces the ids of leases that this side chose with their numbers in the sequence.
-func (s *side) blank(msg proto.Message) {
+// numberChosenIDs replaces the ids of leases that this side chose with their numbers in the sequence.
+func (s *side) numberChosenIDs(msg proto.Message) {
 	if len(s.numbers) == 0 {
 		return
 	}

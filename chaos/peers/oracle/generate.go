@@ -46,13 +46,13 @@ func generate(seed int64, steps int) []step {
 	return sequence
 }
 
-func (g *generator) one(in int) bool { return g.Intn(in) == 0 }
+func (g *generator) oneIn(in int) bool { return g.Intn(in) == 0 }
 
 func (g *generator) step() step {
 	if !g.users {
 		return g.anyStep()
 	}
-	if g.one(5) {
+	if g.oneIn(5) {
 		return by(g.user(), g.authStep())
 	}
 	s := g.anyStep()
@@ -77,7 +77,7 @@ func (g *generator) anyStep() step {
 	case n < 67:
 		return step{kind: "stream", msg: g.rangeRequest()}
 	case n < 70:
-		return step{kind: "compact", msg: &pb.CompactionRequest{Revision: g.compactRevision(), Physical: g.one(4)}}
+		return step{kind: "compact", msg: &pb.CompactionRequest{Revision: g.compactRevision(), Physical: g.oneIn(4)}}
 	case n < 81:
 		return g.leaseStep()
 	case n < 88:
@@ -103,9 +103,9 @@ func (g *generator) anyStep() step {
 
 func (g *generator) key() []byte {
 	switch {
-	case g.one(60):
+	case g.oneIn(60):
 		return nil
-	case g.wide && g.one(2):
+	case g.wide && g.oneIn(2):
 		return []byte{'w', byte('0' + g.Intn(6)), byte('0' + g.Intn(10))}
 	}
 	return []byte(keys[g.Intn(len(keys))])
@@ -139,7 +139,7 @@ func (g *generator) anyEnd(key []byte) []byte {
 }
 
 func (g *generator) bounds() (key, end []byte) {
-	if g.one(12) {
+	if g.oneIn(12) {
 		return []byte{0}, []byte{0}
 	}
 	key = g.key()
@@ -158,9 +158,9 @@ func (g *generator) value() []byte {
 
 func (g *generator) leaseID() int64 {
 	switch {
-	case g.one(12):
+	case g.oneIn(12):
 		return 777
-	case g.chosen && g.one(2):
+	case g.chosen && g.oneIn(2):
 		return slot + g.Int63n(4)
 	}
 	return []int64{1, 2, 3, -4}[g.Intn(4)]
@@ -194,19 +194,19 @@ func (g *generator) compactRevision() int64 {
 }
 
 func (g *generator) put() *pb.PutRequest {
-	put := &pb.PutRequest{Key: g.key(), Value: g.value(), PrevKv: g.one(3)}
-	if g.one(3) {
+	put := &pb.PutRequest{Key: g.key(), Value: g.value(), PrevKv: g.oneIn(3)}
+	if g.oneIn(3) {
 		put.Lease = g.leaseID()
 	}
-	if g.one(8) {
+	if g.oneIn(8) {
 		put.IgnoreValue = true
-		if !g.one(5) {
+		if !g.oneIn(5) {
 			put.Value = nil
 		}
 	}
-	if g.one(8) {
+	if g.oneIn(8) {
 		put.IgnoreLease = true
-		if !g.one(5) {
+		if !g.oneIn(5) {
 			put.Lease = 0
 		}
 	}
@@ -215,35 +215,35 @@ func (g *generator) put() *pb.PutRequest {
 
 func (g *generator) delete() *pb.DeleteRangeRequest {
 	key, end := g.bounds()
-	if g.one(2) {
+	if g.oneIn(2) {
 		end = nil
 	}
-	return &pb.DeleteRangeRequest{Key: key, RangeEnd: end, PrevKv: g.one(2)}
+	return &pb.DeleteRangeRequest{Key: key, RangeEnd: end, PrevKv: g.oneIn(2)}
 }
 
 func (g *generator) rangeRequest() *pb.RangeRequest {
 	key, end := g.bounds()
-	r := &pb.RangeRequest{Key: key, RangeEnd: end, Serializable: g.one(5), KeysOnly: g.one(5), CountOnly: g.one(7)}
-	if g.one(2) {
+	r := &pb.RangeRequest{Key: key, RangeEnd: end, Serializable: g.oneIn(5), KeysOnly: g.oneIn(5), CountOnly: g.oneIn(7)}
+	if g.oneIn(2) {
 		r.Revision = g.revision()
 	}
-	if g.one(2) {
+	if g.oneIn(2) {
 		r.Limit = g.Int63n(7) - 1
 	}
-	if g.one(3) {
+	if g.oneIn(3) {
 		r.SortOrder = pb.RangeRequest_SortOrder(g.Intn(3))
 		r.SortTarget = pb.RangeRequest_SortTarget(g.Intn(5))
 		if g.wide {
 			r.SortTarget = pb.RangeRequest_KEY
 		}
-		if g.one(30) {
+		if g.oneIn(30) {
 			r.SortTarget = 9
 		}
-		if g.one(30) {
+		if g.oneIn(30) {
 			r.SortOrder = -1
 		}
 	}
-	if g.one(4) {
+	if g.oneIn(4) {
 		bound := func() int64 {
 			switch g.Intn(3) {
 			case 0:
@@ -254,7 +254,7 @@ func (g *generator) rangeRequest() *pb.RangeRequest {
 			return 0
 		}
 		r.MinModRevision, r.MaxModRevision = bound(), bound()
-		if g.one(2) {
+		if g.oneIn(2) {
 			r.MinCreateRevision, r.MaxCreateRevision = bound(), bound()
 		}
 	}
@@ -262,7 +262,7 @@ func (g *generator) rangeRequest() *pb.RangeRequest {
 }
 
 func (g *generator) txn(depth int) *pb.TxnRequest {
-	if g.one(60) {
+	if g.oneIn(60) {
 		return g.manyOps()
 	}
 	txn := &pb.TxnRequest{}
@@ -341,7 +341,7 @@ func (g *generator) op(depth int, used map[string]bool) *pb.RequestOp {
 	case n < 9:
 		put := g.put()
 		for range 4 {
-			if !used[string(put.Key)] || g.one(10) {
+			if !used[string(put.Key)] || g.oneIn(10) {
 				break
 			}
 			put.Key = g.key()
@@ -350,7 +350,7 @@ func (g *generator) op(depth int, used map[string]bool) *pb.RequestOp {
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
 	case n < 12:
 		delete := g.delete()
-		if !g.one(3) {
+		if !g.oneIn(3) {
 			delete.RangeEnd = nil
 		}
 		used[string(delete.Key)] = true
@@ -359,7 +359,7 @@ func (g *generator) op(depth int, used map[string]bool) *pb.RequestOp {
 		return rangeOp(g.rangeRequest())
 	case n < 19 && depth > 1:
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: g.txn(depth - 1)}}
-	case n == 19 && g.one(8):
+	case n == 19 && g.oneIn(8):
 		return &pb.RequestOp{}
 	}
 	return rangeOp(&pb.RangeRequest{Key: g.key()})
@@ -367,11 +367,11 @@ func (g *generator) op(depth int, used map[string]bool) *pb.RequestOp {
 
 func (g *generator) compare() *pb.Compare {
 	key, end := g.key(), []byte(nil)
-	if g.one(3) {
+	if g.oneIn(3) {
 		end = g.end(key)
 	}
 	c := &pb.Compare{Key: key, RangeEnd: end, Result: pb.Compare_CompareResult(g.Intn(4))}
-	if g.one(40) {
+	if g.oneIn(40) {
 		c.Result = 7
 	}
 	switch g.Intn(5) {
@@ -387,19 +387,19 @@ func (g *generator) compare() *pb.Compare {
 		c.Target, c.TargetUnion = pb.Compare_LEASE, &pb.Compare_Lease{Lease: g.Int63n(4)}
 	}
 	switch {
-	case g.one(40):
+	case g.oneIn(40):
 		c.TargetUnion = nil
-	case g.one(40):
+	case g.oneIn(40):
 		// Choose a target that need not match the compared value.
 		c.Target = pb.Compare_CompareTarget(g.Intn(5))
-	case g.one(60):
+	case g.oneIn(60):
 		c.Target = 9
 	}
 	return c
 }
 
 func (g *generator) boundary() int64 {
-	if g.one(3) {
+	if g.oneIn(3) {
 		return 0
 	}
 	return now - g.Int63n(15)
@@ -411,9 +411,9 @@ func (g *generator) leaseStep() step {
 		grant := &pb.LeaseGrantRequest{ID: g.leaseID(), TTL: 100 + g.Int63n(5000)}
 		place := 0
 		switch {
-		case g.one(12):
+		case g.oneIn(12):
 			grant.TTL = 9_000_000_001
-		case g.one(20):
+		case g.oneIn(20):
 			grant.TTL = 9_000_000_000
 		}
 		if near(grant.ID, slot) {
@@ -428,37 +428,37 @@ func (g *generator) leaseStep() step {
 	case 5, 6:
 		return step{kind: "keepalive", msg: &pb.LeaseKeepAliveRequest{ID: g.leaseID()}}
 	case 7, 8:
-		return step{kind: "timetolive", msg: &pb.LeaseTimeToLiveRequest{ID: g.leaseID(), Keys: g.one(2)}}
+		return step{kind: "timetolive", msg: &pb.LeaseTimeToLiveRequest{ID: g.leaseID(), Keys: g.oneIn(2)}}
 	}
 	return step{kind: "leases", msg: &pb.LeaseLeasesRequest{}}
 }
 
 func (g *generator) watch() step {
 	key, end := g.bounds()
-	create := &pb.WatchCreateRequest{Key: key, RangeEnd: end, PrevKv: g.one(2), Fragment: g.one(4)}
+	create := &pb.WatchCreateRequest{Key: key, RangeEnd: end, PrevKv: g.oneIn(2), Fragment: g.oneIn(4)}
 	switch g.Intn(8) {
 	case 0, 1:
 		create.StartRevision = now - g.Int63n(15)
 	case 2:
 		create.StartRevision = now + 1 + g.Int63n(6)
 	case 3:
-		if g.one(3) {
+		if g.oneIn(3) {
 			create.StartRevision = -1
 		}
 	}
-	if g.one(4) {
+	if g.oneIn(4) {
 		create.Filters = append(create.Filters, pb.WatchCreateRequest_FilterType(g.Intn(2)))
 	}
-	if g.one(10) {
+	if g.oneIn(10) {
 		create.Filters = append(create.Filters, pb.WatchCreateRequest_NOPUT, pb.WatchCreateRequest_NODELETE)
 	}
-	if g.one(30) {
+	if g.oneIn(30) {
 		// A filter value that the protocol does not define yet.
 		create.Filters = append(create.Filters, 7)
 	}
-	create.ProgressNotify = g.one(6)
+	create.ProgressNotify = g.oneIn(6)
 	stream := g.Intn(streams)
-	if g.one(4) {
+	if g.oneIn(4) {
 		create.WatchId = g.Int63n(6)
 	}
 	g.watchers[stream]++
@@ -505,10 +505,10 @@ func (g *generator) contend() step {
 	lease := []int64{1, 2, -4, 777}[g.Intn(4)]
 	key := []byte(fmt.Sprintf("%s/%x", name, lease))
 	leader := &electionpb.LeaderKey{Name: name, Key: key, Lease: lease, Rev: -1}
-	if g.one(5) {
+	if g.oneIn(5) {
 		leader.Rev = now - g.Int63n(5)
 	}
-	if g.one(12) {
+	if g.oneIn(12) {
 		leader = nil
 	}
 	all := []proto.Message{

@@ -234,13 +234,13 @@ func (r *run) contend(st step) error {
 			return err
 		}
 	case *electionpb.ProclaimRequest:
-		leader, err := r.present(m.Leader)
+		leader, err := r.withRevision(m.Leader)
 		if err != nil {
 			return err
 		}
 		ask.msg = &electionpb.ProclaimRequest{Leader: leader, Value: m.Value}
 	case *electionpb.ResignRequest:
-		leader, err := r.present(m.Leader)
+		leader, err := r.withRevision(m.Leader)
 		if err != nil {
 			return err
 		}
@@ -276,8 +276,8 @@ func (r *run) waits(name []byte, lease int64) (bool, error) {
 	return slices.ContainsFunc(held, func(kv *mvccpb.KeyValue) bool { return string(kv.Key) != own }), err
 }
 
-// present fills in the revision of the leader key, if the step did not specify it.
-func (r *run) present(leader *electionpb.LeaderKey) (*electionpb.LeaderKey, error) {
+// withRevision fills in the revision of the leader key, if the step did not specify it.
+func (r *run) withRevision(leader *electionpb.LeaderKey) (*electionpb.LeaderKey, error) {
 	if leader == nil || leader.Rev >= 0 {
 		return leader, nil
 	}

@@ -87,7 +87,7 @@ func (r *run) both(ask func(context.Context, *side) (proto.Message, error)) (etc
 // compare sends a request to both sides, and returns an error if their answers differ.
 func (r *run) compare(about string, ask func(context.Context, *side) (proto.Message, error)) (answer, error) {
 	etcd, subject := r.both(ask)
-	if err := differ(about, r.p.etcd.plain(etcd), r.p.subject.plain(subject)); err != nil {
+	if err := differ(about, r.p.etcd.normalized(etcd), r.p.subject.normalized(subject)); err != nil {
 		return etcd, err
 	}
 	if msg, ok := etcd.msg.(withHeader); ok && etcd.err == nil && msg.GetHeader() != nil {
@@ -289,7 +289,7 @@ func call(ctx context.Context, s *side, st step, msg proto.Message) (proto.Messa
 		answer, err := s.lease.LeaseLeases(ctx, m)
 		if err == nil && st.kind != "by end" {
 			// Sort the leases, because those that expire at the same time have no defined order.
-			s.blank(answer)
+			s.numberChosenIDs(answer)
 			sort.Slice(answer.Leases, func(i, j int) bool { return answer.Leases[i].ID < answer.Leases[j].ID })
 		}
 		return answer, err
@@ -445,7 +445,7 @@ func (r *run) exchange(pair *[2]*stream, request *pb.WatchRequest) (*pb.WatchRes
 		return nil, err
 	}
 	about := "the answer to a watch request"
-	return first, differ(about, r.p.etcd.plain(answer{msg: first}), r.p.subject.plain(answer{msg: second}))
+	return first, differ(about, r.p.etcd.normalized(answer{msg: first}), r.p.subject.normalized(answer{msg: second}))
 }
 
 func (r *run) create(s step) error {

@@ -173,7 +173,7 @@ func (g *generator) authStep() step {
 		auth(&pb.AuthUserListRequest{}), auth(&pb.AuthRoleListRequest{}), auth(&pb.AuthStatusRequest{}),
 		auth(&pb.AuthEnableRequest{}),
 	}
-	if g.one(4) {
+	if g.oneIn(4) {
 		return auth(&pb.AuthDisableRequest{})
 	}
 	return all[g.Intn(len(all))]

@@ -175,7 +175,7 @@ func (st *stream) eventsOf(id int64) string {
 		if slices.Contains(st.hidden, string(event.Kv.Key)) {
 			event.Kv.Key, event.Kv.Lease, event.PrevKv = nil, 0, nil
 		}
-		st.side.blank(event)
+		st.side.numberChosenIDs(event)
 		all = append(all, "<"+text(event)+">")
 	}
 	return strings.Join(all, " ")

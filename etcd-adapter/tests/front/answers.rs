@@ -48,7 +48,7 @@ pub async fn gauge(world: &World, name: &str) -> usize {
 }
 
 /// Returns once this metric is above zero.
-async fn some(world: &World, name: &str) {
+async fn until_nonzero(world: &World, name: &str) {
     let began = Instant::now();
     while gauge(world, name).await == 0 {
         assert!(began.elapsed() < Duration::from_secs(20), "{name} stays 0");
@@ -69,12 +69,12 @@ async fn ask_in_json_and_do_not_read(address: &str) -> Unread {
     Box::new(socket)
 }
 
-/// Asks for everything. With `deaf` the client does not even read the socket; otherwise it only grants no flow
+/// Asks for everything. With `ignores_socket` the client does not even read the socket; otherwise it only grants no flow
 /// control window.
-async fn ask_and_do_not_read(address: &str, deaf: bool) -> Unread {
+async fn ask_and_do_not_read(address: &str, ignores_socket: bool) -> Unread {
     let socket = TcpStream::connect(address).await.unwrap();
     let mut builder = h2::client::Builder::new();
-    if !deaf {
+    if !ignores_socket {
         return ask(builder, socket).await;
     }
     builder.initial_window_size(1 << 30).initial_connection_window_size(1 << 30);
@@ -107,7 +107,7 @@ async fn unread_answers_are_bounded_in_memory_and_time() {
             kind => ask_and_do_not_read(&address, kind == 1).await,
         });
     }
-    some(&world, "adapter_answers_waiting").await;
+    until_nonzero(&world, "adapter_answers_waiting").await;
     let began = Instant::now();
     let mut kv = world.kv.clone();
     let reader = tokio::spawn(async move { kv.range(everything()).await.map(tonic::Response::into_inner) });
@@ -138,12 +138,12 @@ async fn sorting_by_value_stays_within_the_budget() {
     let world = world(2 * BIG + 4 * MIB).await;
     let address = world.adapter.addresses[0].clone();
     let unread = ask_and_do_not_read(&address, false).await;
-    some(&world, ANSWERS).await;
+    until_nonzero(&world, ANSWERS).await;
     let mut kv = world.kv.clone();
     let sort_target = SortTarget::Value.into();
     let first = RangeRequest { limit: 1, sort_target, sort_order: SortOrder::Descend.into(), ..everything() };
     let reader = tokio::spawn(async move { kv.range(first).await.map(tonic::Response::into_inner) });
-    some(&world, "adapter_answers_waiting").await;
+    until_nonzero(&world, "adapter_answers_waiting").await;
     assert!(!reader.is_finished(), "it was read beside what is held");
     drop(unread);
     assert_eq!(reader.await.unwrap().unwrap().kvs.len(), 1);
@@ -160,11 +160,11 @@ async fn the_keys_of_a_lease_are_listed_within_the_budget() {
     }
     let address = world.adapter.addresses[0].clone();
     let unread = ask_and_do_not_read(&address, false).await;
-    some(&world, ANSWERS).await;
+    until_nonzero(&world, ANSWERS).await;
     let mut lease = world.lease.clone().max_decoding_message_size(usize::MAX);
     let ask = LeaseTimeToLiveRequest { id: 7, keys: true };
     let asked = tokio::spawn(async move { lease.lease_time_to_live(ask).await.map(tonic::Response::into_inner) });
-    some(&world, "adapter_answers_waiting").await;
+    until_nonzero(&world, "adapter_answers_waiting").await;
     assert!(!asked.is_finished(), "it was told beside what is held");
     drop(unread);
     assert_eq!(asked.await.unwrap().unwrap().keys.len(), KEYS);

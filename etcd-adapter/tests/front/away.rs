@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::ask;
 use crate::world::{World, bytes, config, from};
 
@@ -45,18 +45,18 @@ fn is_refused(status: &Status) -> bool {
 
 #[tokio::test]
 async fn what_was_not_begun_is_refused_and_what_was_sent_is_answered() {
-    let (way, dir) = (Way::to(&MemoryJournal::new("away")), tempfile::tempdir().unwrap());
+    let (faulty, dir) = (FaultyJournal::wrap(&MemoryJournal::new("away")), tempfile::tempdir().unwrap());
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--listen-client-urls=http://127.0.0.1:0"];
     let data = ["--advertise-client-urls=http://127.0.0.1:0", "--data-dir", dir.path().to_str().unwrap()];
     let config = Config::load(args.into_iter().chain(data), BTreeMap::new()).unwrap();
-    let mut adapter = Adapter::start_on(config, Some(Arc::new(way.clone()))).await.unwrap();
+    let mut adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
     let kv = KvClient::new(connect(&adapter));
     let put = |key: &str| {
         let (mut kv, key) = (kv.clone(), bytes(key));
         tokio::spawn(async move { kv.put(PutRequest { key, ..Default::default() }).await })
     };
     put("before").await.unwrap().unwrap();
-    way.hold(true);
+    faulty.hold(true);
     let sent = put("sent");
     sleep(MOMENT).await;
     let not_begun = put("not begun");
@@ -69,7 +69,7 @@ async fn what_was_not_begun_is_refused_and_what_was_sent_is_answered() {
         assert!(is_refused(&status), "{status:?}");
     }
     assert!(!sent.is_finished(), "its outcome is unknown");
-    way.hold(false);
+    faulty.hold(false);
     sent.await.unwrap().unwrap();
 
     adapter.accept();
@@ -83,31 +83,31 @@ async fn what_was_not_begun_is_refused_and_what_was_sent_is_answered() {
 #[tokio::test]
 async fn clients_return_only_to_an_adapter_that_caught_up() {
     let journal = MemoryJournal::new("away");
-    let way = Way::to(&journal);
+    let faulty = FaultyJournal::wrap(&journal);
     let config = |name: &str| config(&[&format!("--name={name}")], "http://127.0.0.1:0");
-    let mut own = Adapter::start_on(config("own"), Some(Arc::new(way.clone()))).await.unwrap();
-    let standby = Adapter::start_on(config("standby"), Some(Arc::new(Way::to(&journal)))).await.unwrap();
+    let mut own = Adapter::start_on(config("own"), Some(Arc::new(faulty.clone()))).await.unwrap();
+    let standby = Adapter::start_on(config("standby"), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
     own.begin_failover();
-    way.deafen(true);
+    faulty.pause_tails(true);
     KvClient::new(connect(&standby)).put(PutRequest { key: bytes("seen"), ..Default::default() }).await.unwrap();
     assert!(!own.take_back(true).await, "it would show them an older state");
-    way.deafen(false);
+    faulty.pause_tails(false);
     assert!(own.take_back(true).await);
     let seen = RangeRequest { serializable: true, ..read("seen") };
     assert_eq!(KvClient::new(connect(&own)).range(seen).await.unwrap().into_inner().count, 1);
 
     own.begin_failover();
-    way.deafen(true);
+    faulty.pause_tails(true);
     assert!(own.take_back(false).await, "they have no other adapter");
 }
 
 #[tokio::test]
 async fn readyz_names_the_trouble_that_keeps_reads_waiting() {
-    let (way, dir) = (Way::to(&MemoryJournal::new("waiting")), tempfile::tempdir().unwrap());
+    let (faulty, dir) = (FaultyJournal::wrap(&MemoryJournal::new("waiting")), tempfile::tempdir().unwrap());
     let socket = dir.path().join("metrics");
     let config = config(&[&format!("--listen-metrics-urls=unix://{}", socket.display())], "http://127.0.0.1:0");
-    let adapter = Adapter::start_on(config, Some(Arc::new(way.clone()))).await.unwrap();
-    let says = async |trouble: &str| {
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
+    let until_reported = async |trouble: &str| {
         let line = format!("[-]linearizable_read failed: {trouble}\n");
         let reported = async {
             while !ask(UnixStream::connect(&socket).await.unwrap(), "/readyz").await.contains(&line) {
@@ -116,13 +116,13 @@ async fn readyz_names_the_trouble_that_keeps_reads_waiting() {
         };
         timeout(Duration::from_secs(30), reported).await.unwrap_or_else(|_| panic!("it never says {line}"));
     };
-    way.hold(true);
-    says("no-journal: the journal does not answer").await;
-    way.hold(false);
-    way.deafen(true);
-    says("stale: entries that the journal has are not applied yet").await;
+    faulty.hold(true);
+    until_reported("no-journal: the journal does not answer").await;
+    faulty.hold(false);
+    faulty.pause_tails(true);
+    until_reported("stale: entries that the journal has are not applied yet").await;
     adapter.begin_failover();
-    says("failed-over: another adapter serves the clients").await;
+    until_reported("failed-over: another adapter serves the clients").await;
 }
 
 #[tokio::test]

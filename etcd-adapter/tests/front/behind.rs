@@ -16,7 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::world::{Watching, bytes, from};
 
 /// Number of resource kinds of a Kubernetes API server. Each has its own watch stream.
@@ -39,7 +39,7 @@ fn runtime(name: &str) -> Runtime {
 }
 
 /// CPU time of this process's threads so far, grouped by thread name without its number.
-fn processor() -> BTreeMap<String, Duration> {
+fn cpu_times() -> BTreeMap<String, Duration> {
     let mut times = BTreeMap::new();
     for thread in std::fs::read_dir("/proc/self/task").unwrap().flatten() {
         let Ok(stat) = std::fs::read_to_string(thread.path().join("schedstat")) else { continue };
@@ -64,7 +64,7 @@ async fn probe<F: Future<Output = ()>>(stop: &CancellationToken, call: impl Fn()
     took
 }
 
-fn shown(took: &[Duration]) -> String {
+fn percentiles(took: &[Duration]) -> String {
     let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize];
     format!("{} calls, p50 {:?}, p99 {:?}, max {:?}", took.len(), at(0.5), at(0.99), at(1.0))
 }
@@ -96,7 +96,7 @@ fn cost_of_streams_that_reopen_in_the_past() {
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", &data, "--quota-backend-bytes=-1"];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
     let config = Config::load(args, BTreeMap::new()).unwrap();
-    let journal = Arc::new(Way::to(&MemoryJournal::new("behind")));
+    let journal = Arc::new(FaultyJournal::wrap(&MemoryJournal::new("behind")));
     let adapter = servers.block_on(Adapter::start_in(config, Env::default(), Some(journal), None)).unwrap();
     let shared = adapter.shared.clone();
     let put = |key: String, letter: usize| {
@@ -135,7 +135,7 @@ fn cost_of_streams_that_reopen_in_the_past() {
                 }),
             );
             let work = async {
-                let (before, began) = (processor(), Instant::now());
+                let (before, began) = (cpu_times(), Instant::now());
                 let streams = if round == "idle" { 0 } else { KINDS };
                 let reading = (0..streams).map(|kind| tokio::spawn(reopen(endpoint.clone(), kind, first)));
                 let events: usize = futures::future::join_all(reading).await.into_iter().map(Result::unwrap).sum();
@@ -147,8 +147,8 @@ fn cost_of_streams_that_reopen_in_the_past() {
                 (before, took, events)
             };
             let ((put, get), (before, took, events)) = futures::future::join(probes, work).await;
-            println!("{round}: {events} events in {took:?}\n  puts: {}\n  gets: {}", shown(&put), shown(&get));
-            for (name, spent) in processor() {
+            println!("{round}: {events} events in {took:?}\n  puts: {}\n  gets: {}", percentiles(&put), percentiles(&get));
+            for (name, spent) in cpu_times() {
                 let spent = spent.saturating_sub(before.get(&name).copied().unwrap_or_default());
                 if spent > Duration::from_millis(5) {
                     println!("  {name}: {spent:?}");

@@ -32,10 +32,10 @@ async fn call(world: &World, request: http::request::Builder, body: &[u8], open:
         (head, body.trailers().await.unwrap().unwrap_or_default())
     };
     let (head, trailers) = timeout(Duration::from_secs(10), ended).await.expect("it ends");
-    let told =
+    let header =
         |name: &str| trailers.get(name).or(head.headers.get(name)).map(|value| value.to_str().unwrap().to_owned());
-    let code = told("grpc-status").map(|code| code.parse().unwrap());
-    (head.status.as_u16(), code, told("grpc-message").unwrap_or_default().replace("%20", " ").replace("%22", "\""))
+    let code = header("grpc-status").map(|code| code.parse().unwrap());
+    (head.status.as_u16(), code, header("grpc-message").unwrap_or_default().replace("%20", " ").replace("%22", "\""))
 }
 
 fn post(path: &str) -> http::request::Builder {

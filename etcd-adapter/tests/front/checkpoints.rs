@@ -26,8 +26,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::faulty_journal::{Step, Way};
-use crate::proposals::lie;
+use crate::faulty_journal::{Step, FaultyJournal};
+use crate::proposals::report_false_hash;
 use crate::world::{bytes, noise};
 
 /// Length of the journal's tail at which these adapters write a checkpoint.
@@ -90,13 +90,13 @@ async fn work(channel: Channel) {
 #[tokio::test]
 async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     let journal = MemoryJournal::new("checkpoints");
-    let ways = [Way::to(&journal), Way::to(&journal)];
+    let faulty_journals = [FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal)];
     let (mut adapters, mut dirs, mut workers) = (Vec::new(), Vec::new(), Vec::new());
-    for (name, way) in ["one", "two"].into_iter().zip(&ways) {
+    for (name, faulty) in ["one", "two"].into_iter().zip(&faulty_journals) {
         let dir = tempfile::tempdir().unwrap();
         let config = config(name, &dir.path().display().to_string(), &[]);
         let config = Config { checkpoint_every: Duration::from_millis(100), ..config };
-        let adapter = Adapter::start_on(config, Some(Arc::new(way.clone()))).await.unwrap();
+        let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
         let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
         workers.push(tokio::spawn(work(channel.clone())));
         adapters.push((adapter, channel));
@@ -115,7 +115,7 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     .await;
     workers.iter().for_each(|worker| worker.abort());
     // Prevent further checkpoints, because registering one would delete the older checkpoint.
-    ways.iter().for_each(|way| way.hold(true));
+    faulty_journals.iter().for_each(|faulty| faulty.hold(true));
     let found = checkpoints(&journal).await;
     let older = found[0].registered.unwrap();
     assert_eq!(journal.describe().await.unwrap().start, older.position);
@@ -141,7 +141,7 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
 /// An adapter in simulated time, without sockets, whose store outlives it.
 struct Simulated {
     adapter: Adapter,
-    way: Way,
+    faulty: FaultyJournal,
     kept: Arc<InMemory>,
 }
 
@@ -150,9 +150,9 @@ impl Simulated {
         let config = config(name, "nowhere", &["--serving-threads=0"]);
         let listener = ClientListener::given(mpsc::channel(1).1, config.listen_client[0].clone());
         let env = Env { data_directory: Some(kept.clone()), drive: Drive::Tasks, ..Env::default() };
-        let way = Way::to(journal);
-        let adapter = Adapter::start_in(config, env, Some(Arc::new(way.clone())), Some(vec![listener])).await.unwrap();
-        Simulated { adapter, way, kept }
+        let faulty = FaultyJournal::wrap(journal);
+        let adapter = Adapter::start_in(config, env, Some(Arc::new(faulty.clone())), Some(vec![listener])).await.unwrap();
+        Simulated { adapter, faulty, kept }
     }
 
     /// Puts a value that cannot be compressed.
@@ -176,16 +176,16 @@ async fn an_uploader_may_die_at_any_step() {
     for step in [Step::Begin, Step::Piece, Step::Manifest, Step::Register] {
         let journal = MemoryJournal::new("checkpoints");
         let one = Simulated::start(&journal, "one", Arc::default()).await;
-        one.way.end_at(step);
+        one.faulty.hold_at(step);
         one.put("k", 30_000).await;
-        until("the first adapter ends", async || one.way.has_ended()).await;
+        until("the first adapter ends", async || one.faulty.is_held()).await;
         let two = Simulated::start(&journal, "two", Arc::default()).await;
         until("the second one registers", async || !registered(&journal).await.is_empty()).await;
         let first = registered(&journal).await;
-        let shown = two.adapter.shared.checkpoints.lock().registered;
-        assert_eq!((first.len(), shown), (1, 1), "{step:?}");
+        let counted = two.adapter.shared.checkpoints.lock().registered;
+        assert_eq!((first.len(), counted), (1, 1), "{step:?}");
         // The step that the first adapter was about to take is refused now.
-        one.way.hold(false);
+        one.faulty.hold(false);
         until("it gives up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
         assert_eq!(registered(&journal).await.first().map(|it| it.hash), first.first().map(|it| it.hash));
         two.put("k", 30_000).await;
@@ -223,7 +223,7 @@ async fn a_disputed_checkpoint_is_not_registered() {
 async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     let journal = MemoryJournal::new("checkpoints");
     let one = Simulated::start(&journal, "one", Arc::default()).await;
-    one.way.corrupt_a_piece();
+    one.faulty.corrupt_next_piece();
     one.put("k", 30_000).await;
     let given_up = || one.adapter.shared.checkpoints.lock().given_up;
     until("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
@@ -245,10 +245,10 @@ async fn no_checkpoint_is_registered_while_state_hashes_differ() {
         Simulated::start(&journal, "two", Arc::default()).await,
     ];
     // The delay is shorter than the silence after which a producer is declared gone.
-    adapters.iter().for_each(|one| one.way.slow_down(Duration::from_secs(1)));
+    adapters.iter().for_each(|one| one.faulty.slow_down(Duration::from_secs(1)));
     adapters[0].put("k", 30_000).await;
     until("a checkpoint is begun", async || !checkpoints(&journal).await.is_empty()).await;
-    lie(&journal, "liar").await;
+    report_false_hash(&journal, "liar").await;
     let given_up = || adapters.iter().map(|one| one.adapter.shared.checkpoints.lock().given_up).sum::<u64>();
     until("it ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
     assert!(registered(&journal).await.is_empty());
@@ -259,14 +259,14 @@ async fn no_checkpoint_is_registered_while_state_hashes_differ() {
 async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
     let journal = MemoryJournal::new("checkpoints");
     let one = Simulated::start(&journal, "one", Arc::default()).await;
-    one.way.end_at(Step::Piece);
+    one.faulty.hold_at(Step::Piece);
     // Write more than the checkpoint task reads at once.
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
-    until("it writes the first piece", async || one.way.has_ended()).await;
+    until("it writes the first piece", async || one.faulty.is_held()).await;
     assert!(one.adapter.shared.snapshots.revoke_oldest());
-    one.way.hold(false);
+    one.faulty.hold(false);
     until("it gives up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
     until("it begins anew", async || !registered(&journal).await.is_empty()).await;
 }
@@ -277,14 +277,14 @@ async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
     const PIECE: Duration = Duration::from_secs(1);
     let journal = MemoryJournal::new("checkpoints");
     let one = Simulated::start(&journal, "one", Arc::default()).await;
-    one.way.slow_down(PIECE);
-    one.way.end_at(Step::Piece);
+    one.faulty.slow_down(PIECE);
+    one.faulty.hold_at(Step::Piece);
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
-    until("it writes the first piece", async || one.way.has_ended()).await;
+    until("it writes the first piece", async || one.faulty.is_held()).await;
     let began = Instant::now();
-    one.way.hold(false);
+    one.faulty.hold(false);
     until("the checkpoint is registered", async || !registered(&journal).await.is_empty()).await;
     let pieces = (registered(&journal).await[0].end.0 - 1) as u32;
     let share = (PIECE * pieces).as_secs_f64() / began.elapsed().as_secs_f64();

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::checkpoint::Checkpoints;
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::ask_http1;
 use crate::world::{Watching, bytes, from};
 
@@ -35,8 +35,8 @@ fn config(dir: &Path, name: &str) -> Config {
     Config::load(args, BTreeMap::new()).unwrap()
 }
 
-pub async fn start(way: &Way, dir: &Path, name: &str) -> (Adapter, Channel) {
-    let started = Adapter::start_on(config(dir, name), Some(Arc::new(way.clone())));
+pub async fn start(faulty: &FaultyJournal, dir: &Path, name: &str) -> (Adapter, Channel) {
+    let started = Adapter::start_on(config(dir, name), Some(Arc::new(faulty.clone())));
     let adapter = timeout(TIMEOUT, started).await.expect("it serves").unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     (adapter, channel)
@@ -67,7 +67,7 @@ async fn a_start_from_a_checkpoint_serves_all_revisions() {
     let journal = MemoryJournal::new("cold");
     let mut checkpoints = Checkpoints::of(&journal).await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let (_one, first) = start(&Way::to(&journal), dirs[0].path(), "one").await;
+    let (_one, first) = start(&FaultyJournal::wrap(&journal), dirs[0].path(), "one").await;
     LeaseClient::new(first.clone()).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     for n in 0..20 {
         put(&first, &format!("k{}", n % 7), &format!("{n}"), if n % 3 == 0 { 7 } else { 0 }).await;
@@ -86,7 +86,7 @@ async fn a_start_from_a_checkpoint_serves_all_revisions() {
     let last = put(&first, "tail", "after the checkpoint", 7).await;
     assert!(journal.check_tail().await.unwrap().start > Position(20), "it was not trimmed");
 
-    let (other, second) = start(&Way::to(&journal), dirs[1].path(), "other").await;
+    let (other, second) = start(&FaultyJournal::wrap(&journal), dirs[1].path(), "other").await;
     for revision in compacted..=last {
         assert_eq!(content(&second, revision).await, content(&first, revision).await, "at {revision}");
     }
@@ -105,7 +105,7 @@ async fn a_start_from_a_checkpoint_serves_all_revisions() {
     // A store that was loaded from a checkpoint behaves like any other store.
     other.shutdown().await;
     checkpoints.register().await;
-    let (other, second) = start(&Way::to(&journal), dirs[1].path(), "other").await;
+    let (other, second) = start(&FaultyJournal::wrap(&journal), dirs[1].path(), "other").await;
     let applied = ask_http1(&other.addresses[0], "/metrics").await;
     let applied = applied.lines().find_map(|line| line.strip_prefix("adapter_entries_applied_total ")).unwrap();
     assert!(applied.parse::<u64>().unwrap() < journal.check_tail().await.unwrap().tail.0 - newest.0, "{applied}");
@@ -118,20 +118,20 @@ async fn a_running_adapter_reloads_after_a_trim_gap() {
     let journal = MemoryJournal::new("cold");
     let mut checkpoints = Checkpoints::of(&journal).await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let (_one, first) = start(&Way::to(&journal), dirs[0].path(), "one").await;
-    let deaf = Way::to(&journal);
-    let (mut other, _) = start(&deaf, dirs[1].path(), "other").await;
-    deaf.deafen(true);
+    let (_one, first) = start(&FaultyJournal::wrap(&journal), dirs[0].path(), "one").await;
+    let lagging = FaultyJournal::wrap(&journal);
+    let (mut other, _) = start(&lagging, dirs[1].path(), "other").await;
+    lagging.pause_tails(true);
     for value in ["1", "2", "3"] {
         put(&first, "k", value, 0).await;
         checkpoints.register().await;
     }
     // The tail stream still holds one run that it read earlier, so silence the stream.
-    deaf.silence_tails();
-    deaf.deafen(false);
+    lagging.silence_tails();
+    lagging.pause_tails(false);
     let error = timeout(TIMEOUT, other.failed()).await.expect("it meets the gap");
     other.replace_store(&config(dirs[1].path(), "other"), error).await.expect("the process goes on");
-    let (_other, second) = start(&deaf, dirs[1].path(), "other").await;
+    let (_other, second) = start(&lagging, dirs[1].path(), "other").await;
     assert_eq!(get(&second, "k").await.unwrap(), "3");
 }
 
@@ -141,13 +141,13 @@ async fn a_replay_that_meets_a_gap_begins_anew_with_a_checkpoint() {
     let journal = MemoryJournal::new("cold");
     let mut checkpoints = Checkpoints::of(&journal).await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let (_one, first) = start(&Way::to(&journal), dirs[0].path(), "one").await;
+    let (_one, first) = start(&FaultyJournal::wrap(&journal), dirs[0].path(), "one").await;
     put(&first, "k", "0", 0).await;
     checkpoints.register().await;
-    let (deaf, dir) = (Way::to(&journal), dirs[1].path().to_owned());
-    deaf.deafen(true);
-    let way = deaf.clone();
-    let starting = tokio::spawn(async move { start(&way, &dir, "other").await });
+    let (lagging, dir) = (FaultyJournal::wrap(&journal), dirs[1].path().to_owned());
+    lagging.pause_tails(true);
+    let faulty = lagging.clone();
+    let starting = tokio::spawn(async move { start(&faulty, &dir, "other").await });
     while !dirs[1].path().join("store.new").exists() {
         sleep(Duration::from_millis(10)).await;
     }
@@ -156,7 +156,7 @@ async fn a_replay_that_meets_a_gap_begins_anew_with_a_checkpoint() {
         put(&first, "k", value, 0).await;
         checkpoints.register().await;
     }
-    deaf.deafen(false);
+    lagging.pause_tails(false);
     let (_other, second) = starting.await.unwrap();
     assert_eq!(get(&second, "k").await.unwrap(), "3");
 }
@@ -164,21 +164,21 @@ async fn a_replay_that_meets_a_gap_begins_anew_with_a_checkpoint() {
 /// Otherwise, a restart would turn a read-only cluster into an unavailable one.
 #[tokio::test]
 async fn an_adapter_that_the_journal_has_no_room_for_serves_reads() {
-    let way = Way::to(&MemoryJournal::new("cold"));
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("cold"));
     let dir = tempfile::tempdir().unwrap();
-    let (one, channel) = start(&way, dir.path(), "one").await;
+    let (one, channel) = start(&faulty, dir.path(), "one").await;
     put(&channel, "k", "v", 0).await;
     let member = one.shared.member_id.get().copied();
     one.shutdown().await;
 
-    way.fill_up(true);
-    let (one, channel) = start(&way, dir.path(), "one").await;
+    faulty.set_full(true);
+    let (one, channel) = start(&faulty, dir.path(), "one").await;
     assert_eq!(get(&channel, "k").await.unwrap(), "v");
     assert_eq!(one.shared.member_id.get().copied(), member);
     let refused = PutRequest { key: bytes("k"), ..Default::default() };
     let refused = KvClient::new(channel.clone()).put(refused).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
-    way.fill_up(false);
+    faulty.set_full(false);
     let written = async {
         while KvClient::new(channel.clone()).put(PutRequest { key: bytes("k"), ..Default::default() }).await.is_err() {
             sleep(Duration::from_millis(50)).await;
@@ -223,8 +223,8 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
         journal.append(Entry::new(encode(&body))).await.unwrap();
     }
     let dir = tempfile::tempdir().unwrap();
-    let (config, way) = (config(dir.path(), "one"), Way::to(&journal));
-    let mut starting = Box::pin(Adapter::start_on(config, Some(Arc::new(way))));
+    let (config, faulty) = (config(dir.path(), "one"), FaultyJournal::wrap(&journal));
+    let mut starting = Box::pin(Adapter::start_on(config, Some(Arc::new(faulty))));
     timeout(Duration::from_secs(1), &mut starting).await.map(drop).expect_err("it waits for a person");
     Checkpoints::of(&journal).await.register().await;
     timeout(TIMEOUT, starting).await.expect("it serves").unwrap();
@@ -234,13 +234,13 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
 async fn a_restored_journal_refuses_old_revisions() {
     let journal = MemoryJournal::new("restored");
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let (one, first) = start(&Way::to(&journal), dirs[0].path(), "one").await;
+    let (one, first) = start(&FaultyJournal::wrap(&journal), dirs[0].path(), "one").await;
     let seen = put(&first, "k", "kept", 0).await;
     one.shutdown().await;
 
     journal.restore();
-    let (_one, first) = start(&Way::to(&journal), dirs[0].path(), "one").await;
-    let (_two, second) = start(&Way::to(&journal), dirs[1].path(), "two").await;
+    let (_one, first) = start(&FaultyJournal::wrap(&journal), dirs[0].path(), "one").await;
+    let (_two, second) = start(&FaultyJournal::wrap(&journal), dirs[1].path(), "two").await;
     for channel in [&first, &second] {
         assert_eq!(get(channel, "k").await, Some(bytes("kept")));
         let old = RangeRequest { key: bytes("k"), revision: seen, ..Default::default() };
@@ -258,13 +258,13 @@ async fn the_second_restore_of_a_past_has_the_higher_revisions() {
     let mut seen = 0;
     for puts in [20, 1] {
         let (journal, dir) = (MemoryJournal::new("restored"), tempfile::tempdir().unwrap());
-        let (one, channel) = start(&Way::to(&journal), dir.path(), "one").await;
+        let (one, channel) = start(&FaultyJournal::wrap(&journal), dir.path(), "one").await;
         for _ in 0..puts {
             put(&channel, "k", "old", 0).await;
         }
         one.shutdown().await;
         journal.restore();
-        let (_one, channel) = start(&Way::to(&journal), dir.path(), "one").await;
+        let (_one, channel) = start(&FaultyJournal::wrap(&journal), dir.path(), "one").await;
         let raised = put(&channel, "k", "new", 0).await;
         assert!(raised > seen, "{seen}, then {raised}");
         seen = raised;

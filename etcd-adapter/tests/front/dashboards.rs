@@ -150,8 +150,8 @@ async fn scrape(world: &World) -> Page {
     let (_, body) = answer.split_once("\r\n\r\n").unwrap();
     let mut page = Page { types: BTreeMap::new(), values: BTreeMap::new() };
     for line in body.lines() {
-        if let Some(told) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = told.split_once(' ').unwrap();
+        if let Some(declaration) = line.strip_prefix("# TYPE ") {
+            let (name, kind) = declaration.split_once(' ').unwrap();
             assert!(page.types.insert(name.into(), kind.into()).is_none(), "{name} is said twice");
             continue;
         }
@@ -225,17 +225,17 @@ async fn what_clients_do_is_counted_as_etcd_counts_it() {
     world.kv.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
     world.lease.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
     let page = scrape(&world).await;
-    let rose = |name: &str| page.values[name] - before.values[name];
-    assert_eq!(rose("etcd_mvcc_put_total"), 3.0);
-    assert_eq!(rose("etcd_mvcc_delete_total"), 1.0);
-    assert_eq!(rose("etcd_mvcc_txn_total"), 1.0);
-    assert_eq!(rose("etcd_mvcc_range_total"), 1.0);
-    assert_eq!(rose("etcd_debugging_mvcc_events_total"), 4.0);
-    assert_eq!(rose("etcd_debugging_mvcc_total_put_size_in_bytes"), 9.0);
-    assert_eq!(rose("etcd_debugging_lease_granted_total"), 1.0);
-    assert!(rose("etcd_disk_wal_fsync_duration_seconds_count") >= 5.0);
-    assert!(rose("etcd_network_client_grpc_received_bytes_total") > 100.0);
-    assert!(rose("adapter_commands_applied_total") >= 5.0);
+    let increase = |name: &str| page.values[name] - before.values[name];
+    assert_eq!(increase("etcd_mvcc_put_total"), 3.0);
+    assert_eq!(increase("etcd_mvcc_delete_total"), 1.0);
+    assert_eq!(increase("etcd_mvcc_txn_total"), 1.0);
+    assert_eq!(increase("etcd_mvcc_range_total"), 1.0);
+    assert_eq!(increase("etcd_debugging_mvcc_events_total"), 4.0);
+    assert_eq!(increase("etcd_debugging_mvcc_total_put_size_in_bytes"), 9.0);
+    assert_eq!(increase("etcd_debugging_lease_granted_total"), 1.0);
+    assert!(increase("etcd_disk_wal_fsync_duration_seconds_count") >= 5.0);
+    assert!(increase("etcd_network_client_grpc_received_bytes_total") > 100.0);
+    assert!(increase("adapter_commands_applied_total") >= 5.0);
     assert!(page.values["adapter_view_age_seconds"] < 5.0);
 }
 
@@ -245,12 +245,12 @@ async fn srv_3_calls_are_measured_under_etcds_metric_names() {
     world.put("a", "1").await;
     world.range(RangeRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
     world.kv.txn(TxnRequest::default()).await.unwrap();
-    let mut told = tonic::Request::new(RangeRequest { key: bytes("a"), ..Default::default() });
-    told.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
-    world.kv.range(told).await.unwrap();
-    let mut strange = tonic::Request::new(RangeRequest { key: bytes("a"), ..Default::default() });
-    strange.metadata_mut().insert("client-api-version", "3.7\"} 1".parse().unwrap());
-    world.kv.range(strange).await.unwrap();
+    let mut versioned = tonic::Request::new(RangeRequest { key: bytes("a"), ..Default::default() });
+    versioned.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
+    world.kv.range(versioned).await.unwrap();
+    let mut malformed = tonic::Request::new(RangeRequest { key: bytes("a"), ..Default::default() });
+    malformed.metadata_mut().insert("client-api-version", "3.7\"} 1".parse().unwrap());
+    world.kv.range(malformed).await.unwrap();
     let mut maintenance = MaintenanceClient::new(world.channel.clone());
     maintenance.hash(HashRequest {}).await.unwrap();
     maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();

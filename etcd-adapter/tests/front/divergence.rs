@@ -15,14 +15,14 @@ use proto::etcd::{PutRequest, RangeRequest};
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::{ask, ask_http1};
 use crate::world::bytes;
 
 /// An adapter with a store on disk, as in production. Only the journal is in this process.
 struct Replica {
     config: Config,
-    way: Way,
+    faulty: FaultyJournal,
     adapter: Adapter,
     _dir: tempfile::TempDir,
 }
@@ -31,9 +31,9 @@ impl Replica {
     async fn start(journal: &MemoryJournal, name: &str) -> Replica {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), name, &[]);
-        let way = Way::to(journal);
-        let adapter = Adapter::start_on(config.clone(), Some(Arc::new(way.clone()))).await.unwrap();
-        Replica { config, way, adapter, _dir: dir }
+        let faulty = FaultyJournal::wrap(journal);
+        let adapter = Adapter::start_on(config.clone(), Some(Arc::new(faulty.clone()))).await.unwrap();
+        Replica { config, faulty, adapter, _dir: dir }
     }
 
     fn channel(&self) -> Channel {
@@ -67,10 +67,10 @@ impl Replica {
     }
 
     /// Waits until the adapter fails, handles the failure as the process does, and starts it again.
-    async fn begin_anew(mut self) -> Replica {
+    async fn rebuild(mut self) -> Replica {
         let error = self.failed().await;
         self.adapter.replace_store(&self.config, error).await.unwrap();
-        let journal = Arc::new(self.way.clone());
+        let journal = Arc::new(self.faulty.clone());
         let adapter = Adapter::start_on(self.config.clone(), Some(journal)).await.unwrap();
         Replica { adapter, ..self }
     }
@@ -103,20 +103,20 @@ async fn a_diverged_adapter_of_three_is_replayed() {
     one.put("before", "v").await;
     // Adapters send a status report every second, and have compared their state hashes by now.
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    three.way.mishear_a_put();
-    one.put("k", "said").await;
-    assert_eq!(three.get("k").await, "misheard", "it did not really diverge");
-    let shows = async |replica: &Replica| replica.page("/metrics").await.contains("adapter_disagrees 1\n");
-    until("the others show it", async || shows(&one).await && shows(&two).await).await;
+    three.faulty.corrupt_next_put();
+    one.put("k", "written").await;
+    assert_eq!(three.get("k").await, "corrupted", "it did not really diverge");
+    let reports_disagreement = async |replica: &Replica| replica.page("/metrics").await.contains("adapter_disagrees 1\n");
+    until("the others show it", async || reports_disagreement(&one).await && reports_disagreement(&two).await).await;
     // These two are the majority, and keep serving.
     assert!(one.is_ready().await && two.is_ready().await);
 
     // The majority keeps accepting writes, and the rebuilt adapter must have those writes, too.
-    let (three, ()) = tokio::join!(three.begin_anew(), async {
+    let (three, ()) = tokio::join!(three.rebuild(), async {
         one.put("meanwhile", "v").await;
         assert_eq!(two.get("meanwhile").await, "v");
     });
-    assert_eq!(three.get("k").await, "said");
+    assert_eq!(three.get("k").await, "written");
     assert_eq!(three.get("meanwhile").await, "v");
     until("all are ready", async || one.is_ready().await && two.is_ready().await && three.is_ready().await).await;
     for replica in [&one, &two, &three] {
@@ -129,15 +129,15 @@ async fn of_two_the_older_is_replayed_first() {
     let journal = MemoryJournal::new("divergence");
     let right = Replica::start(&journal, "right").await;
     let wrong = Replica::start(&journal, "wrong").await;
-    wrong.way.mishear_a_put();
-    right.put("k", "said").await;
-    assert_eq!(wrong.get("k").await, "misheard");
+    wrong.faulty.corrupt_next_put();
+    right.put("k", "written").await;
+    assert_eq!(wrong.get("k").await, "corrupted");
     // With one against one there is no majority. The older adapter is rebuilt first, which costs only time if it was
     // right.
-    let right = right.begin_anew().await;
-    assert_eq!(right.get("k").await, "said");
-    let wrong = wrong.begin_anew().await;
-    assert_eq!(wrong.get("k").await, "said");
+    let right = right.rebuild().await;
+    assert_eq!(right.get("k").await, "written");
+    let wrong = wrong.rebuild().await;
+    assert_eq!(wrong.get("k").await, "written");
     until("both are ready", async || right.is_ready().await && wrong.is_ready().await).await;
 }
 
@@ -147,8 +147,8 @@ async fn of_two_the_older_is_replayed_first() {
 async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     let journal = MemoryJournal::new("divergence");
     let one = Replica::start(&journal, "one").await;
-    one.way.mishear_a_put();
-    one.put("k", "said").await;
+    one.faulty.corrupt_next_put();
+    one.put("k", "written").await;
     // Two status reports write the state hash into the journal.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     one.adapter.shutdown().await;
@@ -157,14 +157,14 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
     let metrics = format!("--listen-metrics-urls=unix://{}", socket.display());
-    let start = |more: &[&str]| Adapter::start_on(config(dir.path(), "one", more), Some(Arc::new(Way::to(&journal))));
+    let start = |more: &[&str]| Adapter::start_on(config(dir.path(), "one", more), Some(Arc::new(FaultyJournal::wrap(&journal))));
     let starting = tokio::spawn(start(&[&metrics]));
-    let told = Mutex::new(String::new());
+    let disputed_position = Mutex::new(String::new());
     until("it says what is wrong", async || {
         let Ok(stream) = UnixStream::connect(&socket).await else { return false };
         let page = ask(stream, "/readyz").await;
         let position = page.split_once("--accept-replay=").map(|(_, rest)| rest.split_whitespace().next().unwrap());
-        *told.lock().unwrap() = position.unwrap_or_default().to_owned();
+        *disputed_position.lock().unwrap() = position.unwrap_or_default().to_owned();
         position.is_some()
     })
     .await;
@@ -172,11 +172,11 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     starting.abort();
     let _ = starting.await;
 
-    let flag = format!("--accept-replay={}", told.into_inner().unwrap());
+    let flag = format!("--accept-replay={}", disputed_position.into_inner().unwrap());
     let accepted = tokio::time::timeout(Duration::from_secs(10), start(&[&flag])).await.unwrap().unwrap();
     // The next adapter needs no flag, because the status reports of this adapter confirm its replay.
     let two = tokio::time::timeout(Duration::from_secs(10), Replica::start(&journal, "two")).await.unwrap();
-    assert_eq!(two.get("k").await, "said");
+    assert_eq!(two.get("k").await, "written");
     accepted.shutdown().await;
 }
 
@@ -186,9 +186,9 @@ async fn a_replay_is_skipped_where_the_journal_was_trimmed() {
     let journal = MemoryJournal::new("divergence");
     let mut older = Replica::start(&journal, "older").await;
     let younger = Replica::start(&journal, "younger").await;
-    younger.way.mishear_a_put();
-    older.put("k", "said").await;
-    assert_eq!(younger.get("k").await, "misheard");
+    younger.faulty.corrupt_next_put();
+    older.put("k", "written").await;
+    assert_eq!(younger.get("k").await, "corrupted");
     journal.trim(Position(2)).await.unwrap();
     let error = older.failed().await;
     let refused = format!("{:#}", older.adapter.replace_store(&older.config, error).await.unwrap_err());

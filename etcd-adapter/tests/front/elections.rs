@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use crate::world::{World, bytes};
 
 /// Counts how often an adapter asks the journal for its tail in one second without client calls.
-async fn questions_in_a_second(world: &World) -> u64 {
+async fn tail_checks_in_a_second(world: &World) -> u64 {
     let count = async || {
         let metrics = crate::transport::ask_http1(&world.adapter.addresses[0], "/metrics").await;
         let value = metrics.lines().find_map(|line| line.strip_prefix("adapter_tail_questions_total "));
@@ -37,13 +37,13 @@ async fn observe_reports_every_leader_without_journal_reads() {
     let mut election = ElectionClient::new(world.channel.clone());
     let mut observed = election.observe(LeaderRequest { name: bytes("e") }).await.unwrap().into_inner();
     // The adapter asks once a second anyway.
-    let questions = questions_in_a_second(&world).await;
-    assert!(questions < 10, "{questions}");
+    let tail_checks = tail_checks_in_a_second(&world).await;
+    assert!(tail_checks < 10, "{tail_checks}");
     let leader = campaign(&mut election, "one").await;
     assert_eq!(next_value(&mut observed).await, "one");
     election.resign(ResignRequest { leader: Some(leader) }).await.unwrap();
-    let questions = questions_in_a_second(&world).await;
-    assert!(questions < 10, "{questions}");
+    let tail_checks = tail_checks_in_a_second(&world).await;
+    assert!(tail_checks < 10, "{tail_checks}");
     campaign(&mut election, "other").await;
     assert_eq!(next_value(&mut observed).await, "other");
 }

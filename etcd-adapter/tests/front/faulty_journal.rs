@@ -21,28 +21,28 @@ use tokio::time::sleep;
 
 /// The connection of one adapter to the journal. Clones share its faults.
 #[derive(Clone)]
-pub struct Way {
+pub struct FaultyJournal {
     journal: Arc<dyn Journal>,
     /// All traffic is held once the adapter reaches this step of a checkpoint.
-    ends_at: Arc<Mutex<Option<Step>>>,
+    holds_at: Arc<Mutex<Option<Step>>>,
     /// How long the nodes' disks take to write a piece of a checkpoint.
     piece_takes: Arc<Mutex<Duration>>,
     /// The next piece of a checkpoint is stored with a flipped bit, and with a matching checksum.
-    corrupts: Arc<AtomicBool>,
+    corrupts_piece: Arc<AtomicBool>,
     /// The next put arrives with a different value than was written.
-    mishears: Arc<AtomicBool>,
+    corrupts_put: Arc<AtomicBool>,
     /// How often the open tail streams were silenced.
     silenced: watch::Sender<u64>,
     /// Traffic is held in both directions, and delivered once the hold ends.
     held: watch::Sender<bool>,
     /// Appends reach the journal, but no entries reach the adapter.
-    deaf: watch::Sender<bool>,
+    tails_paused: watch::Sender<bool>,
     /// No entries arrive after the next run.
-    hears_one: Arc<AtomicBool>,
+    pauses_after_run: Arc<AtomicBool>,
     /// The journal has lost its last entries, and its client knows it.
     shorter: Arc<AtomicBool>,
     /// The journal was not created for adapters, so all of its users may trim it.
-    free: Arc<AtomicBool>,
+    any_trim: Arc<AtomicBool>,
     /// The journal has no space for any entry.
     full: Arc<AtomicBool>,
 }
@@ -56,55 +56,55 @@ pub enum Step {
     Register,
 }
 
-impl Way {
-    pub fn to(journal: &MemoryJournal) -> Way {
-        Way {
+impl FaultyJournal {
+    pub fn wrap(journal: &MemoryJournal) -> FaultyJournal {
+        FaultyJournal {
             journal: Arc::new(journal.clone()),
-            ends_at: Arc::default(),
+            holds_at: Arc::default(),
             piece_takes: Arc::default(),
-            corrupts: Arc::default(),
-            mishears: Arc::default(),
+            corrupts_piece: Arc::default(),
+            corrupts_put: Arc::default(),
             silenced: watch::Sender::new(0),
             held: watch::Sender::new(false),
-            deaf: watch::Sender::new(false),
-            hears_one: Arc::default(),
+            tails_paused: watch::Sender::new(false),
+            pauses_after_run: Arc::default(),
             shorter: Arc::default(),
-            free: Arc::default(),
+            any_trim: Arc::default(),
             full: Arc::default(),
         }
     }
 
-    pub fn let_anybody_trim(&self) {
-        self.free.store(true, Ordering::SeqCst);
+    pub fn allow_any_trim(&self) {
+        self.any_trim.store(true, Ordering::SeqCst);
     }
 
-    pub fn fill_up(&self, full: bool) {
+    pub fn set_full(&self, full: bool) {
         self.full.store(full, Ordering::SeqCst);
     }
 
-    pub fn corrupt_a_piece(&self) {
-        self.corrupts.store(true, Ordering::SeqCst);
+    pub fn corrupt_next_piece(&self) {
+        self.corrupts_piece.store(true, Ordering::SeqCst);
     }
 
-    pub fn mishear_a_put(&self) {
-        self.mishears.store(true, Ordering::SeqCst);
+    pub fn corrupt_next_put(&self) {
+        self.corrupts_put.store(true, Ordering::SeqCst);
     }
 
     pub fn hold(&self, held: bool) {
         self.held.send_replace(held);
     }
 
-    pub fn deafen(&self, deaf: bool) {
-        self.deaf.send_replace(deaf);
+    pub fn pause_tails(&self, tails_paused: bool) {
+        self.tails_paused.send_replace(tails_paused);
     }
 
     /// Lets a single run arrive.
-    pub fn hear_one(&self) {
-        self.hears_one.store(true, Ordering::SeqCst);
-        self.deafen(false);
+    pub fn deliver_one_run(&self) {
+        self.pauses_after_run.store(true, Ordering::SeqCst);
+        self.pause_tails(false);
     }
 
-    pub fn lose_the_end(&self) {
+    pub fn lose_last_entries(&self) {
         self.shorter.store(true, Ordering::SeqCst);
     }
 
@@ -114,31 +114,31 @@ impl Way {
     }
 
     /// Holds all traffic as soon as this adapter reaches this step of a checkpoint.
-    pub fn end_at(&self, step: Step) {
-        *self.ends_at.lock() = Some(step);
+    pub fn hold_at(&self, step: Step) {
+        *self.holds_at.lock() = Some(step);
     }
 
     pub fn slow_down(&self, piece_takes: Duration) {
         *self.piece_takes.lock() = piece_takes;
     }
 
-    /// Whether the adapter has reached the step that was passed to `end_at`.
-    pub fn has_ended(&self) -> bool {
+    /// Whether the adapter has reached the step that was passed to `hold_at`.
+    pub fn is_held(&self) -> bool {
         *self.held.borrow()
     }
 
-    async fn pass(&self, step: Step) {
-        if self.ends_at.lock().take_if(|end| *end == step).is_some() {
+    async fn reach_step(&self, step: Step) {
+        if self.holds_at.lock().take_if(|end| *end == step).is_some() {
             self.hold(true);
         }
-        self.open().await;
+        self.wait_while_held().await;
     }
 
-    async fn open(&self) {
+    async fn wait_while_held(&self) {
         let _ = self.held.subscribe().wait_for(|held| !held).await;
     }
 
-    fn hear(&self, mut run: Run) -> Run {
+    fn corrupt_run(&self, mut run: Run) -> Run {
         for entry in &mut run.entries {
             let Ok(mut body) = decode(entry.payload.clone()) else { continue };
             let put = body.commands.iter_mut().find_map(|command| match command {
@@ -146,9 +146,9 @@ impl Way {
                 _ => None,
             });
             if let Some(put) = put
-                && self.mishears.swap(false, Ordering::SeqCst)
+                && self.corrupts_put.swap(false, Ordering::SeqCst)
             {
-                put.value = Bytes::from_static(b"misheard");
+                put.value = Bytes::from_static(b"corrupted");
                 entry.payload = encode(&body);
             }
         }
@@ -157,14 +157,14 @@ impl Way {
 }
 
 #[async_trait]
-impl Journal for Way {
+impl Journal for FaultyJournal {
     /// Adapters use this method only for the pieces of checkpoints.
     async fn append(&self, mut entry: Entry) -> Result<Position, AppendError> {
         let is_manifest = Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
-        self.pass(if is_manifest { Step::Manifest } else { Step::Piece }).await;
+        self.reach_step(if is_manifest { Step::Manifest } else { Step::Piece }).await;
         let takes = *self.piece_takes.lock();
         sleep(takes).await;
-        if self.corrupts.swap(false, Ordering::SeqCst) {
+        if self.corrupts_piece.swap(false, Ordering::SeqCst) {
             let mut piece = entry.payload.to_vec();
             piece[entry.payload.len() / 2] ^= 1;
             entry = Entry::new(piece);
@@ -173,39 +173,39 @@ impl Journal for Way {
     }
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        self.open().await;
+        self.wait_while_held().await;
         let inner = self.journal.appender().await?;
-        Ok(Box::new(Stream { way: self.clone(), inner }))
+        Ok(Box::new(Stream { faulty: self.clone(), inner }))
     }
 
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
-        self.open().await;
-        let way = self.clone();
+        self.wait_while_held().await;
+        let faulty = self.clone();
         let silenced = *self.silenced.borrow();
-        let heard = self.journal.tail(from).await?.then(move |run| {
-            let way = way.clone();
+        let runs = self.journal.tail(from).await?.then(move |run| {
+            let faulty = faulty.clone();
             async move {
-                way.open().await;
-                let _ = way.deaf.subscribe().wait_for(|deaf| !deaf).await;
-                if way.hears_one.swap(false, Ordering::SeqCst) {
-                    way.deafen(true);
+                faulty.wait_while_held().await;
+                let _ = faulty.tails_paused.subscribe().wait_for(|tails_paused| !tails_paused).await;
+                if faulty.pauses_after_run.swap(false, Ordering::SeqCst) {
+                    faulty.pause_tails(true);
                 }
-                if *way.silenced.borrow() > silenced {
+                if *faulty.silenced.borrow() > silenced {
                     std::future::pending::<()>().await;
                 }
-                run.map(|run| way.hear(run))
+                run.map(|run| faulty.corrupt_run(run))
             }
         });
-        Ok(heard.boxed())
+        Ok(runs.boxed())
     }
 
     async fn check_tail(&self) -> Result<Tail, Error> {
-        self.open().await;
-        let said = self.journal.check_tail().await?;
+        self.wait_while_held().await;
+        let actual = self.journal.check_tail().await?;
         if self.shorter.load(Ordering::SeqCst) {
-            Err(Error::Shorter { tail: said.start, seen: said.tail })
+            Err(Error::Shorter { tail: actual.start, seen: actual.tail })
         } else {
-            Ok(said)
+            Ok(actual)
         }
     }
 
@@ -214,36 +214,36 @@ impl Journal for Way {
     }
 
     async fn describe(&self) -> Result<Description, Error> {
-        let policy = if self.free.load(Ordering::SeqCst) { TrimPolicy::Free } else { TrimPolicy::Checkpointed };
+        let policy = if self.any_trim.load(Ordering::SeqCst) { TrimPolicy::Free } else { TrimPolicy::Checkpointed };
         Ok(Description { policy, ..self.journal.describe().await? })
     }
 
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
         let begun = self.journal.begin_checkpoint(replaces, bytes_max).await;
-        self.pass(Step::Begin).await;
+        self.reach_step(Step::Begin).await;
         begun
     }
 
     async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
-        self.pass(Step::Register).await;
+        self.reach_step(Step::Register).await;
         self.journal.finish_checkpoint(id, checkpoint).await
     }
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        Arc::new(Way { journal: self.journal.checkpoint(id), ..self.clone() })
+        Arc::new(FaultyJournal { journal: self.journal.checkpoint(id), ..self.clone() })
     }
 }
 
 struct Stream {
-    way: Way,
+    faulty: FaultyJournal,
     inner: Box<dyn Appender>,
 }
 
 #[async_trait]
 impl Appender for Stream {
     async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
-        self.way.open().await;
-        if self.way.full.load(Ordering::SeqCst) {
+        self.faulty.wait_while_held().await;
+        if self.faulty.full.load(Ordering::SeqCst) {
             let refused = || AppendError::Rejected(Refusal::new(Reason::OutOfSpace, "the disks are full"));
             let answered = entries.iter().map(|_| {
                 let (answer, ticket) = Ticket::new();

@@ -60,12 +60,12 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
             let mut rest = flood.clone();
             while !rest.is_empty() {
                 send.reserve_capacity(rest.len());
-                let Some(Ok(room)) = poll_fn(|context| send.poll_capacity(context)).await else { return };
-                send.send_data(rest.split_to(room.min(rest.len())), false).unwrap();
+                let Some(Ok(capacity)) = poll_fn(|context| send.poll_capacity(context)).await else { return };
+                send.send_data(rest.split_to(capacity.min(rest.len())), false).unwrap();
             }
         }
     });
-    let (mut covered, mut told, mut slowest) = (0, 0u64, Duration::ZERO);
+    let (mut covered, mut progress_count, mut slowest) = (0, 0u64, Duration::ZERO);
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
         let revision = world.put("k", "1").await;
@@ -77,7 +77,7 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
             match response.events.first() {
                 None => {
                     assert_eq!(response.watch_id, -1);
-                    (covered, told) = (header, told + 1);
+                    (covered, progress_count) = (header, progress_count + 1);
                 }
                 Some(event) => {
                     let at = event.kv.as_ref().unwrap().mod_revision;
@@ -90,7 +90,7 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
         }
         slowest = slowest.max(written.elapsed());
     }
-    println!("{told} times progress, {slowest:?} for an event");
-    assert!(told > 1000, "no flood: {told}");
+    println!("{progress_count} times progress, {slowest:?} for an event");
+    assert!(progress_count > 1000, "no flood: {progress_count}");
     assert!(slowest < Duration::from_millis(500), "{slowest:?}");
 }

@@ -16,7 +16,7 @@ use proto::etcd::{HashKvRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, Put
 use tonic::transport::Channel;
 
 use crate::cold;
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::world::bytes;
 
 fn recorded(file: &[u8]) -> Vec<u8> {
@@ -41,7 +41,7 @@ async fn import<R: Read>(file: &[u8], log: impl FnOnce(&Reader<Cursor<Vec<u8>>>)
     let journal = empty_journal().await;
     content.write(&journal, &mut |_, _| ()).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let (adapter, channel) = cold::start(&Way::to(&journal), dir.path(), "one").await;
+    let (adapter, channel) = cold::start(&FaultyJournal::wrap(&journal), dir.path(), "one").await;
     let leases = content.state().leases().iter().map(|(id, lease)| (*id, lease.ttl)).collect();
     Imported { channel, leases, _adapter: adapter, _dir: dir }
 }
@@ -56,9 +56,9 @@ struct Imported {
 impl Imported {
     /// Compares the adapter with the values that etcd reported: its compact revision, and its hashes at some revisions.
     /// The last hash is that of etcd's last revision.
-    async fn check(&self, compact_revision: i64, told: &[(i64, u32)]) {
+    async fn check(&self, compact_revision: i64, hashes: &[(i64, u32)]) {
         let mut maintenance = MaintenanceClient::new(self.channel.clone());
-        for (revision, hash) in told {
+        for (revision, hash) in hashes {
             let answer = maintenance.hash_kv(HashKvRequest { revision: *revision }).await.unwrap().into_inner();
             assert_eq!((answer.hash, answer.compact_revision), (*hash, compact_revision), "at {revision}");
         }
@@ -71,7 +71,7 @@ impl Imported {
         assert_eq!(leases, self.leases);
         let put = PutRequest { key: bytes("next"), ..Default::default() };
         let next = KvClient::new(self.channel.clone()).put(put).await.unwrap().into_inner().header.unwrap().revision;
-        assert_eq!(next, told.last().unwrap().0 + 1);
+        assert_eq!(next, hashes.last().unwrap().0 + 1);
     }
 }
 

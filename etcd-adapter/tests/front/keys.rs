@@ -132,8 +132,8 @@ async fn kv_r2_a_streamed_range_ends_where_a_compaction_overtakes_it() {
             Err(status) => break status,
         }
     };
-    let words = "etcdserver: mvcc: required revision has been compacted";
-    assert_eq!((status.code(), status.message()), (Code::OutOfRange, words));
+    let expected = "etcdserver: mvcc: required revision has been compacted";
+    assert_eq!((status.code(), status.message()), (Code::OutOfRange, expected));
 }
 
 async fn stream_fails(kv: &mut KvClient<tonic::transport::Channel>, request: RangeRequest) -> tonic::Status {

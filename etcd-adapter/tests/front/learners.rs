@@ -23,7 +23,7 @@ use proto::v3lockpb::lock_client::LockClient;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::ask_http1;
 use crate::world::{Watching, bytes};
 
@@ -38,7 +38,7 @@ struct Node {
 }
 
 impl Node {
-    async fn start(way: &Way, name: &str, peer_url: &str, state: &str) -> Node {
+    async fn start(faulty: &FaultyJournal, name: &str, peer_url: &str, state: &str) -> Node {
         let listen = "http://127.0.0.1:0";
         let cluster = format!("--initial-cluster={name}={peer_url},other=https://127.0.0.1:1");
         let (peer, state) =
@@ -46,7 +46,7 @@ impl Node {
         let args = ["etcd-adapter", "--ephemeral", "--name", name, &peer, &state, &cluster];
         let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
         let config = Config::load(args, BTreeMap::new()).unwrap();
-        let adapter = Adapter::start_on(config, Some(Arc::new(way.clone()))).await.unwrap();
+        let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
         let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
         Node { adapter, channel }
     }
@@ -116,10 +116,10 @@ fn refused<T>(what: &str, answer: Result<T, Status>) {
 
 /// A member that serves, and a running learner.
 async fn with_learner(journal: &MemoryJournal) -> (Node, Node, Member) {
-    let one = Node::start(&Way::to(journal), "one", "https://127.0.0.1:23801", "new").await;
+    let one = Node::start(&FaultyJournal::wrap(journal), "one", "https://127.0.0.1:23801", "new").await;
     one.put("k", "v").await.unwrap();
     let added = one.add_learner().await;
-    let learner = Node::start(&Way::to(journal), "two", PEER_URL, "existing").await;
+    let learner = Node::start(&FaultyJournal::wrap(journal), "two", PEER_URL, "existing").await;
     (one, learner, added)
 }
 
@@ -177,7 +177,7 @@ async fn cl_5_a_learner_is_alive_and_not_ready() {
 #[tokio::test]
 async fn cl_5_6_kubeadm_joins_a_member_as_a_learner_and_promotes_it() {
     let journal = MemoryJournal::new("learners");
-    let one = Node::start(&Way::to(&journal), "one", "https://127.0.0.1:23801", "new").await;
+    let one = Node::start(&FaultyJournal::wrap(&journal), "one", "https://127.0.0.1:23801", "new").await;
     one.put("k", "v").await.unwrap();
     let added = one.add_learner().await;
     let early = one.promote(added.id).await.unwrap_err();
@@ -185,7 +185,7 @@ async fn cl_5_6_kubeadm_joins_a_member_as_a_learner_and_promotes_it() {
     let lines: Vec<_> = one.members().await.into_iter().map(|m| (m.name, m.is_learner)).collect();
     assert!(lines.contains(&(String::new(), true)) && lines.contains(&("one".into(), false)), "{lines:?}");
 
-    let two = Node::start(&Way::to(&journal), "two", PEER_URL, "existing").await;
+    let two = Node::start(&FaultyJournal::wrap(&journal), "two", PEER_URL, "existing").await;
     let lines: Vec<_> = one.members().await.into_iter().map(|m| (m.id, m.name, m.is_learner)).collect();
     assert!(lines.contains(&(added.id, "two".into(), true)), "{lines:?}");
     assert!(!two.probe("/readyz").await.0);
@@ -224,13 +224,13 @@ async fn cl_5_a_learner_that_begins_anew_is_a_learner_still() {
     let journal = MemoryJournal::new("learners");
     let (one, learner, added) = with_learner(&journal).await;
     learner.adapter.shutdown().await;
-    let again = Node::start(&Way::to(&journal), "two", PEER_URL, "existing").await;
+    let again = Node::start(&FaultyJournal::wrap(&journal), "two", PEER_URL, "existing").await;
     assert_eq!(again.status().await.header.unwrap().member_id, added.id);
     refused("Put", again.put("k", "v").await);
     one.promote_in_time(added.id).await;
     again.adapter.shutdown().await;
     // The flags of its first start do not make it a learner again.
-    let again = Node::start(&Way::to(&journal), "two", PEER_URL, "existing").await;
+    let again = Node::start(&FaultyJournal::wrap(&journal), "two", PEER_URL, "existing").await;
     again.put("k", "v").await.unwrap();
     assert!(again.probe("/readyz").await.0);
 }
@@ -247,16 +247,16 @@ async fn cl_3_a_member_that_is_removed_ends() {
 #[tokio::test]
 async fn cl_3_5_a_replaced_member_returns_as_the_learner() {
     let journal = MemoryJournal::new("learners");
-    let one = Node::start(&Way::to(&journal), "one", "https://127.0.0.1:23801", "new").await;
-    let way = Way::to(&journal);
-    let two = Node::start(&way, "two", PEER_URL, "existing").await;
+    let one = Node::start(&FaultyJournal::wrap(&journal), "one", "https://127.0.0.1:23801", "new").await;
+    let faulty = FaultyJournal::wrap(&journal);
+    let two = Node::start(&faulty, "two", PEER_URL, "existing").await;
     let id = two.status().await.header.unwrap().member_id;
-    way.hold(true);
+    faulty.hold(true);
     one.cluster().member_remove(MemberRemoveRequest { id }).await.unwrap();
     let added = one.add_learner().await;
-    way.hold(false);
+    faulty.hold(false);
     assert_eq!(two.ended().await, "this member was removed from the cluster");
-    let two = Node::start(&way, "two", PEER_URL, "existing").await;
+    let two = Node::start(&faulty, "two", PEER_URL, "existing").await;
     assert_eq!(two.status().await.header.unwrap().member_id, added.id);
     refused("Put", two.put("k", "v").await);
 }
@@ -264,11 +264,11 @@ async fn cl_3_5_a_replaced_member_returns_as_the_learner() {
 #[tokio::test]
 async fn only_members_added_as_learners_are_learners() {
     let journal = MemoryJournal::new("learners");
-    let one = Node::start(&Way::to(&journal), "one", "https://127.0.0.1:23801", "new").await;
+    let one = Node::start(&FaultyJournal::wrap(&journal), "one", "https://127.0.0.1:23801", "new").await;
     let request = MemberAddRequest { peer_ur_ls: vec![PEER_URL.into()], is_learner: false };
     one.cluster().member_add(request).await.unwrap();
-    let two = Node::start(&Way::to(&journal), "two", PEER_URL, "existing").await;
-    let three = Node::start(&Way::to(&journal), "three", "https://127.0.0.1:23803", "existing").await;
+    let two = Node::start(&FaultyJournal::wrap(&journal), "two", PEER_URL, "existing").await;
+    let three = Node::start(&FaultyJournal::wrap(&journal), "three", "https://127.0.0.1:23803", "existing").await;
     for node in [&two, &three] {
         node.put("k", "v").await.unwrap();
         assert!(node.probe("/readyz").await.0 && !node.status().await.is_learner);
@@ -293,18 +293,18 @@ async fn cl_3_a_learner_that_stopped_is_not_promoted() {
 #[tokio::test]
 async fn cl_3_a_learner_that_lags_is_promoted_once_it_has_caught_up() {
     let journal = MemoryJournal::new("learners");
-    let one = Node::start(&Way::to(&journal), "one", "https://127.0.0.1:23801", "new").await;
+    let one = Node::start(&FaultyJournal::wrap(&journal), "one", "https://127.0.0.1:23801", "new").await;
     let added = one.add_learner().await;
-    let way = Way::to(&journal);
-    let _two = Node::start(&way, "two", PEER_URL, "existing").await;
+    let faulty = FaultyJournal::wrap(&journal);
+    let _two = Node::start(&faulty, "two", PEER_URL, "existing").await;
     // The learner's status reports reach the journal, but it receives no entries.
-    way.deafen(true);
+    faulty.pause_tails(true);
     for number in 0..1500 {
         one.put("k", &number.to_string()).await.unwrap();
     }
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let refused = one.promote(added.id).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::FailedPrecondition, NOT_IN_SYNC));
-    way.deafen(false);
+    faulty.pause_tails(false);
     one.promote_in_time(added.id).await;
 }

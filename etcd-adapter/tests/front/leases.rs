@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::world::{World, bytes, config};
 
 async fn grant(world: &mut World, id: i64, ttl: i64) -> LeaseGrantResponse {
@@ -52,21 +52,21 @@ async fn ls_3_an_unknown_lease_gets_ttl_zero_on_an_open_stream() {
 #[tokio::test]
 async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
     let journal = MemoryJournal::new("leases");
-    let way = Way::to(&journal);
+    let faulty = FaultyJournal::wrap(&journal);
     let config = config(&[], "http://127.0.0.1:0");
-    let adapter = Adapter::start_on(config, Some(Arc::new(way.clone()))).await.unwrap();
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     let mut lease = LeaseClient::new(channel);
     lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
     let (requests, stream) = tokio::sync::mpsc::channel(100);
     let mut answers = lease.lease_keep_alive(ReceiverStream::new(stream)).await.unwrap().into_inner();
     let before = journal.check_tail().await.unwrap().tail;
-    way.hold(true);
+    faulty.hold(true);
     for id in 1..=100 {
         requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
     }
     tokio::time::sleep(Duration::from_millis(300)).await;
-    way.hold(false);
+    faulty.hold(false);
     for id in 1..=100 {
         let answer = answers.message().await.unwrap().unwrap();
         assert_eq!((answer.id, answer.ttl), (id, if id == 7 { 60 } else { 0 }));
@@ -78,13 +78,13 @@ async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
 /// etcd's client gives up a lease if a renewal fails with any code other than `Unavailable`.
 #[tokio::test]
 async fn a_renewal_that_finds_no_room_is_unavailable() {
-    let way = Way::to(&MemoryJournal::new("leases"));
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("leases"));
     let config = config(&[], "http://127.0.0.1:0");
-    let adapter = Adapter::start_on(config, Some(Arc::new(way.clone()))).await.unwrap();
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     let mut lease = LeaseClient::new(channel.clone());
     lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
-    way.hold(true);
+    faulty.hold(true);
     // A put with `ignore_value` is counted as large, because the existing value may be large. So each of these Txns
     // uses the whole budget for commands in flight, and a few more use the whole budget for waiting commands.
     let put = |key: u32| {

@@ -22,7 +22,7 @@ async fn world() -> World {
 }
 
 /// Waits until the key exists, and then until it is deleted.
-async fn comes_and_goes(world: &mut World, key: &str) {
+async fn until_created_and_deleted(world: &mut World, key: &str) {
     let began = Instant::now();
     let read = RangeRequest { key: bytes(key), ..Default::default() };
     for count in [1, 0] {
@@ -42,7 +42,7 @@ async fn a_lock_waiter_whose_lease_ends_gets_an_error() {
     let held = lock.lock(request(1)).await.unwrap().into_inner();
     let mut other = lock.clone();
     let waits = tokio::spawn(async move { other.lock(request(2)).await });
-    comes_and_goes(&mut world, "l/2").await;
+    until_created_and_deleted(&mut world, "l/2").await;
     assert!(!waits.is_finished(), "it does not hold the lock");
     lock.unlock(UnlockRequest { key: held.key }).await.unwrap();
     let refused = waits.await.unwrap().unwrap_err();
@@ -59,7 +59,7 @@ async fn a_campaign_whose_lease_ends_gets_etcds_answer() {
     let leader = election.campaign(request(1)).await.unwrap().into_inner().leader;
     let mut other = election.clone();
     let waits = tokio::spawn(async move { other.campaign(request(2)).await });
-    comes_and_goes(&mut world, "e/2").await;
+    until_created_and_deleted(&mut world, "e/2").await;
     assert!(!waits.is_finished(), "it does not hold the lock");
     election.resign(ResignRequest { leader }).await.unwrap();
     let leader = waits.await.unwrap().unwrap().into_inner().leader.unwrap();

@@ -17,7 +17,7 @@ use proto::etcd::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::world::{World, bytes, from};
 
 /// Number of keys that a command changes or a read finds: enough for many steps. `LONG_KEYS` overrides it.
@@ -36,7 +36,7 @@ async fn start(data_directory: &Arc<InMemory>) -> (Adapter, KvClient<Channel>) {
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
     let config = Config::load(args, BTreeMap::new()).unwrap();
     let env = Env { data_directory: Some(data_directory.clone()), ..Env::default() };
-    let journal = Arc::new(Way::to(&MemoryJournal::new("long")));
+    let journal = Arc::new(FaultyJournal::wrap(&MemoryJournal::new("long")));
     let adapter = Adapter::start_in(config, env, Some(journal), None).await.unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     (adapter, KvClient::new(channel))
@@ -132,11 +132,11 @@ async fn a_huge_deletion_delays_no_reader_and_is_watched_whole() {
         (deleted, deleting, watching.next_within(TIMEOUT).await, began.elapsed())
     });
     let (gets, slowest) = gets_during(&world, &deleting).await;
-    let (deleted, deleting, told, telling) = deleting.await.unwrap();
-    println!("{gets} gets, the slowest {slowest:?}; answered after {deleting:?}: {deleted:?}; told after {telling:?}");
+    let (deleted, deleting, watched, watched_after) = deleting.await.unwrap();
+    println!("{gets} gets, the slowest {slowest:?}; answered after {deleting:?}: {deleted:?}; told after {watched_after:?}");
     assert!(gets >= 5 && slowest < Duration::from_secs(1), "{gets} gets meanwhile, one of {slowest:?}");
-    assert_eq!(told.events.len(), keys());
-    assert!(told.events.iter().all(|event| event.prev_kv.as_ref().is_some_and(|kv| kv.value == "v")));
+    assert_eq!(watched.events.len(), keys());
+    assert!(watched.events.iter().all(|event| event.prev_kv.as_ref().is_some_and(|kv| kv.value == "v")));
 }
 
 /// The keys of a lease are deleted in one revision, so no response may list only some of them.

@@ -26,19 +26,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::{ask, ask_http1};
 use crate::world::{bytes, config, from};
 
 /// Long enough for two status reports.
 const SILENCE: Duration = Duration::from_millis(2500);
 
-async fn start(way: &Way, name: &str) -> (Adapter, Channel) {
+async fn start(faulty: &FaultyJournal, name: &str) -> (Adapter, Channel) {
     let listen = "http://127.0.0.1:0";
     let args = ["etcd-adapter", "--ephemeral", "--name", name, "--listen-client-urls", listen];
     let args = args.into_iter().chain(["--advertise-client-urls", listen]);
     let config = Config { silence: SILENCE, ..Config::load(args, BTreeMap::new()).unwrap() };
-    let adapter = Adapter::start_on(config, Some(Arc::new(way.clone()))).await.unwrap();
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     (adapter, channel)
 }
@@ -77,10 +77,10 @@ async fn version_of(channel: &Channel, key: &str) -> i64 {
 /// A backup matters most when the journal is unavailable.
 #[tokio::test]
 async fn mt_10_a_snapshot_can_be_saved_without_the_journal() {
-    let way = Way::to(&MemoryJournal::new("lost"));
-    let (_adapter, channel) = start(&way, "one").await;
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("lost"));
+    let (_adapter, channel) = start(&faulty, "one").await;
     put(channel.clone(), "k").await.unwrap();
-    way.hold(true);
+    faulty.hold(true);
     let mut snapshot = MaintenanceClient::new(channel).snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     let mut blob = bytes("");
     while let Some(message) = snapshot.message().await.unwrap() {
@@ -93,15 +93,15 @@ async fn mt_10_a_snapshot_can_be_saved_without_the_journal() {
 #[tokio::test]
 async fn a_replay_reports_its_progress() {
     let journal = MemoryJournal::new("replayed");
-    let (heard, deaf) = (Way::to(&journal), Way::to(&journal));
-    let (_one, first) = start(&heard, "one").await;
+    let (healthy, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let (_one, first) = start(&healthy, "one").await;
     put(first, "before").await.unwrap();
-    deaf.deafen(true);
+    lagging.pause_tails(true);
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
     let flags = ["--name=other", &format!("--listen-metrics-urls=unix://{}", socket.display())];
     let config = config(&flags, "http://127.0.0.1:0");
-    let starting = tokio::spawn(Adapter::start_on(config, Some(Arc::new(deaf.clone()))));
+    let starting = tokio::spawn(Adapter::start_on(config, Some(Arc::new(lagging.clone()))));
     let page = async |path: &str| match UnixStream::connect(&socket).await {
         Ok(stream) => ask(stream, path).await,
         Err(_) => String::new(),
@@ -114,7 +114,7 @@ async fn a_replay_reports_its_progress() {
     tokio::time::timeout(Duration::from_secs(10), replaying).await.expect("it says so");
     let metrics = page("/metrics").await;
     assert!(metrics.contains("adapter_applied_position 1\n"), "{metrics}");
-    deaf.deafen(false);
+    lagging.pause_tails(false);
     let _other = starting.await.unwrap().unwrap();
     let ready = async {
         while !page("/readyz").await.starts_with("HTTP/1.1 200") {
@@ -127,8 +127,8 @@ async fn a_replay_reports_its_progress() {
 #[tokio::test]
 async fn cl_1_a_silent_adapter_stays_a_member() {
     let journal = MemoryJournal::new("silence");
-    let (heard, silent) = (Way::to(&journal), Way::to(&journal));
-    let (one, first) = start(&heard, "heard").await;
+    let (healthy, silent) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let (one, first) = start(&healthy, "healthy").await;
     let (mut other, second) = start(&silent, "silent").await;
     put(second.clone(), "before").await.unwrap();
     until_runs(&one, "silent", true).await;
@@ -137,7 +137,7 @@ async fn cl_1_a_silent_adapter_stays_a_member() {
     // The journal receives this put only after its producer was declared gone.
     let late = tokio::spawn(put(second.clone(), "late"));
     until_runs(&one, "silent", false).await;
-    assert_eq!(members(&first).await, ["heard", "silent"]);
+    assert_eq!(members(&first).await, ["healthy", "silent"]);
     assert_eq!(version_of(&first, "late").await, 0);
     put(first.clone(), "meanwhile").await.unwrap();
     silent.hold(false);
@@ -155,8 +155,8 @@ async fn cl_1_a_silent_adapter_stays_a_member() {
 #[tokio::test]
 async fn a_timed_out_write_never_happens_after_a_restart() {
     let journal = MemoryJournal::new("silence");
-    let (heard, silent) = (Way::to(&journal), Way::to(&journal));
-    let (one, first) = start(&heard, "heard").await;
+    let (healthy, silent) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let (one, first) = start(&healthy, "healthy").await;
     let (_other, second) = start(&silent, "silent").await;
     put(second.clone(), "before").await.unwrap();
     silent.hold(true);
@@ -173,16 +173,16 @@ async fn a_timed_out_write_never_happens_after_a_restart() {
 #[tokio::test]
 async fn a_restart_fences_entries_of_the_previous_process() {
     let journal = MemoryJournal::new("silence");
-    let way = Way::to(&journal);
-    let (adapter, channel) = start(&way, "same").await;
+    let faulty = FaultyJournal::wrap(&journal);
+    let (adapter, channel) = start(&faulty, "same").await;
     put(channel.clone(), "before").await.unwrap();
-    way.hold(true);
+    faulty.hold(true);
     let late = tokio::spawn(put(channel.clone(), "late"));
     tokio::time::sleep(Duration::from_millis(300)).await;
     // Another process with the same name starts while the stream of the first one still holds the put.
-    let (_again, again) = start(&Way::to(&journal), "same").await;
+    let (_again, again) = start(&FaultyJournal::wrap(&journal), "same").await;
     put(again.clone(), "after").await.unwrap();
-    way.hold(false);
+    faulty.hold(false);
     assert!(late.await.unwrap().is_err(), "it got an answer that cannot be known");
     let mut adapter = adapter;
     let ended = tokio::time::timeout(Duration::from_secs(5), adapter.failed()).await.unwrap();
@@ -192,10 +192,10 @@ async fn a_restart_fences_entries_of_the_previous_process() {
 
 /// A streaming call that requires a leader, and sends these messages first.
 fn requiring_a_leader<T: Send + 'static>(
-    said: Vec<T>,
+    messages: Vec<T>,
 ) -> (Request<impl futures::Stream<Item = T> + Send + 'static>, tokio::sync::mpsc::Sender<T>) {
     let (sender, stream) = tokio::sync::mpsc::channel(4);
-    said.into_iter().for_each(|one| sender.try_send(one).unwrap());
+    messages.into_iter().for_each(|one| sender.try_send(one).unwrap());
     let mut request = Request::new(ReceiverStream::new(stream));
     request.metadata_mut().insert("hasleader", "true".parse().unwrap());
     (request, sender)
@@ -203,8 +203,8 @@ fn requiring_a_leader<T: Send + 'static>(
 
 #[tokio::test]
 async fn w_19_streams_that_require_a_leader_end_without_one() {
-    let way = Way::to(&MemoryJournal::new("silence"));
-    let (_one, channel) = start(&way, "one").await;
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
+    let (_one, channel) = start(&faulty, "one").await;
     let (mut lease, mut watch) = (LeaseClient::new(channel.clone()), WatchClient::new(channel.clone()));
     lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     let (request, _quiet) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
@@ -220,11 +220,11 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     request.metadata_mut().insert("hasleader", "true".parse().unwrap());
     let mut observing = ElectionClient::new(channel.clone()).observe(request).await.unwrap().into_inner();
     // Also open a stream that does not require a leader.
-    let (mut request, _patient) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
+    let (mut request, _leaderless) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
     request.metadata_mut().remove("hasleader");
-    let mut patient = lease.lease_keep_alive(request).await.unwrap().into_inner();
+    let mut leaderless = lease.lease_keep_alive(request).await.unwrap().into_inner();
 
-    way.hold(true);
+    faulty.hold(true);
     let ended = futures::future::join4(quiet.message(), once.message(), watching.message(), observing.message());
     let ended = tokio::time::timeout(Duration::from_secs(6), ended).await.expect("they end by themselves");
     let no_leader =
@@ -235,19 +235,19 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     no_leader(ended.3.unwrap_err());
     let (request, _late) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
     no_leader(lease.lease_keep_alive(request).await.unwrap_err());
-    assert!(tokio::time::timeout(Duration::from_millis(50), patient.message()).await.is_err(), "it goes on");
+    assert!(tokio::time::timeout(Duration::from_millis(50), leaderless.message()).await.is_err(), "it goes on");
 }
 
 /// No client calls this adapter, and the tail stream that it follows delivers nothing more.
 #[tokio::test]
 async fn a_quiet_adapter_detects_a_stale_tail() {
     let journal = MemoryJournal::new("silence");
-    let (heard, deaf) = (Way::to(&journal), Way::to(&journal));
-    let (_one, first) = start(&heard, "heard").await;
-    let (quiet, second) = start(&deaf, "deaf").await;
+    let (healthy, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let (_one, first) = start(&healthy, "healthy").await;
+    let (quiet, second) = start(&lagging, "lagging").await;
     put(first.clone(), "before").await.unwrap();
     assert_eq!(version_of(&second, "before").await, 1);
-    deaf.silence_tails();
+    lagging.silence_tails();
     let applied = || quiet.apply_status().lock().applied;
     let stale = applied();
     put(first.clone(), "after").await.unwrap();
@@ -266,10 +266,10 @@ async fn a_quiet_adapter_detects_a_stale_tail() {
 #[tokio::test]
 async fn tx_6_a_read_only_txn_is_linearizable() {
     let journal = MemoryJournal::new("silence");
-    let (heard, deaf) = (Way::to(&journal), Way::to(&journal));
-    let (_one, first) = start(&heard, "heard").await;
-    let (_other, second) = start(&deaf, "deaf").await;
-    deaf.deafen(true);
+    let (healthy, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let (_one, first) = start(&healthy, "healthy").await;
+    let (_other, second) = start(&lagging, "lagging").await;
+    lagging.pause_tails(true);
     put(first, "k").await.unwrap();
     let absent = Compare {
         target: compare::CompareTarget::Version.into(),
@@ -280,7 +280,7 @@ async fn tx_6_a_read_only_txn_is_linearizable() {
     let txn = TxnRequest { compare: vec![absent], ..Default::default() };
     let asked = tokio::spawn(async move { KvClient::new(second).txn(txn).await });
     tokio::time::sleep(Duration::from_millis(300)).await;
-    deaf.deafen(false);
+    lagging.pause_tails(false);
     assert!(!asked.await.unwrap().unwrap().into_inner().succeeded);
 }
 
@@ -294,11 +294,11 @@ fn within<T>(timeout: Duration, message: T) -> Request<T> {
 /// etcd's stock alert for failed requests counts calls that timed out, but not those that were canceled.
 #[tokio::test]
 async fn timeouts_and_cancellations_have_different_codes() {
-    let way = Way::to(&MemoryJournal::new("silence"));
-    let (adapter, channel) = start(&way, "one").await;
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
+    let (adapter, channel) = start(&faulty, "one").await;
     let (mut kv, mut lock) = (KvClient::new(channel.clone()), LockClient::new(channel.clone()));
     put(channel, "before").await.unwrap();
-    way.hold(true);
+    faulty.hold(true);
     let asked = PutRequest { key: bytes("k"), ..Default::default() };
     let (short, long) = (Duration::from_millis(300), Duration::from_secs(60));
     kv.put(within(short, asked.clone())).await.unwrap_err();
@@ -321,9 +321,9 @@ async fn timeouts_and_cancellations_have_different_codes() {
 /// The adapter's state then includes entries that other adapters never receive, or receive with different content.
 #[tokio::test]
 async fn an_adapter_stops_if_its_journal_lost_entries() {
-    let way = Way::to(&MemoryJournal::new("silence"));
-    let (mut one, _) = start(&way, "one").await;
-    way.lose_the_end();
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
+    let (mut one, _) = start(&faulty, "one").await;
+    faulty.lose_last_entries();
     let ended = tokio::time::timeout(Duration::from_secs(5), one.failed()).await.expect("it asks for ever");
     assert!(ended.to_string().contains("it lost entries"), "{ended}");
 }
@@ -332,12 +332,12 @@ async fn an_adapter_stops_if_its_journal_lost_entries() {
 #[tokio::test]
 async fn only_a_stuck_adapter_fails_its_liveness_check() {
     let journal = MemoryJournal::new("silence");
-    let (still, cut) = (Way::to(&journal), Way::to(&journal));
-    let (one, _) = start(&still, "still").await;
+    let (stuck, cut) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let (one, _) = start(&stuck, "stuck").await;
     let (other, _) = start(&cut, "cut").await;
     let page = async |adapter: &Adapter, path| crate::transport::ask_http1(&adapter.addresses[0], path).await;
-    still.deafen(true);
-    cut.deafen(true);
+    stuck.pause_tails(true);
+    cut.pause_tails(true);
     while page(&other, "/metrics").await.contains("adapter_apply_lag_positions 0\n") {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -87,8 +87,8 @@ async fn cl_2_members_that_vote_are_added_no_faster_than_they_begin() {
     let world = World::new().await;
     add(&world, 1, false).await.unwrap();
     let refused = add(&world, 2, false).await.unwrap_err();
-    let words = "etcdserver: re-configuration failed due to not enough started members";
-    assert_eq!((refused.code(), refused.message()), (Code::Unknown, words));
+    let expected = "etcdserver: re-configuration failed due to not enough started members";
+    assert_eq!((refused.code(), refused.message()), (Code::Unknown, expected));
     add(&world, 2, true).await.unwrap();
 
     let lenient = World::with(&["--strict-reconfig-check=false"]).await;
@@ -106,8 +106,8 @@ async fn cl_3_the_only_member_that_answers_cannot_be_removed() {
     // A member that was added but has not started does not count as responsive.
     let added = cluster.member_add(add).await.unwrap().into_inner().member.unwrap();
     let refused = cluster.member_remove(MemberRemoveRequest { id: list.members[0].id }).await.unwrap_err();
-    let words = "etcdserver: re-configuration failed due to not enough started members";
-    assert_eq!((refused.code(), refused.message()), (Code::Unknown, words));
+    let expected = "etcdserver: re-configuration failed due to not enough started members";
+    assert_eq!((refused.code(), refused.message()), (Code::Unknown, expected));
     cluster.member_remove(MemberRemoveRequest { id: added.id }).await.unwrap();
     world.put("k", "v").await;
 }
@@ -121,8 +121,8 @@ async fn mt_12_one_downgrade_at_a_time_is_shown_until_canceled() {
     assert_eq!(maintenance.downgrade(ask(Enable)).await.unwrap().into_inner().version, "3.7");
     for action in [Enable, Validate] {
         let refused = maintenance.downgrade(ask(action)).await.unwrap_err();
-        let words = "etcdserver: cluster has a downgrade job in progress";
-        assert_eq!((refused.code(), refused.message()), (Code::FailedPrecondition, words));
+        let expected = "etcdserver: cluster has a downgrade job in progress";
+        assert_eq!((refused.code(), refused.message()), (Code::FailedPrecondition, expected));
     }
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     let enabled = DowngradeInfo { enabled: true, target_version: "3.6.0".into() };

@@ -23,7 +23,7 @@ async fn hash(args: Vec<String>) -> Output {
 }
 
 /// The page that the program printed for one address.
-fn shown(output: &Output) -> Option<String> {
+fn printed_page(output: &Output) -> Option<String> {
     let text = String::from_utf8(output.stdout.clone()).unwrap();
     output.status.success().then(|| text.split_once(' ').unwrap().1.to_owned())
 }
@@ -33,7 +33,7 @@ async fn hashes_are_read_with_and_without_certificates() {
     let plain = World::new().await;
     let address = plain.adapter.addresses[0].clone();
     for address in [address.clone(), format!("http://{address}")] {
-        let page = shown(&hash(vec![address]).await).unwrap();
+        let page = printed_page(&hash(vec![address]).await).unwrap();
         assert!(page.starts_with("{\"applied\":"), "{page}");
     }
 
@@ -41,19 +41,19 @@ async fn hashes_are_read_with_and_without_certificates() {
     authority.issue("server", "127.0.0.1");
     authority.issue("client", "client.example");
     let adapter = start_secured(&authority, &["--client-cert-auth"]).await;
-    let secret = adapter.addresses[0].clone();
+    let tls_address = adapter.addresses[0].clone();
     let flag = |name: &str, file: &str| [format!("--{name}"), authority.path(file).display().to_string()];
-    let papers = [flag("cert", "client.pem"), flag("key", "client.key")].concat();
-    let known = [vec![secret.clone()], flag("cacert", "ca.pem").into()].concat();
-    let page = shown(&hash([known.clone(), papers.clone()].concat()).await).unwrap();
+    let cert_flags = [flag("cert", "client.pem"), flag("key", "client.key")].concat();
+    let with_ca = [vec![tls_address.clone()], flag("cacert", "ca.pem").into()].concat();
+    let page = printed_page(&hash([with_ca.clone(), cert_flags.clone()].concat()).await).unwrap();
     assert!(page.contains("\"hash\":"), "{page}");
 
-    assert_eq!(shown(&hash(known).await), None, "it demands a certificate");
-    assert_eq!(shown(&hash(vec![secret.clone()]).await), None, "it speaks no plain text");
-    let unknown = hash(vec![format!("https://{secret}")]).await;
+    assert_eq!(printed_page(&hash(with_ca).await), None, "it demands a certificate");
+    assert_eq!(printed_page(&hash(vec![tls_address.clone()]).await), None, "it speaks no plain text");
+    let unknown = hash(vec![format!("https://{tls_address}")]).await;
     assert!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("--cacert"));
-    let useless = hash([vec![secret], papers].concat()).await;
-    assert_eq!(useless.status.code(), Some(2), "no certificate is sent in plain text");
+    let without_ca = hash([vec![tls_address], cert_flags].concat()).await;
+    assert_eq!(without_ca.status.code(), Some(2), "no certificate is sent in plain text");
 }
 
 #[tokio::test]

@@ -273,7 +273,7 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
 }
 
 /// Writes the entries of an adapter that does not exist, with a false state hash.
-pub async fn lie(journal: &MemoryJournal, name: &str) {
+pub async fn report_false_hash(journal: &MemoryJournal, name: &str) {
     use etcd_state::command::{EntryBody, Hello, StatusReport, encode};
     let hello = Hello {
         name: name.into(),
@@ -296,7 +296,7 @@ async fn of_two_that_disagree_the_older_begins_anew() {
     let journal = journal();
     let (mut one, channel) = start(&journal, "one").await;
     KvClient::new(channel).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
-    lie(&journal, "liar").await;
+    report_false_hash(&journal, "liar").await;
     let ended = tokio::time::timeout(Duration::from_secs(5), one.failed()).await.unwrap();
     assert!(ended.to_string().contains("another state"), "{ended}");
 }
@@ -308,7 +308,7 @@ async fn the_majority_serves_and_reports_a_disagreement() {
     let (_other, _) = start(&journal, "other").await;
     // Adapters send a status report every second, and have compared their state hashes by now.
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    lie(&journal, "liar").await;
+    report_false_hash(&journal, "liar").await;
     KvClient::new(first).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
     let metrics = crate::transport::ask_http1(&one.addresses[0], "/metrics").await;
     assert!(metrics.contains("adapter_disagrees 1\n"), "{metrics}");

@@ -19,13 +19,13 @@ use proto::etcd::{
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::world::bytes;
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Fake disk space: a file beside the store contains how many of 1,000,000 bytes are free.
-fn said(dir: &Path) -> io::Result<Space> {
+fn fake_space(dir: &Path) -> io::Result<Space> {
     let free = std::fs::read_to_string(dir.join("free"))?.trim().parse().map_err(io::Error::other)?;
     Ok(Space { total: 1_000_000, free })
 }
@@ -45,13 +45,13 @@ impl Replica {
         let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", &data, "--name", name];
         let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
         let config = Config::load(args.chain(flags.iter().copied()), BTreeMap::new()).unwrap();
-        let config = Config { space: said, forget_after: Duration::from_secs(1), ..config };
+        let config = Config { space: fake_space, forget_after: Duration::from_secs(1), ..config };
         Replica::on(journal, dir, config).await
     }
 
     /// Starts an adapter in this directory, on its store if there is one.
     async fn on(journal: &MemoryJournal, dir: tempfile::TempDir, config: Config) -> Replica {
-        let adapter = Adapter::start_on(config.clone(), Some(Arc::new(Way::to(journal)))).await.unwrap();
+        let adapter = Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(journal)))).await.unwrap();
         Replica { dir, config, adapter }
     }
 
@@ -60,12 +60,12 @@ impl Replica {
         (self.dir, self.config)
     }
 
-    async fn again(self, journal: &MemoryJournal) -> Replica {
+    async fn restart(self, journal: &MemoryJournal) -> Replica {
         let (dir, config) = self.stop().await;
         Replica::on(journal, dir, config).await
     }
 
-    fn leaves(&self, free: u64) {
+    fn set_free_bytes(&self, free: u64) {
         std::fs::write(self.dir.path().join("free"), free.to_string()).unwrap();
     }
 
@@ -79,7 +79,7 @@ impl Replica {
     }
 
     /// Deletes and compacts, which must work even without space.
-    async fn make_room(&self, key: &str) {
+    async fn free_space(&self, key: &str) {
         let delete = DeleteRangeRequest { key: bytes(key), ..Default::default() };
         let deleted = KvClient::new(self.channel()).delete_range(delete).await.unwrap().into_inner();
         let revision = deleted.header.unwrap().revision;
@@ -116,16 +116,16 @@ async fn an_adapter_short_of_disk_space_raises_nospace() {
     let one = Replica::start(&journal, "one", &[]).await;
     let two = Replica::start(&journal, "two", &[]).await;
     one.put("a", "v").await.unwrap();
-    one.leaves(140_000);
+    one.set_free_bytes(140_000);
     two.until_puts_are(true).await;
     for replica in [&one, &two] {
         assert_eq!(replica.put("b", "").await.unwrap_err().message(), NO_SPACE);
     }
     assert_eq!(two.alarms().await, 1);
-    two.make_room("a").await;
+    two.free_space("a").await;
 
     // There is space again, but as in etcd only an operator disarms the alarm.
-    one.leaves(900_000);
+    one.set_free_bytes(900_000);
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(one.put("b", "").await.unwrap_err().message(), NO_SPACE);
     one.disarm().await;
@@ -137,7 +137,7 @@ async fn an_adapter_short_of_disk_space_raises_nospace() {
 async fn an_alarm_disarmed_too_early_is_raised_again() {
     let journal = MemoryJournal::new("space");
     let one = Replica::start(&journal, "one", &[]).await;
-    one.leaves(140_000);
+    one.set_free_bytes(140_000);
     one.until_puts_are(true).await;
     one.disarm().await;
     assert_eq!(one.put("b", "").await.unwrap_err().message(), NO_SPACE);
@@ -154,8 +154,8 @@ async fn garbage_is_swept_before_nospace_is_raised() {
     for _ in 0..50 {
         one.put("k", &"v".repeat(10_000)).await.unwrap();
     }
-    one.make_room("k").await;
-    let one = one.again(&journal).await;
+    one.free_space("k").await;
+    let one = one.restart(&journal).await;
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(one.alarms().await, 0);
     one.put("k", "").await.unwrap();
@@ -174,10 +174,10 @@ async fn a_full_store_is_opened_again_without_its_ballast() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(std::fs::metadata(&ballast).unwrap().len(), 50_000);
-    one.leaves(0);
-    let one = one.again(&journal).await;
+    one.set_free_bytes(0);
+    let one = one.restart(&journal).await;
     assert!(!ballast.exists());
-    one.make_room("a").await;
+    one.free_space("a").await;
     one.until_puts_are(true).await;
 }
 
@@ -191,7 +191,7 @@ async fn compacted_data_does_not_count_after_a_restart() {
     for _ in 0..40 {
         two.put("k", &"v".repeat(1000)).await.unwrap();
     }
-    two.make_room("k").await;
+    two.free_space("k").await;
     let one = Replica::on(&journal, dir, config).await;
     one.put("k", "").await.unwrap();
     assert_eq!(two.alarms().await, 0);
@@ -202,14 +202,14 @@ async fn an_adapter_clears_only_its_own_nospace_alarm() {
     let journal = MemoryJournal::new("space");
     let one = Replica::start(&journal, "one", &["--auto-disarm"]).await;
     let two = Replica::start(&journal, "two", &["--auto-disarm"]).await;
-    one.leaves(140_000);
+    one.set_free_bytes(140_000);
     two.until_puts_are(true).await;
     // Each adapter checks its space once a second.
     for _ in 0..15 {
         assert_eq!(two.put("probe", "").await.unwrap_err().message(), NO_SPACE);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    one.leaves(900_000);
+    one.set_free_bytes(900_000);
     two.until_puts_are(false).await;
 }
 
@@ -226,7 +226,7 @@ async fn a_compaction_and_a_disarm_end_the_quota_alarm() {
         }
     }
     assert_eq!(refused.expect("the quota ends it").message(), NO_SPACE);
-    one.make_room("k").await;
+    one.free_space("k").await;
     one.disarm().await;
     // API servers keep writing meanwhile, and old versions are dropped only after the reads in flight have finished.
     let mut refused = 0;
@@ -269,12 +269,12 @@ async fn a_full_journal_refuses_commands_as_a_whole() {
         }));
     }
     for writer in writers {
-        let (key, told) = writer.await.unwrap();
+        let (key, result) = writer.await.unwrap();
         let request = proto::etcd::RangeRequest { key: bytes(&key), ..Default::default() };
-        let there = KvClient::new(one.channel()).range(request).await.unwrap().into_inner().count;
-        match told {
-            Ok(_) => assert_eq!(there, 1, "{key}"),
-            Err(status) => assert_eq!((status.message(), there), (NO_SPACE, 0), "{key}"),
+        let count = KvClient::new(one.channel()).range(request).await.unwrap().into_inner().count;
+        match result {
+            Ok(_) => assert_eq!(count, 1, "{key}"),
+            Err(status) => assert_eq!((status.message(), count), (NO_SPACE, 0), "{key}"),
         }
     }
 }
@@ -290,7 +290,7 @@ async fn mt_10_a_slow_snapshot_ends_when_space_is_needed() {
     let snapshot = MaintenanceClient::new(one.channel()).snapshot(SnapshotRequest {}).await;
     let mut snapshot = snapshot.unwrap().into_inner();
     assert!(snapshot.message().await.unwrap().unwrap().remaining_bytes > 15 << 20);
-    one.leaves(140_000);
+    one.set_free_bytes(140_000);
     one.until_puts_are(true).await;
     let ended = loop {
         match snapshot.message().await {

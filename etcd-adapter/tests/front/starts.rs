@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 use tonic::transport::Endpoint;
 
 use crate::checkpoint::Checkpoints;
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::{ask, ask_http1};
 use crate::world::{bytes, noise};
 
@@ -32,9 +32,9 @@ fn config(dir: &Path, flag: &str) -> Config {
     Config::load(args, BTreeMap::new()).unwrap()
 }
 
-async fn refusal(flag: &str, way: Way) -> String {
+async fn refusal(flag: &str, faulty: FaultyJournal) -> String {
     let dir = tempfile::tempdir().unwrap();
-    let started = Adapter::start_on(config(dir.path(), flag), Some(Arc::new(way))).await;
+    let started = Adapter::start_on(config(dir.path(), flag), Some(Arc::new(faulty))).await;
     started.map(drop).unwrap_err().to_string()
 }
 
@@ -43,7 +43,7 @@ async fn the_store_is_reopened_and_only_what_came_since_is_replayed() {
     let journal = MemoryJournal::new("starts");
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), "--name=one");
-    let start = async || Adapter::start_on(config.clone(), Some(Arc::new(Way::to(&journal)))).await.unwrap();
+    let start = async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
     let adapter = start().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap();
     let mut kv = KvClient::new(endpoint.connect_lazy());
@@ -63,7 +63,7 @@ async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
     let journal = MemoryJournal::new("starts");
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), "--name=one");
-    let start = async || Adapter::start_on(config.clone(), Some(Arc::new(Way::to(&journal)))).await.unwrap();
+    let start = async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
     start().await.abandon().await;
     let mut best = Duration::MAX;
     // A single start may hit a moment in which the machine is busy.
@@ -84,8 +84,8 @@ struct Slow(Mutex<Option<mpsc::Receiver<()>>>, InMemory);
 impl DataDirectory for Slow {
     fn open(&self) -> Result<Store, StoreError> {
         if let Some(permission) = self.0.lock().unwrap().take() {
-            let told = permission.recv_timeout(Duration::from_secs(5));
-            told.map_err(|_| StoreError::Engine("no call was answered meanwhile".into()))?;
+            let received = permission.recv_timeout(Duration::from_secs(5));
+            received.map_err(|_| StoreError::Engine("no call was answered meanwhile".into()))?;
         }
         self.1.open()
     }
@@ -113,11 +113,11 @@ async fn probes_are_answered_while_a_store_is_opened_that_takes_long() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
     let config = config(dir.path(), &format!("--listen-metrics-urls=unix://{}", socket.display()));
-    let (go_on, told) = mpsc::channel();
+    let (permit, permission) = mpsc::channel();
     let env =
-        Env { data_directory: Some(Arc::new(Slow(Mutex::new(Some(told)), InMemory::default()))), ..Env::default() };
-    let way = Way::to(&MemoryJournal::new("starts"));
-    let starting = tokio::spawn(Adapter::start_in(config, env, Some(Arc::new(way)), None));
+        Env { data_directory: Some(Arc::new(Slow(Mutex::new(Some(permission)), InMemory::default()))), ..Env::default() };
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("starts"));
+    let starting = tokio::spawn(Adapter::start_in(config, env, Some(Arc::new(faulty)), None));
     let stream = loop {
         match UnixStream::connect(&socket).await {
             Ok(stream) => break stream,
@@ -126,7 +126,7 @@ async fn probes_are_answered_while_a_store_is_opened_that_takes_long() {
     };
     let alive = ask(stream, "/livez").await;
     assert!(alive.starts_with("HTTP/1.1 200"), "{alive}");
-    go_on.send(()).expect("it waits no longer");
+    permit.send(()).expect("it waits no longer");
     starting.await.unwrap().unwrap();
 }
 
@@ -136,7 +136,7 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
     let journal = MemoryJournal::new("starts");
     let mut checkpoints = Checkpoints::of(&journal).await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let one = Adapter::start_on(config(dirs[0].path(), "--name=one"), Some(Arc::new(Way::to(&journal)))).await.unwrap();
+    let one = Adapter::start_on(config(dirs[0].path(), "--name=one"), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{}", one.addresses[0])).unwrap();
     // The pieces arrive in more than one run.
     let put = PutRequest { key: bytes("k"), value: noise(1_400_000), ..Default::default() };
@@ -145,9 +145,9 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
 
     let socket = dirs[1].path().join("metrics");
     let config = config(dirs[1].path(), &format!("--listen-metrics-urls=unix://{}", socket.display()));
-    let way = Way::to(&journal);
-    way.deafen(true);
-    let starting = tokio::spawn(Adapter::start_on(config, Some(Arc::new(way.clone()))));
+    let faulty = FaultyJournal::wrap(&journal);
+    faulty.pause_tails(true);
+    let starting = tokio::spawn(Adapter::start_on(config, Some(Arc::new(faulty.clone()))));
     let page = async |path: &str| loop {
         match UnixStream::connect(&socket).await {
             Ok(stream) => break ask(stream, path).await,
@@ -176,23 +176,23 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
         if run.to == end {
             break;
         }
-        way.hear_one();
+        faulty.deliver_one_run();
     }
     assert_eq!(loaded, bytes, "the last run completes it");
-    way.deafen(false);
+    faulty.pause_tails(false);
     starting.await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn lm_1_max_request_bytes_is_bounded_by_the_journal_entry() {
-    let refused = refusal("--max-request-bytes=4128769", Way::to(&MemoryJournal::new("starts"))).await;
+    let refused = refusal("--max-request-bytes=4128769", FaultyJournal::wrap(&MemoryJournal::new("starts"))).await;
     assert!(refused.contains("max-request-bytes: 4128769 is more") && refused.contains("at most 4128768"), "{refused}");
 }
 
 #[tokio::test]
 async fn no_cluster_begins_on_a_journal_that_its_users_may_trim() {
-    let way = Way::to(&MemoryJournal::new("starts"));
-    way.let_anybody_trim();
-    let refused = refusal("--name=one", way).await;
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("starts"));
+    faulty.allow_any_trim();
+    let refused = refusal("--name=one", faulty).await;
     assert!(refused.contains("journal create starts --policy checkpointed"), "{refused}");
 }

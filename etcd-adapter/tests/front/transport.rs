@@ -181,8 +181,8 @@ impl Authority {
 /// An adapter with the certificate `server`, which trusts this CA.
 pub async fn start_secured(authority: &Authority, flags: &[&str]) -> Adapter {
     let flag = |name: &str, file: &str| format!("--{name}={}", authority.path(file).display());
-    let papers = [flag("cert-file", "server.pem"), flag("key-file", "server.key"), flag("trusted-ca-file", "ca.pem")];
-    let flags: Vec<_> = papers.iter().map(String::as_str).chain(flags.iter().copied()).collect();
+    let tls_flags = [flag("cert-file", "server.pem"), flag("key-file", "server.key"), flag("trusted-ca-file", "ca.pem")];
+    let flags: Vec<_> = tls_flags.iter().map(String::as_str).chain(flags.iter().copied()).collect();
     start(&flags, "https://127.0.0.1:0").await
 }
 
@@ -191,11 +191,11 @@ pub async fn secured(
     address: &str,
     ca: &Path,
     name: &str,
-    papers: Option<(PathBuf, PathBuf)>,
+    cert_and_key: Option<(PathBuf, PathBuf)>,
 ) -> Result<Channel, String> {
     let tls = journal_client::Tls {
         ca: ca.to_owned(),
-        identity: papers.map(|(cert, key)| Identity { cert, key }),
+        identity: cert_and_key.map(|(cert, key)| Identity { cert, key }),
         server_name: Some(name.to_owned()),
     };
     let config = std::sync::Arc::new(tls.client_config().map_err(|error| error.to_string())?);
@@ -225,20 +225,20 @@ async fn certificates_are_demanded_and_replaced_without_a_restart() {
     let adapter = start_secured(&authority, &["--client-cert-auth"]).await;
     let address = adapter.addresses[0].clone();
     let ca = authority.path("ca.pem");
-    let papers = || Some((authority.path("client.pem"), authority.path("client.key")));
+    let cert_and_key = || Some((authority.path("client.pem"), authority.path("client.key")));
 
-    let good = secured(&address, &ca, "old.example", papers()).await.unwrap();
+    let good = secured(&address, &ca, "old.example", cert_and_key()).await.unwrap();
     reads(good.clone()).await.unwrap();
     let bare = match secured(&address, &ca, "old.example", None).await {
         Ok(channel) => reads(channel).await,
         Err(error) => Err(error),
     };
     assert!(bare.is_err(), "a client without papers was let in");
-    assert!(secured(&address, &ca, "new.example", papers()).await.is_err());
+    assert!(secured(&address, &ca, "new.example", cert_and_key()).await.is_err());
 
     tokio::time::sleep(Duration::from_millis(20)).await;
     authority.issue("server", "new.example");
-    reads(secured(&address, &ca, "new.example", papers()).await.unwrap()).await.unwrap();
+    reads(secured(&address, &ca, "new.example", cert_and_key()).await.unwrap()).await.unwrap();
     reads(good).await.unwrap();
 }
 
@@ -250,19 +250,19 @@ async fn the_end_of_certificates_and_failures_of_tls_are_reported() {
     let socket = authority.path("metrics");
     let metrics = format!("--listen-metrics-urls=unix://{}", socket.display());
     let adapter = start_secured(&authority, &[&metrics]).await;
-    let shown = async |metric: &str| {
+    let value_of = async |metric: &str| {
         let page = ask(tokio::net::UnixStream::connect(&socket).await.unwrap(), "/metrics").await;
         page.lines().find_map(|line| line.strip_prefix(metric)?.trim().parse::<f64>().ok())
     };
     let server = FrontTls { identity: authority.identity("server"), clients: None, options: TlsOptions::default() };
     let certificates = certificates(Some(&server)).unwrap().unwrap();
     let before = certificates.certificate().unwrap();
-    let expiry = shown("adapter_tls_certificate_expiry_seconds{certificate=\"cert-file\"}").await;
+    let expiry = value_of("adapter_tls_certificate_expiry_seconds{certificate=\"cert-file\"}").await;
     assert_eq!((expiry, before.reload_failed), (Some(before.ends as f64), false));
 
     assert!(secured(&adapter.addresses[0], &authority.path("ca.pem"), "other.example", None).await.is_err());
     let counted = async {
-        while shown("adapter_tls_failures_total").await == Some(0.0) {
+        while value_of("adapter_tls_failures_total").await == Some(0.0) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -280,9 +280,9 @@ async fn srv_5_revoked_and_unlisted_certificates_are_refused() {
         authority.issue(name, &format!("{name}.example"));
     }
     let client = async |adapter: &Adapter, file: &str| {
-        let papers = (authority.path(&format!("{file}.pem")), authority.path(&format!("{file}.key")));
+        let cert_and_key = (authority.path(&format!("{file}.pem")), authority.path(&format!("{file}.key")));
         let ca = authority.path("ca.pem");
-        match secured(&adapter.addresses[0], &ca, "server.example", Some(papers)).await {
+        match secured(&adapter.addresses[0], &ca, "server.example", Some(cert_and_key)).await {
             Ok(channel) => reads(channel).await.is_ok(),
             Err(_) => false,
         }
@@ -292,11 +292,11 @@ async fn srv_5_revoked_and_unlisted_certificates_are_refused() {
     let revoked = format!("--client-crl-file={}", list.display());
     let names = "--client-cert-allowed-hostname=first.example,second.example";
     let adapter = start_secured(&authority, &[revoked.as_str(), names]).await;
-    let lets_in = async |file: &str| client(&adapter, file).await;
-    assert!(lets_in("first").await && lets_in("second").await && !lets_in("other").await);
+    let accepts = async |file: &str| client(&adapter, file).await;
+    assert!(accepts("first").await && accepts("second").await && !accepts("other").await);
     // The list is in DER, as etcd requires. It is past its next-update time, but revoked certificates stay revoked.
     std::fs::write(&list, authority.revoke(&["server", "first"]).der()).unwrap();
-    assert!(!lets_in("first").await && lets_in("second").await);
+    assert!(!accepts("first").await && accepts("second").await);
 
     let adapter = start_secured(&authority, &["--client-cert-allowed-cn=first.example"]).await;
     assert!(client(&adapter, "first").await && !client(&adapter, "second").await);
@@ -304,7 +304,7 @@ async fn srv_5_revoked_and_unlisted_certificates_are_refused() {
 
 /// The cipher suite that is negotiated with a client of this TLS version and these suites; `None` if the handshake
 /// fails.
-async fn agreed(
+async fn negotiated(
     adapter: &Adapter,
     authority: &Authority,
     version: &'static SupportedProtocolVersion,
@@ -339,23 +339,23 @@ async fn disabled_tls_versions_and_ciphers_are_refused() {
     authority.issue("server", "server.example");
     authority.issue("client", "client.example");
     let newest = start_secured(&authority, &["--tls-min-version=TLS1.3"]).await;
-    assert_eq!(agreed(&newest, &authority, &TLS12, &[]).await, None);
-    assert!(agreed(&newest, &authority, &TLS13, &[]).await.is_some());
+    assert_eq!(negotiated(&newest, &authority, &TLS12, &[]).await, None);
+    assert!(negotiated(&newest, &authority, &TLS13, &[]).await.is_some());
 
     let older = start_secured(&authority, &["--tls-max-version=TLS1.2"]).await;
-    assert!(agreed(&older, &authority, &TLS12, &[]).await.is_some());
-    assert_eq!(agreed(&older, &authority, &TLS13, &[]).await, None);
+    assert!(negotiated(&older, &authority, &TLS12, &[]).await.is_some());
+    assert_eq!(negotiated(&older, &authority, &TLS13, &[]).await, None);
 
     // The keys of these certificates are elliptic curve keys.
     let chosen = "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384";
-    let choosy = start_secured(&authority, &["--cipher-suites", chosen]).await;
+    let restricted = start_secured(&authority, &["--cipher-suites", chosen]).await;
     let others = [CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256];
-    assert_eq!(agreed(&choosy, &authority, &TLS12, &others).await, None);
-    let agreed_on = agreed(&choosy, &authority, &TLS12, &[]).await.and_then(|suite| suite.as_str());
-    assert!(chosen.split(',').any(|suite| agreed_on == Some(suite)), "{agreed_on:?}");
-    assert!(agreed(&choosy, &authority, &TLS13, &[]).await.is_some(), "the list is about TLS 1.2");
+    assert_eq!(negotiated(&restricted, &authority, &TLS12, &others).await, None);
+    let suite_name = negotiated(&restricted, &authority, &TLS12, &[]).await.and_then(|suite| suite.as_str());
+    assert!(chosen.split(',').any(|suite| suite_name == Some(suite)), "{suite_name:?}");
+    assert!(negotiated(&restricted, &authority, &TLS13, &[]).await.is_some(), "the list is about TLS 1.2");
 
     let any = start_secured(&authority, &[]).await;
-    assert!(agreed(&any, &authority, &TLS12, &others).await.is_some());
-    assert!(agreed(&any, &authority, &TLS13, &[]).await.is_some());
+    assert!(negotiated(&any, &authority, &TLS12, &others).await.is_some());
+    assert!(negotiated(&any, &authority, &TLS13, &[]).await.is_some());
 }

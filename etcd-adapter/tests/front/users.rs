@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use crate::faulty_journal::Way;
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::{Authority, ask, ask_http1, secured, start_secured};
 use crate::world::{Watching, World, bytes, config, from};
 
@@ -42,8 +42,8 @@ fn connect(adapter: &Adapter) -> Client {
 
 /// A client with this certificate.
 async fn certified(adapter: &Adapter, authority: &Authority, file: &str) -> Client {
-    let papers = (authority.path(&format!("{file}.pem")), authority.path(&format!("{file}.key")));
-    let channel = secured(&adapter.addresses[0], &authority.path("ca.pem"), "server", Some(papers)).await.unwrap();
+    let cert_and_key = (authority.path(&format!("{file}.pem")), authority.path(&format!("{file}.key")));
+    let channel = secured(&adapter.addresses[0], &authority.path("ca.pem"), "server", Some(cert_and_key)).await.unwrap();
     Client { channel, token: None }
 }
 
@@ -65,19 +65,19 @@ impl Client {
     }
 
     /// The error message of a call, or an empty string if it succeeds.
-    async fn told(&self, method: &str, request: impl Message + 'static) -> String {
+    async fn error_of(&self, method: &str, request: impl Message + 'static) -> String {
         self.ask::<()>(method, request).await.err().map_or(String::new(), |status| status.message().to_owned())
     }
 
     async fn put(&self, key: &str) -> String {
-        self.told("KV/Put", PutRequest { key: bytes(key), ..Default::default() }).await
+        self.error_of("KV/Put", PutRequest { key: bytes(key), ..Default::default() }).await
     }
 
     async fn get(&self, key: &str) -> String {
-        self.told("KV/Range", RangeRequest { key: bytes(key), ..Default::default() }).await
+        self.error_of("KV/Range", RangeRequest { key: bytes(key), ..Default::default() }).await
     }
 
-    /// Like `told`, for a put through the JSON gateway.
+    /// Like `error_of`, for a put through the JSON gateway.
     async fn put_as_json(&self, key: &str) -> String {
         let mut request = http::Request::post("http://localhost/v3/kv/put");
         if let Some(token) = &self.token {
@@ -105,7 +105,7 @@ impl Client {
 
     /// Adds `root`, and `alice`, who may read and write the prefix `a/`, and enables authentication. Returns a
     /// logged-in client for each.
-    async fn protect(&self) -> (Client, Client) {
+    async fn enable_auth(&self) -> (Client, Client) {
         self.ask::<()>("Auth/RoleAdd", AuthRoleAddRequest { name: "a".into() }).await.unwrap();
         let (key, range_end) = (bytes("a/"), bytes("a0"));
         let perm = Some(Permission { perm_type: Type::Readwrite.into(), key, range_end });
@@ -119,34 +119,34 @@ impl Client {
     }
 }
 
-const CHEAP: &str = "--bcrypt-cost=4";
+const CHEAP_BCRYPT: &str = "--bcrypt-cost=4";
 
 /// An adapter on this journal.
-async fn start(way: &Way, name: &str, flags: &[&str], env: Env) -> Adapter {
-    let flags = [&["--name", name, CHEAP], flags].concat();
-    Adapter::start_in(config(&flags, "http://127.0.0.1:0"), env, Some(Arc::new(way.clone())), None).await.unwrap()
+async fn start(faulty: &FaultyJournal, name: &str, flags: &[&str], env: Env) -> Adapter {
+    let flags = [&["--name", name, CHEAP_BCRYPT], flags].concat();
+    Adapter::start_in(config(&flags, "http://127.0.0.1:0"), env, Some(Arc::new(faulty.clone())), None).await.unwrap()
 }
 
 #[tokio::test]
 async fn au_7_14_each_method_has_its_permission() {
-    let world = World::with(&[CHEAP]).await;
+    let world = World::with(&[CHEAP_BCRYPT]).await;
     let anonymous = connect(&world.adapter);
-    let (root, alice) = anonymous.protect().await;
+    let (root, alice) = anonymous.enable_auth().await;
     let (name, role) = ("alice".to_owned(), "a".to_owned());
     let own = [
-        root.told("Auth/UserGet", AuthUserGetRequest { name: name.clone() }).await,
-        alice.told("Auth/UserGet", AuthUserGetRequest { name }).await,
-        alice.told("Auth/RoleGet", AuthRoleGetRequest { role }).await,
-        anonymous.told("Auth/AuthStatus", AuthStatusRequest {}).await,
+        root.error_of("Auth/UserGet", AuthUserGetRequest { name: name.clone() }).await,
+        alice.error_of("Auth/UserGet", AuthUserGetRequest { name }).await,
+        alice.error_of("Auth/RoleGet", AuthRoleGetRequest { role }).await,
+        anonymous.error_of("Auth/AuthStatus", AuthStatusRequest {}).await,
     ];
     assert_eq!(own, [""; 4]);
 
     macro_rules! check {
         ($($method:literal $request:expr, $denied:expr;)*) => {$(
-            let told = [anonymous.told($method, $request).await, alice.told($method, $request).await];
-            assert_eq!(told, [ANONYMOUS, $denied], "{}", $method);
-            let told = root.told($method, $request).await;
-            assert!(told != ANONYMOUS && told != DENIED, "{}: {told}", $method);
+            let error = [anonymous.error_of($method, $request).await, alice.error_of($method, $request).await];
+            assert_eq!(error, [ANONYMOUS, $denied], "{}", $method);
+            let error = root.error_of($method, $request).await;
+            assert!(error != ANONYMOUS && error != DENIED, "{}: {error}", $method);
         )*};
     }
     let activate = alarm_request::AlarmAction::Activate.into();
@@ -185,14 +185,14 @@ async fn au_7_14_each_method_has_its_permission() {
 
 #[tokio::test]
 async fn au_8_a_login_needs_the_right_password() {
-    let world = World::with(&[CHEAP]).await;
+    let world = World::with(&[CHEAP_BCRYPT]).await;
     let anonymous = connect(&world.adapter);
-    let (root, _) = anonymous.protect().await;
+    let (root, _) = anonymous.enable_auth().await;
     let options = Some(UserAddOptions { no_password: true });
     let request = AuthUserAddRequest { name: "bare".into(), options, ..Default::default() };
     root.ask::<()>("Auth/UserAdd", request).await.unwrap();
     let long = AuthUserAddRequest { name: "long".into(), password: "x".repeat(73), ..Default::default() };
-    assert_eq!(root.told("Auth/UserAdd", long).await, "bcrypt: password length exceeds 72 bytes");
+    assert_eq!(root.error_of("Auth/UserAdd", long).await, "bcrypt: password length exceeds 72 bytes");
     let failed = (Code::InvalidArgument, "etcdserver: authentication failed, invalid user ID or password");
     let bare = (Code::Unknown, "auth: authentication failed, password was given for no password user");
     for (name, expected) in [("alice", failed), ("nobody", failed), ("bare", bare)] {
@@ -204,12 +204,12 @@ async fn au_8_a_login_needs_the_right_password() {
 /// Users and roles count towards no quota, and every adapter keeps all of them in memory.
 #[tokio::test]
 async fn users_and_roles_have_a_limited_size() {
-    let world = World::with(&[CHEAP]).await;
+    let world = World::with(&[CHEAP_BCRYPT]).await;
     let client = connect(&world.adapter);
     let name = |n: usize| format!("{n}{}", "r".repeat(1 << 20));
     let mut added = 0;
     let refused = loop {
-        let refused = client.told("Auth/RoleAdd", AuthRoleAddRequest { name: name(added) }).await;
+        let refused = client.error_of("Auth/RoleAdd", AuthRoleAddRequest { name: name(added) }).await;
         if !refused.is_empty() {
             break refused;
         }
@@ -217,8 +217,8 @@ async fn users_and_roles_have_a_limited_size() {
         assert!(added < 100, "there is no limit");
     };
     assert_eq!(refused, "etcdserver: mvcc: database space exceeded");
-    assert_eq!(client.told("Auth/RoleDelete", AuthRoleDeleteRequest { role: name(0) }).await, "");
-    assert_eq!(client.told("Auth/RoleAdd", AuthRoleAddRequest { name: name(added) }).await, "");
+    assert_eq!(client.error_of("Auth/RoleDelete", AuthRoleDeleteRequest { role: name(0) }).await, "");
+    assert_eq!(client.error_of("Auth/RoleAdd", AuthRoleAddRequest { name: name(added) }).await, "");
 }
 
 #[tokio::test]
@@ -227,10 +227,10 @@ async fn au_12_a_certificates_common_name_is_the_user() {
     for file in ["server", "root", "alice", "nobody"] {
         authority.issue(file, file);
     }
-    let adapter = start_secured(&authority, &["--client-cert-auth", CHEAP]).await;
+    let adapter = start_secured(&authority, &["--client-cert-auth", CHEAP_BCRYPT]).await;
     let client = async |file: &str| certified(&adapter, &authority, file).await;
     let (root, alice) = (client("root").await, client("alice").await);
-    let (_, with_token) = root.protect().await;
+    let (_, with_token) = root.enable_auth().await;
     assert_eq!([root.put("b").await, alice.put("a/1").await, alice.put("b").await], ["", "", DENIED]);
     assert_eq!(client("nobody").await.get("a/1").await, DENIED);
     assert_eq!(with_token.put("b").await, DENIED, "a token counts more than root's certificate");
@@ -246,26 +246,26 @@ async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
     for file in ["server", "root", "tenant"] {
         authority.issue(file, file);
     }
-    let adapter = start_secured(&authority, &["--client-cert-auth", CHEAP]).await;
+    let adapter = start_secured(&authority, &["--client-cert-auth", CHEAP_BCRYPT]).await;
     let (root, tenant) =
         (certified(&adapter, &authority, "root").await, certified(&adapter, &authority, "tenant").await);
     root.add_user("root", "root").await;
     root.ask::<()>("Auth/AuthEnable", AuthEnableRequest {}).await.unwrap();
 
     let name = || "tenant".to_owned();
-    assert_eq!(root.told("Auth/AuthStatus", AuthStatusRequest {}).await, "");
-    let user = root.told("Auth/UserGet", AuthUserGetRequest { name: name() }).await;
+    assert_eq!(root.error_of("Auth/AuthStatus", AuthStatusRequest {}).await, "");
+    let user = root.error_of("Auth/UserGet", AuthUserGetRequest { name: name() }).await;
     assert_eq!(user, "etcdserver: user name not found");
-    let role = root.told("Auth/RoleGet", AuthRoleGetRequest { role: name() }).await;
+    let role = root.error_of("Auth/RoleGet", AuthRoleGetRequest { role: name() }).await;
     assert_eq!(role, "etcdserver: role name not found");
     // Kamaji's range end is two characters, a backslash and the digit zero, not a NUL byte.
     let perm = Permission { perm_type: Type::Readwrite.into(), key: bytes("/tenant/"), range_end: bytes("\\0") };
     let options = Some(UserAddOptions { no_password: true });
     let made = [
-        root.told("Auth/UserAdd", AuthUserAddRequest { name: name(), options, ..Default::default() }).await,
-        root.told("Auth/RoleAdd", AuthRoleAddRequest { name: name() }).await,
-        root.told("Auth/RoleGrantPermission", AuthRoleGrantPermissionRequest { name: name(), perm: Some(perm) }).await,
-        root.told("Auth/UserGrantRole", AuthUserGrantRoleRequest { user: name(), role: name() }).await,
+        root.error_of("Auth/UserAdd", AuthUserAddRequest { name: name(), options, ..Default::default() }).await,
+        root.error_of("Auth/RoleAdd", AuthRoleAddRequest { name: name() }).await,
+        root.error_of("Auth/RoleGrantPermission", AuthRoleGrantPermissionRequest { name: name(), perm: Some(perm) }).await,
+        root.error_of("Auth/UserGrantRole", AuthUserGrantRoleRequest { user: name(), role: name() }).await,
     ];
     assert_eq!(made, [""; 4]);
     let user: AuthUserGetResponse = root.ask("Auth/UserGet", AuthUserGetRequest { name: name() }).await.unwrap();
@@ -276,8 +276,8 @@ async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
     let deleted: DeleteRangeResponse = root.ask("KV/DeleteRange", delete).await.unwrap();
     assert_eq!(deleted.deleted, 1);
     let gone = [
-        root.told("Auth/RoleDelete", AuthRoleDeleteRequest { role: name() }).await,
-        root.told("Auth/UserDelete", AuthUserDeleteRequest { name: name() }).await,
+        root.error_of("Auth/RoleDelete", AuthRoleDeleteRequest { role: name() }).await,
+        root.error_of("Auth/UserDelete", AuthUserDeleteRequest { name: name() }).await,
     ];
     assert_eq!(gone, [""; 2]);
     assert_eq!(tenant.get("/tenant/registry/a").await, DENIED);
@@ -286,25 +286,25 @@ async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
 #[tokio::test]
 async fn au_9_a_token_is_valid_on_every_adapter() {
     let journal = MemoryJournal::new("users");
-    let way = Way::to(&journal);
-    let one = start(&Way::to(&journal), "one", &[], Env::default()).await;
-    let two = start(&way, "two", &[], Env::default()).await;
-    let (_, alice) = connect(&one).protect().await;
+    let faulty = FaultyJournal::wrap(&journal);
+    let one = start(&FaultyJournal::wrap(&journal), "one", &[], Env::default()).await;
+    let two = start(&faulty, "two", &[], Env::default()).await;
+    let (_, alice) = connect(&one).enable_auth().await;
     assert_eq!(Client { channel: connect(&two).channel, ..alice }.put("a/1").await, "");
 
     // The other adapter applies the next login only after the client's request has arrived.
-    way.deafen(true);
+    faulty.pause_tails(true);
     let alice = connect(&one).log_in("alice", "alice").await.unwrap();
-    let there = Client { channel: connect(&two).channel, ..alice };
-    let put = tokio::spawn(async move { (there.put("a/1").await, there) });
+    let on_two = Client { channel: connect(&two).channel, ..alice };
+    let put = tokio::spawn(async move { (on_two.put("a/1").await, on_two) });
     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    way.deafen(false);
-    let (told, there) = put.await.unwrap();
-    assert_eq!(told, "");
+    faulty.pause_tails(false);
+    let (error, on_two) = put.await.unwrap();
+    assert_eq!(error, "");
     one.shutdown().await;
-    assert_eq!([there.put("a/1").await, there.put("b").await], ["", DENIED]);
-    let three = start(&Way::to(&journal), "three", &[], Env::default()).await;
-    assert_eq!(Client { channel: connect(&three).channel, ..there }.get("a/1").await, "");
+    assert_eq!([on_two.put("a/1").await, on_two.put("b").await], ["", DENIED]);
+    let three = start(&FaultyJournal::wrap(&journal), "three", &[], Env::default()).await;
+    assert_eq!(Client { channel: connect(&three).channel, ..on_two }.get("a/1").await, "");
 }
 
 #[tokio::test]
@@ -316,20 +316,20 @@ async fn au_9_a_token_ends_when_it_was_not_used_anywhere_for_its_time() {
         Env { wall_clock: WallClock::new(move || now.load(Ordering::Relaxed)), ..Env::default() }
     };
     let flags = ["--auth-token-ttl=100"];
-    let one = start(&Way::to(&journal), "one", &flags, env()).await;
-    let two = start(&Way::to(&journal), "two", &flags, env()).await;
-    let (_, alice) = connect(&one).protect().await;
-    let there = Client { channel: connect(&two).channel, ..alice.clone() };
-    let pass = |seconds: u64| now.fetch_add(1000 * seconds, Ordering::Relaxed);
+    let one = start(&FaultyJournal::wrap(&journal), "one", &flags, env()).await;
+    let two = start(&FaultyJournal::wrap(&journal), "two", &flags, env()).await;
+    let (_, alice) = connect(&one).enable_auth().await;
+    let on_two = Client { channel: connect(&two).channel, ..alice.clone() };
+    let advance_clock = |seconds: u64| now.fetch_add(1000 * seconds, Ordering::Relaxed);
     for _ in 0..3 {
-        pass(90);
+        advance_clock(90);
         // The renewal is in the journal before the put.
         assert_eq!(alice.put("a/1").await, "");
     }
-    pass(99);
-    assert_eq!(there.get("a/1").await, "", "it was not used here yet");
-    pass(130);
-    assert_eq!([alice.get("a/1").await, there.get("a/1").await], [INVALID; 2]);
+    advance_clock(99);
+    assert_eq!(on_two.get("a/1").await, "", "it was not used here yet");
+    advance_clock(130);
+    assert_eq!([alice.get("a/1").await, on_two.get("a/1").await], [INVALID; 2]);
 }
 
 #[tokio::test]
@@ -337,8 +337,8 @@ async fn au_9_a_token_from_a_clock_that_was_ahead_is_refused() {
     let now = Arc::new(AtomicU64::new(1_800_000_000_000));
     let clock = now.clone();
     let env = Env { wall_clock: WallClock::new(move || clock.load(Ordering::Relaxed)), ..Env::default() };
-    let adapter = start(&Way::to(&MemoryJournal::new("users")), "one", &[], env).await;
-    let (_, alice) = connect(&adapter).protect().await;
+    let adapter = start(&FaultyJournal::wrap(&MemoryJournal::new("users")), "one", &[], env).await;
+    let (_, alice) = connect(&adapter).enable_auth().await;
     now.fetch_sub(60_000, Ordering::Relaxed);
     assert_eq!(alice.get("a/1").await, "");
     now.fetch_sub(3_600_000, Ordering::Relaxed);
@@ -355,41 +355,41 @@ async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
     let journal = MemoryJournal::new("users");
     let flag =
         |name: &str, file: &std::path::Path| format!("--auth-token=jwt,sign-method=ES256,{name}={}", file.display());
-    let one = start(&Way::to(&journal), "one", &[&flag("priv-key", &private)], Env::default()).await;
-    let two = start(&Way::to(&journal), "two", &[&flag("pub-key", &public)], Env::default()).await;
-    let (root, alice) = connect(&one).protect().await;
-    let there = Client { channel: connect(&two).channel, ..alice };
-    assert_eq!([there.put("a/1").await, there.put("b").await], ["", DENIED]);
+    let one = start(&FaultyJournal::wrap(&journal), "one", &[&flag("priv-key", &private)], Env::default()).await;
+    let two = start(&FaultyJournal::wrap(&journal), "two", &[&flag("pub-key", &public)], Env::default()).await;
+    let (root, alice) = connect(&one).enable_auth().await;
+    let on_two = Client { channel: connect(&two).channel, ..alice };
+    assert_eq!([on_two.put("a/1").await, on_two.put("b").await], ["", DENIED]);
     let refused = connect(&two).log_in("alice", "alice").await.err().unwrap();
     assert_eq!(refused.message(), "auth: token signing attempted with verify-only key");
     root.add_user("bob", "a").await;
-    assert_eq!([there.put("a/1").await, there.get("a/1").await], [OLD; 2]);
-    assert_eq!(root.told("Auth/UserList", AuthUserListRequest {}).await, "", "root manages on");
+    assert_eq!([on_two.put("a/1").await, on_two.get("a/1").await], [OLD; 2]);
+    assert_eq!(root.error_of("Auth/UserList", AuthUserListRequest {}).await, "", "root manages on");
 }
 
 /// The order in the journal decides, not the state that the serving adapter had when it received the write.
 #[tokio::test]
 async fn au_11_a_write_sent_before_auth_enable_is_refused_after_it() {
     let journal = MemoryJournal::new("users");
-    let way = Way::to(&journal);
-    let one = start(&Way::to(&journal), "one", &[], Env::default()).await;
-    let two = start(&way, "two", &[], Env::default()).await;
-    way.deafen(true);
-    connect(&one).protect().await;
+    let faulty = FaultyJournal::wrap(&journal);
+    let one = start(&FaultyJournal::wrap(&journal), "one", &[], Env::default()).await;
+    let two = start(&faulty, "two", &[], Env::default()).await;
+    faulty.pause_tails(true);
+    connect(&one).enable_auth().await;
     let late = connect(&two);
     let put = tokio::spawn(async move { late.put("b").await });
     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    way.deafen(false);
+    faulty.pause_tails(false);
     assert_eq!(put.await.unwrap(), ANONYMOUS);
 }
 
 #[tokio::test]
 async fn au_15_a_read_counts_only_if_permissions_stay_as_they_were() {
-    let world = World::with(&[CHEAP]).await;
+    let world = World::with(&[CHEAP_BCRYPT]).await;
     let anonymous = connect(&world.adapter);
     let shared = &world.adapter.shared;
     let earlier = shared.caller(&Credentials::default()).await.unwrap();
-    let (root, alice) = anonymous.protect().await;
+    let (root, alice) = anonymous.enable_auth().await;
     assert!(shared.check_unchanged(&earlier).is_ok(), "it began without authentication");
     let credentials = Credentials { token: alice.token.as_deref().map(Into::into), ..Default::default() };
     let reader = shared.caller(&credentials).await.unwrap();
@@ -405,8 +405,8 @@ async fn au_15_a_read_counts_only_if_permissions_stay_as_they_were() {
 async fn writes_are_counted_by_user_for_monitoring_only() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
-    let world = World::with(&[CHEAP, &format!("--listen-metrics-urls=unix://{}", socket.display())]).await;
-    let (_, alice) = connect(&world.adapter).protect().await;
+    let world = World::with(&[CHEAP_BCRYPT, &format!("--listen-metrics-urls=unix://{}", socket.display())]).await;
+    let (_, alice) = connect(&world.adapter).enable_auth().await;
     assert_eq!(alice.put("a/1").await, "");
     let page = ask(tokio::net::UnixStream::connect(&socket).await.unwrap(), "/metrics").await;
     assert!(page.contains("adapter_client_writes_total{client=\"alice\"} 1\n"), "{page}");
@@ -416,8 +416,8 @@ async fn writes_are_counted_by_user_for_monitoring_only() {
 
 #[tokio::test]
 async fn w_4_20_a_watch_needs_the_permission_to_read_its_whole_range() {
-    let world = World::with(&[CHEAP]).await;
-    let (root, alice) = connect(&world.adapter).protect().await;
+    let world = World::with(&[CHEAP_BCRYPT]).await;
+    let (root, alice) = connect(&world.adapter).enable_auth().await;
     let reason = |code: &str, text: &str| format!("rpc error: code = {code} desc = {text}");
     let mut anonymous = Watching::open(&world.channel).await.unwrap();
     let refused = anonymous.create(from("a/", 0)).await;
@@ -436,16 +436,16 @@ async fn w_4_20_a_watch_needs_the_permission_to_read_its_whole_range() {
 
 #[tokio::test]
 async fn ls_12_the_keys_of_a_lease_need_read_permission() {
-    let world = World::with(&[CHEAP]).await;
-    let (root, alice) = connect(&world.adapter).protect().await;
+    let world = World::with(&[CHEAP_BCRYPT]).await;
+    let (root, alice) = connect(&world.adapter).enable_auth().await;
     for (id, key) in [(1, "a/1"), (2, "b")] {
         root.ask::<()>("Lease/LeaseGrant", LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
         let put = PutRequest { key: bytes(key), lease: id, ..Default::default() };
         root.ask::<()>("KV/Put", put).await.unwrap();
     }
-    let left = async |id, keys| alice.told("Lease/LeaseTimeToLive", LeaseTimeToLiveRequest { id, keys }).await;
+    let left = async |id, keys| alice.error_of("Lease/LeaseTimeToLive", LeaseTimeToLiveRequest { id, keys }).await;
     assert_eq!([left(1, true).await, left(2, false).await, left(2, true).await], ["", "", DENIED]);
-    assert_eq!(alice.told("Lease/LeaseLeases", LeaseLeasesRequest {}).await, DENIED);
-    assert_eq!(alice.told("Lease/LeaseRevoke", LeaseRevokeRequest { id: 2 }).await, DENIED);
-    assert_eq!(alice.told("Lease/LeaseRevoke", LeaseRevokeRequest { id: 1 }).await, "");
+    assert_eq!(alice.error_of("Lease/LeaseLeases", LeaseLeasesRequest {}).await, DENIED);
+    assert_eq!(alice.error_of("Lease/LeaseRevoke", LeaseRevokeRequest { id: 2 }).await, DENIED);
+    assert_eq!(alice.error_of("Lease/LeaseRevoke", LeaseRevokeRequest { id: 1 }).await, "");
 }

@@ -9,7 +9,7 @@ use proto::etcd::watch_create_request::FilterType;
 use proto::etcd::*;
 use proto::mvccpb::event::EventType;
 
-use crate::world::{World, bytes, config, from, told};
+use crate::world::{World, bytes, config, from, key_value_revision};
 
 #[tokio::test]
 async fn w_1_an_empty_range_makes_a_watcher_that_ended_at_once() {
@@ -56,7 +56,7 @@ async fn w_5_6_created_comes_first_with_the_revision() {
     let revision = world.put("a", "1").await;
     let response = watching.next().await;
     assert_eq!(response.header.unwrap().revision, revision);
-    assert_eq!(response.events.iter().map(told).collect::<Vec<_>>(), [("a".into(), "1".into(), revision)]);
+    assert_eq!(response.events.iter().map(key_value_revision).collect::<Vec<_>>(), [("a".into(), "1".into(), revision)]);
 }
 
 #[tokio::test]
@@ -77,7 +77,7 @@ async fn w_7_a_start_below_the_compaction_is_created_and_then_ended() {
     watching.create(from("a", gone)).await;
     let response = watching.next().await;
     assert_eq!(response.events[0].r#type(), EventType::Delete);
-    assert_eq!(told(&response.events[0]), ("a".into(), String::new(), gone));
+    assert_eq!(key_value_revision(&response.events[0]), ("a".into(), String::new(), gone));
 }
 
 #[tokio::test]
@@ -105,7 +105,7 @@ async fn w_9_10_a_revision_is_one_response_in_order() {
     let request = DeleteRangeRequest { key: bytes("k/"), range_end: bytes("k0"), ..Default::default() };
     let revision = world.kv.delete_range(request).await.unwrap().into_inner().header.unwrap().revision;
     let response = watching.next().await;
-    let deleted: Vec<_> = response.events.iter().map(told).collect();
+    let deleted: Vec<_> = response.events.iter().map(key_value_revision).collect();
     let gone = |key: &str| (key.to_owned(), String::new(), revision);
     assert_eq!(deleted, [gone("k/a"), gone("k/b"), gone("k/c")]);
     let kv = response.events[0].kv.clone().unwrap();

@@ -171,14 +171,14 @@ impl Watching {
         while events.len() < count {
             let response = self.next().await;
             assert!(!response.canceled, "{response:?}");
-            events.extend(response.events.iter().map(told));
+            events.extend(response.events.iter().map(key_value_revision));
         }
         assert_eq!(events.len(), count);
         events
     }
 }
 
-pub fn told(event: &proto::mvccpb::Event) -> (String, String, i64) {
+pub fn key_value_revision(event: &proto::mvccpb::Event) -> (String, String, i64) {
     let kv = event.kv.as_ref().unwrap();
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     (text(&kv.key), text(&kv.value), kv.mod_revision)

@@ -129,7 +129,7 @@ async fn add_users(channel: &Channel) {
 /// Returns `HashKV` at each revision from the last compaction on, and all leases with their granted TTLs. For the
 /// compact revision itself, etcd returns a cached hash from before the compaction until it restarts. Such a hash is
 /// left out.
-async fn told(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeMap<i64, i64>) {
+async fn hashes_and_leases(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeMap<i64, i64>) {
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let latest = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
     let mut hashes = BTreeMap::new();
@@ -210,17 +210,17 @@ async fn mt_10_a_real_etcd_goes_on_from_what_an_adapter_saved() {
     let address = adapter.addresses[0].to_string();
     let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
     let latest = write_all(&channel).await;
-    let before = (told(&channel).await, content(&channel).await);
+    let before = (hashes_and_leases(&channel).await, content(&channel).await);
     let [dir, own, theirs] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let etcd = restored(&programs, address, latest, dir.path()).await;
-    assert_eq!((told(&etcd.channel).await, content(&etcd.channel).await), before);
+    assert_eq!((hashes_and_leases(&etcd.channel).await, content(&etcd.channel).await), before);
 
     // A snapshot of an etcd with the same history must restore to the same content.
     let source = Etcd::start(own.path(), &[]).await;
     assert_eq!(write_all(&source.channel).await, latest);
     let endpoint = format!("unix://{}/client", own.path().display());
     let reference = restored(&programs, endpoint, latest, theirs.path()).await;
-    assert_eq!((told(&reference.channel).await, content(&reference.channel).await), before);
+    assert_eq!((hashes_and_leases(&reference.channel).await, content(&reference.channel).await), before);
     source.kill();
     reference.kill();
 
@@ -304,7 +304,7 @@ impl Content {
         HashKv::new(revision, self.state.compact_revision()).over(self.state.index(), self.rows.0.values()).hash
     }
 
-    /// Compares this content with the hashes and leases that [`told`] read from an etcd.
+    /// Compares this content with the hashes and leases that [`hashes_and_leases`] read from an etcd.
     fn check(&self, (hashes, leases): &(BTreeMap<i64, u32>, BTreeMap<i64, i64>)) {
         assert_eq!(hashes.last_key_value().map(|(revision, _)| *revision), Some(self.state.revision()));
         assert_eq!(
@@ -324,7 +324,7 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     compact(&etcd.channel, 500).await;
     add_users(&etcd.channel).await;
     let deleted = delete(&etcd.channel, "/k/3", "/k/4").await;
-    let told = told(&etcd.channel).await;
+    let reported = hashes_and_leases(&etcd.channel).await;
     let file = dir.path().join("saved");
     let endpoint = format!("unix://{}/client", dir.path().display());
     run(&etcdctl, &["--endpoints", &endpoint, "snapshot", "save", file.to_str().unwrap()]);
@@ -332,7 +332,7 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     assert!(matches!(in_use, Err(Unreadable::InUse)), "it changes meanwhile");
     etcd.kill();
     let saved = Content::read(&mut Reader::open(&file).unwrap());
-    saved.check(&told);
+    saved.check(&reported);
     let auth = saved.state.auth();
     let users: Vec<_> = auth.users().iter().map(|(name, user)| (&name[..], user.roles.first().unwrap())).collect();
     assert_eq!(users, [("alice", &"reader".to_owned()), ("root", &"root".to_owned())]);
@@ -356,8 +356,8 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let seldom = ["--backend-batch-interval", "1h", "--backend-batch-limit", "1000000"];
-    let etcd = Etcd::start(dir.path(), &seldom).await;
+    let rare_commits = ["--backend-batch-interval", "1h", "--backend-batch-limit", "1000000"];
+    let etcd = Etcd::start(dir.path(), &rare_commits).await;
     write(&etcd.channel).await;
     etcd.kill();
     let member = dir.path().join("data/member");
@@ -368,18 +368,18 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     assert!(content.follow(&mut tail) > 600);
     drop(database);
     let etcd = Etcd::start(dir.path(), &[]).await;
-    content.check(&told(&etcd.channel).await);
+    content.check(&hashes_and_leases(&etcd.channel).await);
     etcd.kill();
 }
 
 /// The compact revision, and the hashes at some revisions, including the last revision.
-type Told<'a> = (i64, &'a [(i64, u32)]);
+type Reported<'a> = (i64, &'a [(i64, u32)]);
 
 /// Reads a snapshot, and the database and the log of a killed member. `commands` is the expected number of commands in
 /// the log.
-fn check_recorded([snapshot, database, log]: [&[u8]; 3], saved: Told<'_>, commands: usize, left: Told<'_>) {
+fn check_recorded([snapshot, database, log]: [&[u8]; 3], saved: Reported<'_>, commands: usize, left: Reported<'_>) {
     let open = |file| Reader::new(Cursor::new(zstd::stream::decode_all(file).unwrap())).unwrap();
-    let check = |content: Content, (compacted, hashes): Told<'_>| {
+    let check = |content: Content, (compacted, hashes): Reported<'_>| {
         let latest = hashes.last().unwrap().0;
         assert_eq!((content.state.compact_revision(), content.state.revision()), (compacted, latest));
         hashes.iter().for_each(|(revision, hash)| assert_eq!(content.hash(*revision), *hash, "at {revision}"));

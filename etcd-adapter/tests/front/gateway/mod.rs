@@ -137,8 +137,8 @@ async fn gw_3_requests_above_the_limit_are_refused() {
     // The numbers in the message match etcd's, too.
     let larger = "grpc: received message larger than max (2100008 vs. 2097152)";
     assert_eq!(put(2_100_000).await, (429, larger.into()));
-    let (status, told) = put(8_000_000).await;
-    assert!(status == 429 && told.starts_with("grpc: received message larger than max ("), "{status} {told}");
+    let (status, message) = put(8_000_000).await;
+    assert!(status == 429 && message.starts_with("grpc: received message larger than max ("), "{status} {message}");
     let (_, found) = client.ask("/v3/kv/range", r#"{"key":"YQ=="}"#).await;
     assert_eq!(found["kvs"][0]["value"].as_str().unwrap().len(), 2_000_000);
 }

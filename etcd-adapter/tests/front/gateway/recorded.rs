@@ -142,8 +142,8 @@ async fn play(address: &str) -> String {
         let (status, mut value) = client::read(response).await;
         blank(&mut value);
         // Error messages about malformed JSON depend on the parser.
-        let told = value["message"].as_str().unwrap_or_default();
-        if status == 400 && value["code"] == 3 && !told.starts_with("etcdserver: ") && told != "unexpected EOF" {
+        let message = value["message"].as_str().unwrap_or_default();
+        if status == 400 && value["code"] == 3 && !message.starts_with("etcdserver: ") && message != "unexpected EOF" {
             value["message"] = "malformed".into();
         }
         writeln!(answers, "{status} {value}").unwrap();
