@@ -44,7 +44,7 @@ fn no_bytes_bring_a_reader_of_etcds_files_down() {
     run("etcd_file", vec![saved, database, recorded(include_bytes!("oracle/etcd-3.5/log.zst")), request], 1, read);
 }
 
-/// Runs a target on the corpus, on the inputs that broke it in the past, and on `times` times `FUZZ_CASES` mutations.
+/// Runs a target on the corpus, on the inputs that broke it in the past, and on `times * FUZZ_CASES` mutations.
 fn run(target: &str, mut corpus: Vec<Vec<u8>>, times: u64, run: fn(&[u8]) -> &'static str) {
     let found = Path::new(env!("CARGO_MANIFEST_DIR")).join("../chaos/fuzz/found").join(target);
     if let Ok(found) = std::fs::read_dir(found) {
@@ -62,12 +62,12 @@ fn run(target: &str, mut corpus: Vec<Vec<u8>>, times: u64, run: fn(&[u8]) -> &'s
             Err(_) => {
                 let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{target}-{seed}"));
                 std::fs::write(&path, &input).unwrap();
-                panic!("{} breaks it; keep it in chaos/fuzz/found/{target}/ once it is mended", path.display());
+                panic!("input {} fails; add it to chaos/fuzz/found/{target}/ with the fix", path.display());
             }
         }
     }
     println!("fuzz target {target}: {ends:?}");
-    assert!(ends.len() > 2, "everything was {ends:?}");
+    assert!(ends.len() > 2, "the inputs reached too few different outcomes: {ends:?}");
 }
 
 /// One input of the corpus, changed at a few places. The result depends on the seed and the corpus alone.

@@ -78,7 +78,7 @@ func (s *side) normalized(a answer) string {
 	return text(msg) + problem
 }
 
-// numberChosenIDs replaces the ids of leases that this side chose with their numbers in the sequence.
+// numberChosenIDs replaces the ids of leases that this side chose with serial numbers, which are equal on both sides.
 func (s *side) numberChosenIDs(msg proto.Message) {
 	if len(s.numbers) == 0 {
 		return

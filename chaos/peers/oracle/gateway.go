@@ -87,8 +87,8 @@ func (g *gateway) post(ctx context.Context, path string, messages ...proto.Messa
 	return http.DefaultClient.Do(request)
 }
 
-// refusal returns the error that a body describes. The HTTP status must match the error's code, unless responses
-// preceded the error.
+// refusal returns the error that a body describes. If the error is the first item of the response, the HTTP status must
+// match its code.
 func refusal(answer *http.Response, body []byte, first bool) error {
 	var refused struct {
 		Code    codes.Code

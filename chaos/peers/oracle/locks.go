@@ -14,7 +14,7 @@ import (
 	lockpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 )
 
-// expectSame is compare for callers that do not need the answer.
+// expectSame is like `compare`, but returns only the error.
 func (r *run) expectSame(about string, ask func(context.Context, *side) (proto.Message, error)) error {
 	_, err := r.compare(about, ask)
 	return err
@@ -69,7 +69,7 @@ func (r *run) lock(s step) error {
 		}
 		left, err := s.lease.LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: lease, Keys: true})
 		if err != nil || left.GrantedTTL != 60 || len(left.Keys) != 1 || string(left.Keys[0]) != string(locked.Key) {
-			return nil, fmt.Errorf("its lease is %v (%w)", left, err)
+			return nil, fmt.Errorf("the lock's lease is %v (%w)", left, err)
 		}
 		// The key has a different name on each side, so it is not compared.
 		for _, st := range r.all {
@@ -134,10 +134,10 @@ func (r *run) elect() error {
 	if err := campaign(1, "one"); err != nil {
 		return err
 	}
-	if err := r.expectSame("one leads", leader); err != nil {
+	if err := r.expectSame("the first candidate leads", leader); err != nil {
 		return err
 	}
-	if err := r.expectSame("observing that one leads", nextLeader); err != nil {
+	if err := r.expectSame("observing the first leader", nextLeader); err != nil {
 		return err
 	}
 	first := map[*side]*electionpb.LeaderKey{}
@@ -158,10 +158,10 @@ func (r *run) elect() error {
 	if err := r.expectSame("proclaiming", proclaim("uno")); err != nil {
 		return err
 	}
-	if err := r.expectSame("one proclaimed", leader); err != nil {
+	if err := r.expectSame("the leader after a proclaim", leader); err != nil {
 		return err
 	}
-	if err := r.expectSame("observing what one proclaims", nextLeader); err != nil {
+	if err := r.expectSame("observing the proclaimed value", nextLeader); err != nil {
 		return err
 	}
 	resign := func(ctx context.Context, s *side) (proto.Message, error) {
@@ -173,10 +173,10 @@ func (r *run) elect() error {
 	if err := <-second; err != nil {
 		return err
 	}
-	if err := r.expectSame("two leads", leader); err != nil {
+	if err := r.expectSame("the second candidate leads", leader); err != nil {
 		return err
 	}
-	if err := r.expectSame("observing that two leads", nextLeader); err != nil {
+	if err := r.expectSame("observing the second leader", nextLeader); err != nil {
 		return err
 	}
 	if err := r.expectSame("proclaiming without leading", proclaim("again")); err != nil {
@@ -220,7 +220,7 @@ func (r *run) observe(name []byte) (func(context.Context, *side) (proto.Message,
 	}, nil
 }
 
-// contend takes a step of a lock or of an election that is answered at once. It skips steps that would have to wait,
+// contend sends a lock or election request that can be answered at once. It skips steps that would have to wait,
 // because the named cases test waiting.
 func (r *run) contend(st step) error {
 	ask := st
@@ -251,7 +251,8 @@ func (r *run) contend(st step) error {
 	}); err != nil {
 		return err
 	}
-	// Compare the revision separately, because a proclaim during the campaign is answered with the previous revision.
+	// Compare the revision separately, because a Campaign that only updates the leader's value is answered with the
+	// revision from before that update.
 	return r.expectSame("the revision", func(ctx context.Context, s *side) (proto.Message, error) {
 		return s.kv.Range(ctx, &pb.RangeRequest{Key: []byte("a"), CountOnly: true})
 	})
@@ -313,7 +314,7 @@ func (r *run) expire(key []byte) error {
 			}
 		}
 	}
-	return r.expectSame("what is left", func(ctx context.Context, s *side) (proto.Message, error) {
+	return r.expectSame("the keys after the expiry", func(ctx context.Context, s *side) (proto.Message, error) {
 		return s.kv.Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	})
 }

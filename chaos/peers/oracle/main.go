@@ -1,7 +1,7 @@
 // Package main is the differential oracle: it sends sequences of requests to etcd's own server, which runs in this
 // process, and to an adapter, and compares the answers field by field.
 //
-// A sequence is drawn from its seed. Both servers get the same sequences one after the other, so their revisions are
+// A sequence is drawn from its seed. Both servers get the same sequences in the same order, so their revisions are
 // equal and can be compared. Each sequence begins by deleting and compacting everything, so that it gives the same
 // result on fresh servers as after thousands of others.
 package main
@@ -18,7 +18,7 @@ import (
 func main() {
 	var (
 		adapter   = flag.String("adapter", "", "the etcd-adapter to run, `PROGRAM`")
-		endpoint  = flag.String("endpoint", "", "or the address of a running one, `HOST:PORT`; it must be empty and have no other clients")
+		endpoint  = flag.String("endpoint", "", "`HOST:PORT` of a running adapter, instead of --adapter; it must be empty and have no other clients")
 		seed      = flag.Int64("seed", 1, "the first sequence's seed")
 		sequences = flag.Int64("sequences", 1, "number of sequences, with consecutive seeds")
 		steps     = flag.Int("steps", 40, "number of steps of each sequence")
@@ -79,7 +79,7 @@ func main() {
 				if p == nil {
 					var err error
 					if p, err = fresh(); err != nil {
-						fmt.Fprintf(os.Stderr, "no servers: %v\n", err)
+						fmt.Fprintf(os.Stderr, "cannot start the servers: %v\n", err)
 						mu.Lock()
 						failed++
 						mu.Unlock()

@@ -21,10 +21,10 @@ func memberStatus(ctx context.Context, s *side, m *pb.StatusRequest) (*pb.Status
 		return nil, fmt.Errorf("the only member does not lead: %v", text(answer))
 	}
 	if answer.RaftIndex == 0 || answer.RaftAppliedIndex == 0 || answer.RaftAppliedIndex > answer.RaftIndex {
-		return nil, fmt.Errorf("indexes that cannot be: %v", text(answer))
+		return nil, fmt.Errorf("impossible Raft indexes: %v", text(answer))
 	}
 	if answer.DbSize <= 0 || answer.DbSizeInUse > answer.DbSize {
-		return nil, fmt.Errorf("sizes that cannot be: %v", text(answer))
+		return nil, fmt.Errorf("impossible database sizes: %v", text(answer))
 	}
 	answer.Leader, answer.RaftTerm, answer.RaftIndex, answer.RaftAppliedIndex = 0, 0, 0, 0
 	answer.DbSize, answer.DbSizeInUse = 0, 0

@@ -33,12 +33,13 @@ type side struct {
 	auth        pb.AuthClient
 	lock        lockpb.LockClient
 	election    electionpb.ElectionClient
-	// chosen maps each slot of the sequence to the lease id that the server chose for it. numbers maps all such ids to
-	// their numbers, because a slot may be reused while its earlier lease still exists.
+	// chosen maps each `slot + n` placeholder (see `step`) to the id that the server last chose for it. numbers maps
+	// every id that the server chose to a serial number, which is equal on both sides. Both maps are needed, because a
+	// slot may be reused while its earlier lease still exists.
 	chosen, numbers map[int64]int64
 	// The tokens of users.
 	tokens map[string]string
-	// The member that answers.
+	// The member id of this server.
 	member int64
 }
 
@@ -145,7 +146,7 @@ func (p *pair) startEtcd() (string, error) {
 	}
 	p.stops = append(p.stops, func() { os.RemoveAll(dir) })
 	anywhere := []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
-	// etcd's gateway is a client of the address that the configuration names, so it needs a port.
+	// Choose the port here instead of using port 0, because etcd's JSON gateway connects to the configured address.
 	client, err := freeAddress()
 	if err != nil {
 		return "", err

@@ -28,7 +28,7 @@ var lastKey = []byte("reset")
 // A run plays one sequence on a pair.
 type run struct {
 	p *pair
-	// Revisions that both sides are at.
+	// The revision at the start of the sequence, the current revision and the compact revision. Equal on both sides.
 	base, revision, compacted int64
 	// A stream that watches all keys, and the streams of the sequence. Each exists once per side.
 	all      [2]*stream
@@ -134,8 +134,8 @@ func (r *run) reset() error {
 	}); err != nil {
 		return err
 	}
-	// The keys of earlier sequences are deleted below the compacted revision, so that a watch that begins
-	// at this revision always receives the same events.
+	// Put and delete one more key, so that the deletion of the earlier sequences' keys lies below the compact revision.
+	// A watch that starts at the compact revision then always receives the same events.
 	for _, message := range []proto.Message{&pb.PutRequest{Key: lastKey}, &pb.DeleteRangeRequest{Key: lastKey}} {
 		if _, err := r.compare("a last key", func(ctx context.Context, s *side) (proto.Message, error) {
 			return call(ctx, s, step{}, message)
@@ -215,7 +215,8 @@ func (r *run) take(s step) error {
 		return r.refused(http.DefaultClient, withoutJSON())
 	}
 	if s.kind == "compact" || s.kind == "sync" {
-		// A compaction drops events that a watcher has not received yet, but not the same ones on both sides.
+		// Let all watchers catch up first, because a compaction drops the events that a watcher has not received yet,
+		// and those may differ between the sides.
 		if err := r.sync(); err != nil {
 			return err
 		}
@@ -241,7 +242,7 @@ func (r *run) take(s step) error {
 	return err
 }
 
-// call is one request to one side.
+// call sends one request to one side.
 func call(ctx context.Context, s *side, st step, msg proto.Message) (proto.Message, error) {
 	switch m := msg.(type) {
 	case *pb.RangeRequest:
@@ -490,7 +491,7 @@ func (r *run) cancel(s step) error {
 		return err
 	}
 	if known < 0 {
-		// Neither side answers, so the next answer must belong to another request.
+		// Neither side should answer the cancellation of an unknown watcher. If one does, a later comparison fails.
 		for _, st := range pair {
 			if err := st.send(request); err != nil {
 				return err
@@ -645,7 +646,7 @@ func (r *run) settle() error {
 	if len(violations) > 0 {
 		return errors.New(strings.Join(violations, "; "))
 	}
-	// Compare the contents, the leases and the overall hash.
+	// Compare all keys and values.
 	if _, err := r.compare("the content", func(ctx context.Context, s *side) (proto.Message, error) {
 		ctx, err := s.asRoot(ctx)
 		if err != nil {
@@ -658,8 +659,9 @@ func (r *run) settle() error {
 	return r.historyAsJSON()
 }
 
-// awaitSynced waits until watchers that began in the past have caught up, on both sides. Only a progress response
-// shows this for a watcher without events. The number of requests is limited, because some streams get no progress.
+// awaitSynced waits until watchers that began in the past have caught up, on both sides. It requests progress, because
+// nothing else shows that a watcher without events has caught up. It gives up after a few requests, because some
+// streams get no progress responses.
 func (r *run) awaitSynced() {
 	ask := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
 	for _, w := range r.watchers {

@@ -18,7 +18,7 @@ import (
 //   - a member of `self` stands for the member that gets the request.
 type step struct {
 	kind string
-	// The number of the watch stream or of the watcher.
+	// The number of the watch stream. In a step that lets the server choose an id, the n of its `slot + n`.
 	stream int
 	msg    proto.Message
 	// The user who sends the request, with the token of that user's last login.
@@ -57,7 +57,7 @@ func resolved[M proto.Message](msg M, revision int64, s *side) M {
 		case n == self:
 			return s.member
 		case near(n, slot):
-			// An empty slot is an unknown lease.
+			// If the server has chosen no id for this slot yet, use an id that does not exist.
 			if id, ok := s.chosen[n]; ok {
 				return id
 			}

@@ -62,7 +62,7 @@ var uncoded = []error{
 	rpctypes.ErrMemberNotEnoughStarted,
 }
 
-// codeOf is the code that etcd gives to the text of an error.
+// codeOf returns the gRPC code with which etcd sends an error of this text.
 func codeOf(err error) (codes.Code, bool) {
 	for _, known := range uncoded {
 		if known.Error() == rpctypes.ErrorDesc(err) {

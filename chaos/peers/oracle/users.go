@@ -22,7 +22,7 @@ func (s *side) as(ctx context.Context, user string) context.Context {
 	return ctx
 }
 
-// asRoot is a context with the permissions of root, whether or not authentication is enabled.
+// asRoot returns a context with the permissions of root, whether or not authentication is enabled.
 func (s *side) asRoot(ctx context.Context) (context.Context, error) {
 	status, err := s.auth.AuthStatus(ctx, &pb.AuthStatusRequest{})
 	if err != nil || !status.Enabled {
@@ -65,7 +65,7 @@ func (s *side) removeUsers(ctx context.Context) error {
 	return err
 }
 
-// callAuth is one request to the Auth service.
+// callAuth sends one request to the Auth service.
 func callAuth(ctx context.Context, s *side, msg proto.Message) (proto.Message, error) {
 	switch m := msg.(type) {
 	case *pb.AuthStatusRequest:

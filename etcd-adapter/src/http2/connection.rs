@@ -25,8 +25,8 @@ const INPUT_BYTES: usize = 64 << 10;
 const READS_MAX: usize = 2;
 /// Maximum number of rounds (reads, then a write) before the task yields to other tasks.
 const ROUNDS_MAX: usize = 2;
-/// Longest time without a read. Received calls are normally polled before more is read, but reading must not wait too
-/// long, because the client may have cancelled some of them meanwhile.
+/// Longest time for which reading is put off. The calls that were received are normally polled before more input is
+/// read. That delay is limited, because the unread input may cancel some of those calls.
 const READ_WITHIN: Duration = Duration::from_millis(100);
 /// Keepalive interval for clients with calls in progress: after this much silence, the client gets a ping. Otherwise a
 /// client that vanished would stay in the wait queue of a lock until the kernel times out the connection.
@@ -42,6 +42,7 @@ pub struct Connection<I, A: Handler> {
     input: Box<[u8]>,
     /// Bytes of `input` that are filled: an incomplete frame, or frames for which the last round had no time left.
     filled: usize,
+    /// Whether the last round ran out of time, so that `input` may still hold complete frames.
     has_unhandled_input: bool,
     /// Bytes of the session's output that are written.
     written: usize,
@@ -59,6 +60,7 @@ pub struct Connection<I, A: Handler> {
 /// What the timer is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TimerPurpose {
+    /// Waits until the client may have been silent long enough to need a ping.
     Silence,
     /// Waits for a reply to the ping that was sent at this time.
     Answer(Instant),
@@ -67,7 +69,7 @@ enum TimerPurpose {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
-    /// The caller has read the client's preface. The connection ends gracefully once `stop` is cancelled.
+    /// The caller must have read the client's preface. The connection ends gracefully once `stop` is cancelled.
     pub fn new(io: I, handler: A, transport: Transport, memory: Account, stop: CancellationToken) -> Self {
         let now = Instant::now();
         Connection {
@@ -88,7 +90,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         }
     }
 
-    /// Reads once, unless input is left from the last round, and handles the input. True: there may be more.
+    /// Reads once, unless input is left from the last round, and handles the input. Returns true if there may be more
+    /// input.
     fn poll_read(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         if self.session.must_stop_reading() || self.session.is_finished() {
             return Ok(false);
@@ -116,7 +119,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         Ok(true)
     }
 
-    /// Writes the output. Ready: all of it is written.
+    /// Writes the output. Returns `Ready` once all of it is written.
     fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let out = &mut self.session.out;
         while self.written < out.len() {

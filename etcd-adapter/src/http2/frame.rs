@@ -94,7 +94,7 @@ impl Header {
     }
 }
 
-/// Bytes before a gRPC message: whether it is compressed, and its length.
+/// Size in bytes of the prefix of a gRPC message, which holds a compression flag and the length of the message.
 pub const GRPC_PREFIX_BYTES: usize = 5;
 
 /// The 32-bit integer at the beginning of a payload.
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn encoding_and_decoding_round_trip() {
         let mut out = Vec::new();
         write_header(kind::DATA, flag::END_STREAM | flag::PADDED, 7, 70_000, &mut out);
         let header = Header { length: 70_000, kind: kind::DATA, flags: 9, stream: 7 };
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn padding_and_priority_are_taken_off() {
+    fn padding_and_priority_are_stripped() {
         let header = |kind, flags| Header { length: 0, kind, flags, stream: 1 };
         let padded = header(kind::DATA, flag::PADDED);
         assert_eq!(padded.content(&[2, b'x', 0, 0]), Ok(&b"x"[..]));
@@ -174,6 +174,6 @@ mod tests {
         let both = header(kind::HEADERS, flag::PADDED | flag::PRIORITY);
         assert_eq!(both.content(&[1, 0, 0, 0, 0, 9, b'x', 0]), Ok(&b"x"[..]));
         assert_eq!(both.content(&[1, 0, 0, 0]), Err(Reason::FrameSize));
-        assert_eq!(header(kind::DATA, flag::PRIORITY).content(b"abc"), Ok(&b"abc"[..]), "it means nothing here");
+        assert_eq!(header(kind::DATA, flag::PRIORITY).content(b"abc"), Ok(&b"abc"[..]), "DATA has no PRIORITY flag");
     }
 }

@@ -129,7 +129,7 @@ pub fn enveloped(message: &[u8]) -> Bytes {
 }
 
 /// Runs a session on arbitrary bytes after the preface. The first byte sets the size of the pieces in which the rest
-/// arrives, and whether the client ever reads.
+/// arrives, and whether the client ever reads. Returns a label for the outcome, for the statistics of the fuzz test.
 pub fn session(data: &[u8]) -> &'static str {
     let Some((how, bytes)) = data.split_first() else { return "nothing" };
     let (reads, step) = (how & 1 == 0, 1 + usize::from(how >> 1) * 17);
@@ -142,13 +142,13 @@ pub fn session(data: &[u8]) -> &'static str {
         loop {
             session.begin_round();
             let consumed = session.receive(&bytes[begin..end]);
-            assert!(consumed <= end - begin, "it took more than it was given");
+            assert!(consumed <= end - begin, "the session consumed more bytes than it received");
             begin += consumed;
             if !session.is_time_up() {
                 break;
             }
         }
-        // `run` must return false at some point, because calls that are ready wake only themselves.
+        // This loop must end, because a call that is polled wakes no other call.
         while session.run() && !session.is_output_full() {
             session.begin_round();
         }
@@ -156,9 +156,9 @@ pub fn session(data: &[u8]) -> &'static str {
         // The output can exceed its limit only by the replies to one piece of input and by one response. Each byte of
         // input causes at most two bytes of output, or one frame.
         let most = REPLY_BYTES_MAX + 2 * (end - begin + step) + 2 * frame::PAYLOAD_MAX;
-        assert!(session.out.len() <= most, "it writes without end");
+        assert!(session.out.len() <= most, "the output exceeds its limit");
         assert!(echo.in_flight() <= STREAMS_MAX, "more calls than streams");
-        assert!(end - begin <= frame::HEADER_BYTES + frame::PAYLOAD_MAX + step, "it reads without end");
+        assert!(end - begin <= frame::HEADER_BYTES + frame::PAYLOAD_MAX + step, "the unconsumed input exceeds its limit");
         if reads {
             check_frames(&session.out);
             session.out.clear();
@@ -177,7 +177,7 @@ pub fn account(bytes_max: usize) -> Account {
     Account::new(Pool::new(bytes_max))
 }
 
-/// Asserts that the sums of a session equal those of its streams.
+/// Asserts that each byte counter of a session equals the sum over its streams.
 pub fn check_counts<A: Handler>(session: &mut Session<A>) {
     let (mut request_bytes, mut admitted_bytes, mut bodies, mut unsent, mut parked) = (0, 0, 0, 0, 0);
     for (_, stream) in session.streams.iter_mut() {
@@ -265,7 +265,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
             frame::write_ping(flag::ACK, *b"12345678", out);
             write(kind::PRIORITY, 0, 3, &[0; 5], out);
             write(0xfa, 0xff, 77, b"unknown", out);
-            // Headers that enter the table, then their indices.
+            // First a header that is added to the HPACK table, and later a request that refers to it by index.
             let mut block = vec![0x83, 0x86, 0x44];
             hpack::write_text(b"/Echo", &mut block);
             write(kind::HEADERS, flag::END_HEADERS, 1, &block, out);

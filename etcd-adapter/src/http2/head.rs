@@ -8,14 +8,15 @@ use super::Handler;
 use super::frame::Reason;
 use super::hpack::{BadBlock, Decoder};
 
-/// Total size of the headers of a request, in bytes as RFC 9113 counts them. Some clients send 80 KiB of metadata.
+/// Limit on the total size of the headers of a request, in bytes as RFC 9113 counts them. Some clients send 80 KiB of
+/// metadata.
 pub const LIST_BYTES_MAX: usize = 128 << 10;
-/// Cached header blocks per connection, and the longest block that is cached, in bytes. A client usually has a few
-/// different blocks.
+/// Maximum number of cached header blocks per connection, and maximum length of a cached block in bytes. A client
+/// usually sends only a few different blocks.
 const CACHED_MAX: usize = 8;
 const CACHED_BYTES_MAX: usize = 1 << 10;
-/// Largest decoded size of a cached block, in bytes. A block of a few bytes can decode to many kilobytes, but headers
-/// longer than the client's header table are unusual.
+/// Largest decoded size of a cached block, in bytes. The limit is needed because a block of a few bytes can decode to
+/// many kilobytes. Ordinary headers stay below it, because they are rarely larger than the client's header table.
 const CACHED_SIZE_MAX: usize = 8 << 10;
 
 /// The headers of one request, in the order in which they came.
@@ -207,9 +208,9 @@ mod tests {
         assert_eq!(request.headers().get_all("x").iter().count(), 2);
     }
 
-    /// Otherwise each connection could make the server keep a megabyte for a few kilobytes of input.
+    /// If such blocks were cached, each connection could make the server keep a megabyte for a few kilobytes of input.
     #[test]
-    fn blocks_that_name_very_long_headers_are_not_remembered() {
+    fn blocks_that_decode_to_very_long_headers_are_not_cached() {
         let (mut heads, echo) = (Heads::default(), fuzz::Echo::default());
         let mut first = fuzz::request("/Echo");
         first.push(0x40);

@@ -62,8 +62,9 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Rises with every change of the table. In the same generation, equal blocks have equal headers. If the generation
-    /// did not change while a block was decoded, decoding it again has no effect on the table.
+    /// A counter that rises with every change of the table. While it stays the same, equal blocks decode to equal
+    /// headers. If the generation did not change while a block was decoded, decoding it again has no effect on the
+    /// table.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -106,7 +107,8 @@ impl Decoder {
             }
             begun = true;
         }
-        // Otherwise each idle connection would keep the memory of its longest header, which is half a mebibyte at most.
+        // Shrink the buffers, because each idle connection would otherwise keep the memory of its longest header, which
+        // can be half a mebibyte.
         for text in &mut self.decoded {
             text.clear();
             text.shrink_to(DECODED_BYTES_KEPT);
@@ -251,7 +253,7 @@ mod tests {
 
     /// RFC 7541, C.3 and C.4: the same three requests, without and with Huffman coding.
     #[test]
-    fn requests_of_the_specification_are_read() {
+    fn example_requests_of_the_rfc_are_decoded() {
         let plain = [
             "828684410f7777772e6578616d706c652e636f6d",
             "828684be58086e6f2d6361636865",
@@ -278,7 +280,7 @@ mod tests {
 
     /// RFC 7541, C.5 and C.6: responses for a table of 256 bytes, which must evict entries.
     #[test]
-    fn answers_of_the_specification_are_read() {
+    fn example_responses_of_the_rfc_are_decoded() {
         let plain = [
             "4803333032580770726976617465611d4d6f6e2c203231204f637420323031332032303a31333a323120474d546e1768747470733a
              2f2f7777772e6578616d706c652e636f6d",
@@ -299,23 +301,23 @@ mod tests {
             let answer = |status| [&[(":status", status)][..], &rest].concat();
             assert_eq!(read(&mut decoder, &hex(blocks[0])), headers_of(&answer("302")));
             assert_eq!(decoder.bytes, 222);
-            assert_eq!(read(&mut decoder, &hex(blocks[1])), headers_of(&answer("307")), "302 was pushed out");
+            assert_eq!(read(&mut decoder, &hex(blocks[1])), headers_of(&answer("307")), "302 was evicted");
             assert_eq!(decoder.bytes, 222);
         }
     }
 
     #[test]
-    fn what_breaks_the_rules_is_refused() {
+    fn invalid_blocks_are_refused() {
         let bad: [&[u8]; 9] = [
             &[0x80],                               // index 0
-            &[0x80 | 62],                          // an empty table
-            &[0xff],                               // a number without its end
-            &[0xff, 0x80, 0x80, 0x80, 0x80, 0x01], // a number too large
-            &[0x40, 0x05, b'x'],                   // a text that ends too early
+            &[0x80 | 62],                          // an index into the empty dynamic table
+            &[0xff],                               // a truncated integer
+            &[0xff, 0x80, 0x80, 0x80, 0x80, 0x01], // an integer that is too large
+            &[0x40, 0x05, b'x'],                   // a truncated string
             &[0x41],                               // no value
-            &[0x41, 0x81, 0x00],                   // a text filled up with zeros
+            &[0x41, 0x81, 0x00],                   // a Huffman string padded with zeros
             &[0x3f, 0xe2, 0x1f],                   // a table of 4097 bytes
-            &[0x82, 0x20],                         // a size after a header
+            &[0x82, 0x20],                         // a table size update after a header
         ];
         for block in bad {
             assert_eq!(read(&mut Decoder::default(), block), Err(BadBlock), "{block:x?}");
@@ -324,7 +326,7 @@ mod tests {
 
     /// A table of size 0 holds nothing, and an entry larger than the table empties it.
     #[test]
-    fn entries_are_pushed_out() {
+    fn entries_are_evicted() {
         let mut decoder = Decoder::default();
         let mut block = vec![0x40];
         write_text(b"name", &mut block);
@@ -374,7 +376,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_written_is_read(headers: Vec<(Vec<u8>, Vec<u8>)>, status in 100u16..600) {
+        fn encoding_and_decoding_round_trip(headers: Vec<(Vec<u8>, Vec<u8>)>, status in 100u16..600) {
             let mut block = Vec::new();
             write_status(status, &mut block);
             for (name, value) in &headers {

@@ -121,20 +121,20 @@ mod tests {
     fn texts_are_read() {
         assert_eq!(decoded(&[0x07]).unwrap(), b"0");
         assert_eq!(decoded(&[0x9a, 0xca, 0xc8, 0xb2, 0x12, 0x34, 0xda, 0x8f]).unwrap(), b"grpc-status");
-        assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), None, "the end of the text, spelled out");
-        assert_eq!(decoded(&[0x07, 0xff]), None, "filled up with a whole byte");
-        assert_eq!(decoded(&[0x00]), None, "filled up with zeros");
+        assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), None, "contains the end-of-string symbol");
+        assert_eq!(decoded(&[0x07, 0xff]), None, "padded with a whole byte");
+        assert_eq!(decoded(&[0x00]), None, "padded with zeros");
         assert_eq!(decoded(&encoded(&(0..=255).collect::<Vec<u8>>())).unwrap(), (0..=255).collect::<Vec<u8>>());
     }
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(text: Vec<u8>) {
+        fn encoding_and_decoding_round_trip(text: Vec<u8>) {
             prop_assert_eq!(decoded(&encoded(&text)), Some(text));
         }
 
         #[test]
-        fn no_bytes_break_it(bytes: Vec<u8>) {
+        fn no_input_makes_the_decoder_panic(bytes: Vec<u8>) {
             decoded(&bytes);
         }
     }

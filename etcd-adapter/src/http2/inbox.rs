@@ -45,7 +45,8 @@ impl ConsumedBytes {
 
 #[derive(Default)]
 struct State {
-    /// Bytes that arrived before the inbox existed. The client's window has grown by them already.
+    /// Bytes that arrived before the inbox existed. They have already been added back to the client's flow-control
+    /// window.
     begun: Bytes,
     unread: BytesMut,
     /// The gRPC message that has not arrived completely. `None` if the body does not consist of gRPC messages.
@@ -103,14 +104,16 @@ struct Shared {
     connection: Arc<ConsumedBytes>,
 }
 
-/// The connection's side. If it is dropped before the end of the body, the reader gets a cancellation error.
+/// The connection's end of the buffer. If it is dropped before the end of the body, the reader gets a cancellation
+/// error.
 pub struct Inbox(Arc<Shared>);
 
-/// The handler's side.
+/// The handler's end of the buffer.
 pub struct RequestBody(Arc<Shared>);
 
-/// Creates both sides. The reader gets `begun` first. `is_grpc` means that the body consists of gRPC messages. `stream`
-/// is woken once `stream_threshold` bytes were consumed.
+/// Creates both ends of the buffer. `begun` is the part of the body that has already arrived, and is read first.
+/// `is_grpc` means that the body consists of gRPC messages. `stream` is woken once `stream_threshold` bytes were
+/// consumed.
 pub fn inbox(
     begun: Bytes,
     is_grpc: bool,
@@ -128,7 +131,7 @@ pub fn inbox(
 }
 
 impl Inbox {
-    /// Appends to the body. False: the handler has dropped the body.
+    /// Appends to the body. Returns false if the handler has dropped the body.
     pub fn push(&self, chunk: &[u8]) -> bool {
         let mut state = self.0.state.lock();
         let is_open = !state.abandoned;
@@ -162,7 +165,8 @@ impl Inbox {
         self.finish(End::Whole);
     }
 
-    /// Bytes consumed since the last call. 0 while they are too few for a WINDOW_UPDATE.
+    /// Takes the count of bytes that the handler has consumed. Returns 0, and keeps the count, while it is too small
+    /// for a WINDOW_UPDATE.
     pub fn collect(&self) -> usize {
         let mut state = self.0.state.lock();
         if state.consumed >= self.0.stream_threshold { std::mem::take(&mut state.consumed) } else { 0 }
@@ -260,7 +264,7 @@ mod tests {
         let held = body.0.state.lock().unread.capacity();
         assert!(held <= 2 * WINDOW, "{held} bytes");
         let read = body.frame().await.unwrap().unwrap().into_data().unwrap();
-        assert_eq!(read.len(), WINDOW, "they are not read one by one");
+        assert_eq!(read.len(), WINDOW, "all frames must be read as one chunk");
     }
 
     #[tokio::test]

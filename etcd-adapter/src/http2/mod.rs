@@ -45,8 +45,8 @@ impl From<Bytes> for Answer {
     }
 }
 
-/// The source of an error for a call that changed nothing and never will. Its stream is reset with REFUSED_STREAM,
-/// which makes clients retry.
+/// Marks a call that has had no effect and never will, when it is set as the `source` of the call's `Status`. The
+/// stream of such a call is reset with REFUSED_STREAM, which makes clients retry.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was done")]
 pub struct Untouched;
@@ -60,7 +60,7 @@ pub trait Handler: Send + Unpin + 'static {
     /// A unary gRPC call.
     type Call: Clone + Send + Sync + Unpin;
 
-    /// The unary call that these headers begin, if [`Handler::answer`] handles it.
+    /// Returns the unary call that these headers request, or `None` if [`Handler::answer`] does not handle the request.
     fn unary(&self, headers: &Fields) -> Option<Self::Call>;
 
     /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`], which refuses them.

@@ -2,8 +2,8 @@
 //! connection's.
 //!
 //! Each stream is in at most one queue, and remembers its place there, so it can be removed in logarithmic time. A
-//! change of the initial window does not iterate over the streams. The streams that it unblocks are found later, when
-//! the session sends.
+//! change of the initial window does not iterate over the streams. The streams that such a change unblocks are found
+//! later, when the session sends.
 
 use std::collections::{BTreeMap, BTreeSet};
 

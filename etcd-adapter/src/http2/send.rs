@@ -25,7 +25,7 @@ use crate::memory::answers::PAYER;
 const GRPC_HEAD: &[u8] = b"\x88\x0f\x10\x10application/grpc";
 /// `grpc-status: 0`: the trailers of a successful call.
 const GRPC_OK: &[u8] = b"\x00\x0bgrpc-status\x010";
-/// Pieces of a streamed response that are sent in a row before other streams have their turn.
+/// Maximum number of pieces of a streamed response that are sent in a row before other streams have their turn.
 const PIECES_MAX: usize = 16;
 
 impl<C> Stream<C> {
@@ -44,9 +44,10 @@ impl<C> Stream<C> {
         if self.pending.is_empty() || is_counted { 0 } else { self.pending.len() + size_of::<Self>() }
     }
 
-    /// The part of [`Stream::unsent`] that counts towards blocking other calls of the connection. A watch client may
-    /// wait for another call before it continues to read. Therefore a stream on which the client still sends does not
-    /// count, and any other streamed response counts as one frame at most.
+    /// The part of [`Stream::unsent`] that counts towards the limit at which the connection polls no more calls.
+    /// Watches must not reach that limit, because a watch client may wait for the response to another call before it
+    /// continues to read. So a gRPC stream on which the client still sends counts as 0, and any other streamed gRPC
+    /// response counts as one frame at most.
     pub fn parked(&self) -> usize {
         match &self.work {
             _ if self.is_page => self.unsent(),
@@ -77,7 +78,7 @@ fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
         Work::Streaming(body) => Pin::new(body).poll_frame(context).map(|frame| match frame {
             None => Step::End,
             Some(Err(error)) => {
-                tracing::debug!("an answer broke off: {error}");
+                tracing::debug!("response body failed: {error}");
                 Step::Broken
             }
             Some(Ok(frame)) => match frame.into_data() {
@@ -162,7 +163,7 @@ impl<A: Handler> Session<A> {
         self.reset(id, Reason::RefusedStream);
     }
 
-    /// Answers with an HTTP status, without a call.
+    /// Answers with only an HTTP status, without passing the request to the handler.
     pub(super) fn refuse(&mut self, slot: usize, status: StatusCode) {
         let mut response = Response::new(Body::default());
         *response.status_mut() = status;

@@ -19,13 +19,13 @@ use super::outgoing::Place;
 use super::wakes::{SlotWake, Wakes};
 use crate::memory::ResponseMemory;
 
-/// Slots that are kept when no stream is open. Enough for busy clients. Additional slots are freed, because no memory
-/// budget counts them.
+/// Maximum number of slots that are kept when no stream is open. Enough for busy clients. A larger table is freed,
+/// because no memory budget counts it.
 const SLOTS_KEPT: usize = 1024;
 
 pub struct Stream<C> {
     pub id: u32,
-    /// Approximate time of the request: the beginning of its round.
+    /// Approximate arrival time of the request: the start of the time slice in which it was read.
     pub begun: Instant,
     pub work: Work<C>,
     /// Passes the body to the handler that reads it piece by piece, if there is one.
@@ -39,9 +39,10 @@ pub struct Stream<C> {
     /// Memory of the request in bytes. Counted until its unary call begins or, for other requests, until the handler
     /// ends.
     pub request_bytes: usize,
-    /// Request memory of a streaming call, which reads while it responds, as of the last count.
+    /// Bytes of request body that a streaming call held when [`Stream::count_body`] last ran.
     pub body: usize,
-    /// Length of the message if it was admitted beyond the window, for as long as `request_bytes` counts it.
+    /// Length of the request message, if it is longer than the initial window and was granted a window for its whole
+    /// length. Otherwise 0. Reset to 0 together with `request_bytes`.
     pub admitted_bytes: usize,
     /// The send window of this stream minus the client's initial window: the bytes that its WINDOW_UPDATEs granted,
     /// minus the bytes sent.
@@ -56,7 +57,7 @@ pub struct Stream<C> {
     pub held: Option<ResponseMemory>,
     /// The stream's place in the queues for flow control.
     pub place: Place,
-    /// Whether the response must have no body.
+    /// Whether the method is HEAD, so that the response must have no body.
     pub is_head_request: bool,
     /// Whether the response is a page, that is, a non-gRPC response such as `/metrics`.
     pub is_page: bool,

@@ -55,8 +55,8 @@ impl SlotWake {
         Arc::new(SlotWake { wakes: wakes.clone(), slot, queued: AtomicBool::new(false) })
     }
 
-    /// Allows further wakes, because the slot is about to be polled. A swap and not a store, so that a concurrent wake
-    /// either sees the new value, or happened before the poll that follows.
+    /// Allows further wakes, because the slot is about to be polled. This uses a swap instead of a store, so that a
+    /// concurrent wake either sees the new value, or happened before the poll that follows.
     pub fn rearm(&self) {
         self.queued.swap(false, Ordering::AcqRel);
     }

@@ -1,4 +1,5 @@
-//! The answer memory, with clients that ask for much and do not read (backpressure).
+//! Tests of the answer memory (the budget for responses), with clients that request large responses and do not read
+//! them.
 
 use std::time::Duration;
 
@@ -69,8 +70,8 @@ async fn ask_in_json_and_do_not_read(address: &str) -> Unread {
     Box::new(socket)
 }
 
-/// Asks for everything. With `ignores_socket` the client does not even read the socket; otherwise it only grants no flow
-/// control window.
+/// Requests all keys under `big/`. With `ignores_socket`, the client grants large flow-control windows but never reads
+/// the socket. Without it, the client reads the socket but never extends its windows.
 async fn ask_and_do_not_read(address: &str, ignores_socket: bool) -> Unread {
     let socket = TcpStream::connect(address).await.unwrap();
     let mut builder = h2::client::Builder::new();
@@ -128,7 +129,7 @@ async fn unread_answers_are_bounded_in_memory_and_time() {
     assert!(gauge(&world, "adapter_answers_lost_total").await > 0);
     drop(unread);
     while gauge(&world, ANSWERS).await > 0 {
-        assert!(began.elapsed() < Duration::from_secs(20), "it is never given back");
+        assert!(began.elapsed() < Duration::from_secs(20), "the answer memory is never released");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -144,7 +145,7 @@ async fn sorting_by_value_stays_within_the_budget() {
     let first = RangeRequest { limit: 1, sort_target, sort_order: SortOrder::Descend.into(), ..everything() };
     let reader = tokio::spawn(async move { kv.range(first).await.map(tonic::Response::into_inner) });
     until_nonzero(&world, "adapter_answers_waiting").await;
-    assert!(!reader.is_finished(), "it was read beside what is held");
+    assert!(!reader.is_finished(), "the range did not wait for memory");
     drop(unread);
     assert_eq!(reader.await.unwrap().unwrap().kvs.len(), 1);
 }
@@ -165,7 +166,7 @@ async fn the_keys_of_a_lease_are_listed_within_the_budget() {
     let ask = LeaseTimeToLiveRequest { id: 7, keys: true };
     let asked = tokio::spawn(async move { lease.lease_time_to_live(ask).await.map(tonic::Response::into_inner) });
     until_nonzero(&world, "adapter_answers_waiting").await;
-    assert!(!asked.is_finished(), "it was told beside what is held");
+    assert!(!asked.is_finished(), "the list of keys did not wait for memory");
     drop(unread);
     assert_eq!(asked.await.unwrap().unwrap().keys.len(), KEYS);
 }
@@ -183,7 +184,7 @@ async fn the_list_of_all_leases_takes_memory_of_the_budget() {
     }
     let list = shared.all_leases(&client).await.unwrap();
     assert!(list.message.leases.iter().map(|lease| lease.id).eq((1..=LEASES).rev()));
-    assert!(shared.memory.answers.held() > 0, "nothing limits how many lists are in memory");
+    assert!(shared.memory.answers.held() > 0, "the list is not counted in the answer memory");
     drop(list);
     assert_eq!(shared.memory.answers.held(), 0);
 }
@@ -199,7 +200,7 @@ async fn stream(mut kv: KvClient<Channel>) -> Result<usize, Status> {
 }
 
 #[tokio::test]
-async fn an_answer_larger_than_the_budget_goes_out_alone() {
+async fn answers_as_large_as_the_budget_are_sent_one_at_a_time() {
     let world = world(BIG).await;
     let ask = |piecewise: bool| {
         let mut kv = world.kv.clone();
@@ -218,8 +219,8 @@ async fn an_answer_larger_than_the_budget_goes_out_alone() {
     assert_eq!(gauge(&world, ANSWERS).await, 0);
 }
 
-/// A small request may ask for more data than fits in memory. It would do so again and again, because clients retry
-/// when the process dies.
+/// A small request may ask for more data than fits in memory. If that killed the adapter, it would be killed again and
+/// again, because clients retry the request.
 #[tokio::test]
 async fn an_answer_above_the_budget_is_refused_or_streamed() {
     let mut world = world(BIG / 4).await;

@@ -44,7 +44,7 @@ fn is_refused(status: &Status) -> bool {
 }
 
 #[tokio::test]
-async fn what_was_not_begun_is_refused_and_what_was_sent_is_answered() {
+async fn a_failover_refuses_unsent_requests_and_answers_sent_ones() {
     let (faulty, dir) = (FaultyJournal::wrap(&MemoryJournal::new("away")), tempfile::tempdir().unwrap());
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--listen-client-urls=http://127.0.0.1:0"];
     let data = ["--advertise-client-urls=http://127.0.0.1:0", "--data-dir", dir.path().to_str().unwrap()];
@@ -68,7 +68,7 @@ async fn what_was_not_begun_is_refused_and_what_was_sent_is_answered() {
         let status = refused.unwrap_err();
         assert!(is_refused(&status), "{status:?}");
     }
-    assert!(!sent.is_finished(), "its outcome is unknown");
+    assert!(!sent.is_finished(), "a put that was sent to the journal must wait for its outcome");
     faulty.hold(false);
     sent.await.unwrap().unwrap();
 
@@ -90,7 +90,7 @@ async fn clients_return_only_to_an_adapter_that_caught_up() {
     own.begin_failover();
     faulty.pause_tails(true);
     KvClient::new(connect(&standby)).put(PutRequest { key: bytes("seen"), ..Default::default() }).await.unwrap();
-    assert!(!own.take_back(true).await, "it would show them an older state");
+    assert!(!own.take_back(true).await, "clients would see an older state");
     faulty.pause_tails(false);
     assert!(own.take_back(true).await);
     let seen = RangeRequest { serializable: true, ..read("seen") };
@@ -98,7 +98,7 @@ async fn clients_return_only_to_an_adapter_that_caught_up() {
 
     own.begin_failover();
     faulty.pause_tails(true);
-    assert!(own.take_back(false).await, "they have no other adapter");
+    assert!(own.take_back(false).await, "without a standby, clients return even to a stale adapter");
 }
 
 #[tokio::test]
@@ -114,7 +114,7 @@ async fn readyz_names_the_trouble_that_keeps_reads_waiting() {
                 sleep(MOMENT).await;
             }
         };
-        timeout(Duration::from_secs(30), reported).await.unwrap_or_else(|_| panic!("it never says {line}"));
+        timeout(Duration::from_secs(30), reported).await.unwrap_or_else(|_| panic!("/readyz lacks {line}"));
     };
     faulty.hold(true);
     until_reported("no-journal: the journal does not answer").await;

@@ -1,4 +1,5 @@
-//! Watchers that begin in the past, as after a failover: all streams of an API server at once.
+//! A benchmark of watches that start at a past revision. After a failover, a Kubernetes API server reopens all its
+//! watch streams at once in this way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ fn cpu_times() -> BTreeMap<String, Duration> {
     times
 }
 
-/// Calls again and again, and returns how long each call took.
+/// Repeats `call` until `stop` is cancelled, and returns the sorted durations of the calls.
 async fn probe<F: Future<Output = ()>>(stop: &CancellationToken, call: impl Fn() -> F) -> Vec<Duration> {
     let mut took = Vec::new();
     while !stop.is_cancelled() {
@@ -84,7 +85,8 @@ async fn reopen(endpoint: Endpoint, kind: usize, revision: i64) -> usize {
     }
 }
 
-/// Prints the cost of reopening all streams of an API server in the past. `BEHIND=50000` sets by how many revisions.
+/// Prints the cost of reopening all streams of an API server in the past. `BEHIND=50000` sets how many revisions behind
+/// they start.
 #[test]
 #[ignore = "a benchmark"]
 fn cost_of_streams_that_reopen_in_the_past() {

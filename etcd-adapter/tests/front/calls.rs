@@ -31,7 +31,7 @@ async fn call(world: &World, request: http::request::Builder, body: &[u8], open:
         }
         (head, body.trailers().await.unwrap().unwrap_or_default())
     };
-    let (head, trailers) = timeout(Duration::from_secs(10), ended).await.expect("it ends");
+    let (head, trailers) = timeout(Duration::from_secs(10), ended).await.expect("the call must end");
     let header =
         |name: &str| trailers.get(name).or(head.headers.get(name)).map(|value| value.to_str().unwrap().to_owned());
     let code = header("grpc-status").map(|code| code.parse().unwrap());
@@ -58,7 +58,7 @@ async fn an_expired_call_is_not_started() {
 }
 
 #[tokio::test]
-async fn a_lock_is_waited_for_until_the_deadline_and_so_is_a_watch() {
+async fn lock_and_watch_calls_end_at_their_deadline() {
     let mut world = World::new().await;
     let mut lock = LockClient::new(world.channel.clone());
     for id in [1, 2] {
@@ -76,7 +76,7 @@ async fn a_lock_is_waited_for_until_the_deadline_and_so_is_a_watch() {
     // The contender has left the queue.
     let left = RangeRequest { key: bytes("name/"), range_end: bytes("name0"), count_only: true, ..Default::default() };
     while world.range(left.clone()).await.unwrap().count > 1 {
-        assert!(began.elapsed() < Duration::from_secs(8), "its key stays");
+        assert!(began.elapsed() < Duration::from_secs(8), "the contender's key is never deleted");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -30,7 +30,7 @@ use crate::faulty_journal::{Step, FaultyJournal};
 use crate::proposals::report_false_hash;
 use crate::world::{bytes, noise};
 
-/// Length of the journal's tail at which these adapters write a checkpoint.
+/// Makes these adapters write a checkpoint once the entries after the last one amount to 20,000 bytes.
 const TAIL: &str = "--checkpoint-tail-bytes=20000";
 
 fn config(name: &str, dir: &str, more: &[&str]) -> Config {
@@ -109,7 +109,7 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     KvClient::new(adapters[0].1.clone()).compact(CompactionRequest { revision, physical: false }).await.unwrap();
     let compacted = journal.check_tail().await.unwrap().tail;
     until(
-        "there are two, one of them from after the compaction",
+        "there are two checkpoints, the newer from after the compaction",
         async || matches!(registered(&journal).await[..], [_, newer] if newer.position >= compacted),
     )
     .await;
@@ -162,11 +162,11 @@ impl Simulated {
     }
 }
 
-/// Waits until a condition holds. Time is simulated, so the wait takes almost no real time.
+/// Waits until a condition holds. The timeout is long because most callers run in simulated time.
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let began = Instant::now();
     while !holds().await {
-        assert!(began.elapsed() < Duration::from_secs(1800), "it never came to this: {what}");
+        assert!(began.elapsed() < Duration::from_secs(1800), "timed out waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -178,22 +178,23 @@ async fn an_uploader_may_die_at_any_step() {
         let one = Simulated::start(&journal, "one", Arc::default()).await;
         one.faulty.hold_at(step);
         one.put("k", 30_000).await;
-        until("the first adapter ends", async || one.faulty.is_held()).await;
+        until("the first adapter is held", async || one.faulty.is_held()).await;
         let two = Simulated::start(&journal, "two", Arc::default()).await;
-        until("the second one registers", async || !registered(&journal).await.is_empty()).await;
+        until("the second adapter registers", async || !registered(&journal).await.is_empty()).await;
         let first = registered(&journal).await;
         let counted = two.adapter.shared.checkpoints.lock().registered;
         assert_eq!((first.len(), counted), (1, 1), "{step:?}");
         // The step that the first adapter was about to take is refused now.
         one.faulty.hold(false);
-        until("it gives up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
+        until("the upload is given up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
         assert_eq!(registered(&journal).await.first().map(|it| it.hash), first.first().map(|it| it.hash));
         two.put("k", 30_000).await;
-        until("both go on", async || registered(&journal).await.len() == 2).await;
+        until("a second checkpoint is registered", async || registered(&journal).await.len() == 2).await;
     }
 }
 
-/// State hashes do not cover old versions, so nothing else would detect a wrong one before the journal is trimmed.
+/// State hashes do not cover old versions, so only the content hash of a checkpoint can detect a wrong old version
+/// before the journal is trimmed.
 #[tokio::test(start_paused = true)]
 async fn a_disputed_checkpoint_is_not_registered() {
     let journal = MemoryJournal::new("checkpoints");
@@ -215,10 +216,10 @@ async fn a_disputed_checkpoint_is_not_registered() {
     one.adapter.abandon().await;
     kept.discard().unwrap();
     let _one = Simulated::start(&journal, "one", kept).await;
-    until("they agree", async || !registered(&journal).await.is_empty()).await;
+    until("a checkpoint is registered", async || !registered(&journal).await.is_empty()).await;
 }
 
-/// No other adapter confirms the content, so this one reads all pieces back.
+/// No other adapter confirms the content, so the adapter verifies its checkpoint by reading all pieces back.
 #[tokio::test(start_paused = true)]
 async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     let journal = MemoryJournal::new("checkpoints");
@@ -230,13 +231,14 @@ async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     assert!(registered(&journal).await.is_empty());
     let corrupted = checkpoints(&journal).await[0].id;
 
-    until("it begins anew", async || !registered(&journal).await.is_empty()).await;
+    until("a retry is registered", async || !registered(&journal).await.is_empty()).await;
     let next = checkpoints(&journal).await.remove(0);
     assert_ne!(next.id, corrupted);
     assert_eq!(ContentHash::of(&restore(&journal, &next).await.0), next.registered.unwrap().hash.0);
 }
 
-/// Content hashes do not cover leases and users. The adapter that rebuilds its store may be the one that was right.
+/// Equal content hashes are not enough, because they do not cover leases and users. While the state hashes differ, it
+/// is unknown which adapter is right: it may even be the adapter that rebuilds its store.
 #[tokio::test(start_paused = true)]
 async fn no_checkpoint_is_registered_while_state_hashes_differ() {
     let journal = MemoryJournal::new("checkpoints");
@@ -250,9 +252,9 @@ async fn no_checkpoint_is_registered_while_state_hashes_differ() {
     until("a checkpoint is begun", async || !checkpoints(&journal).await.is_empty()).await;
     report_false_hash(&journal, "liar").await;
     let given_up = || adapters.iter().map(|one| one.adapter.shared.checkpoints.lock().given_up).sum::<u64>();
-    until("it ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
+    until("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
     assert!(registered(&journal).await.is_empty());
-    until("the other producer is gone", async || !registered(&journal).await.is_empty()).await;
+    until("a checkpoint is registered after the liar is gone", async || !registered(&journal).await.is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -264,14 +266,15 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
-    until("it writes the first piece", async || one.faulty.is_held()).await;
+    until("the first piece is held", async || one.faulty.is_held()).await;
     assert!(one.adapter.shared.snapshots.revoke_oldest());
     one.faulty.hold(false);
-    until("it gives up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
-    until("it begins anew", async || !registered(&journal).await.is_empty()).await;
+    until("the upload is given up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
+    until("a retry is registered", async || !registered(&journal).await.is_empty()).await;
 }
 
-/// The rest of the disks' time is left for clients, however fast or slow the disks are.
+/// The upload of a checkpoint leaves three quarters of the journal's disk time to clients, whatever the speed of the
+/// disks.
 #[tokio::test(start_paused = true)]
 async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
     const PIECE: Duration = Duration::from_secs(1);
@@ -282,7 +285,7 @@ async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
-    until("it writes the first piece", async || one.faulty.is_held()).await;
+    until("the first piece is held", async || one.faulty.is_held()).await;
     let began = Instant::now();
     one.faulty.hold(false);
     until("the checkpoint is registered", async || !registered(&journal).await.is_empty()).await;

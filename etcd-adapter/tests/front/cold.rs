@@ -37,7 +37,7 @@ fn config(dir: &Path, name: &str) -> Config {
 
 pub async fn start(faulty: &FaultyJournal, dir: &Path, name: &str) -> (Adapter, Channel) {
     let started = Adapter::start_on(config(dir, name), Some(Arc::new(faulty.clone())));
-    let adapter = timeout(TIMEOUT, started).await.expect("it serves").unwrap();
+    let adapter = timeout(TIMEOUT, started).await.expect("the adapter must start").unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     (adapter, channel)
 }
@@ -84,7 +84,7 @@ async fn a_start_from_a_checkpoint_serves_all_revisions() {
     put(&first, "k1", "between", 0).await;
     let newest = checkpoints.register().await;
     let last = put(&first, "tail", "after the checkpoint", 7).await;
-    assert!(journal.check_tail().await.unwrap().start > Position(20), "it was not trimmed");
+    assert!(journal.check_tail().await.unwrap().start > Position(20), "the journal was not trimmed");
 
     let (other, second) = start(&FaultyJournal::wrap(&journal), dirs[1].path(), "other").await;
     for revision in compacted..=last {
@@ -129,15 +129,15 @@ async fn a_running_adapter_reloads_after_a_trim_gap() {
     // The tail stream still holds one run that it read earlier, so silence the stream.
     lagging.silence_tails();
     lagging.pause_tails(false);
-    let error = timeout(TIMEOUT, other.failed()).await.expect("it meets the gap");
-    other.replace_store(&config(dirs[1].path(), "other"), error).await.expect("the process goes on");
+    let error = timeout(TIMEOUT, other.failed()).await.expect("the adapter must detect the gap");
+    other.replace_store(&config(dirs[1].path(), "other"), error).await.expect("the store must be replaced");
     let (_other, second) = start(&lagging, dirs[1].path(), "other").await;
     assert_eq!(get(&second, "k").await.unwrap(), "3");
 }
 
 /// The journal is trimmed while the adapter waits for it, between loading the checkpoint and the replay.
 #[tokio::test]
-async fn a_replay_that_meets_a_gap_begins_anew_with_a_checkpoint() {
+async fn a_replay_that_meets_a_gap_restarts_from_a_checkpoint() {
     let journal = MemoryJournal::new("cold");
     let mut checkpoints = Checkpoints::of(&journal).await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
@@ -161,9 +161,9 @@ async fn a_replay_that_meets_a_gap_begins_anew_with_a_checkpoint() {
     assert_eq!(get(&second, "k").await.unwrap(), "3");
 }
 
-/// Otherwise, a restart would turn a read-only cluster into an unavailable one.
+/// If it did not, a restart would turn a read-only cluster into an unavailable one.
 #[tokio::test]
-async fn an_adapter_that_the_journal_has_no_room_for_serves_reads() {
+async fn an_adapter_starts_and_serves_reads_on_a_full_journal() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("cold"));
     let dir = tempfile::tempdir().unwrap();
     let (one, channel) = start(&faulty, dir.path(), "one").await;
@@ -184,10 +184,11 @@ async fn an_adapter_that_the_journal_has_no_room_for_serves_reads() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TIMEOUT, written).await.expect("it goes on once there is room");
+    timeout(TIMEOUT, written).await.expect("puts must succeed once there is space");
 }
 
-/// The checkpoint has the state that most adapters had, however this build interprets the entries before it.
+/// The checkpoint holds the state that most adapters had. So it no longer matters how this build would interpret the
+/// entries before the checkpoint.
 #[tokio::test]
 async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
     let journal = MemoryJournal::new("cold");
@@ -225,9 +226,9 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
     let dir = tempfile::tempdir().unwrap();
     let (config, faulty) = (config(dir.path(), "one"), FaultyJournal::wrap(&journal));
     let mut starting = Box::pin(Adapter::start_on(config, Some(Arc::new(faulty))));
-    timeout(Duration::from_secs(1), &mut starting).await.map(drop).expect_err("it waits for a person");
+    timeout(Duration::from_secs(1), &mut starting).await.map(drop).expect_err("a disputed replay must wait");
     Checkpoints::of(&journal).await.register().await;
-    timeout(TIMEOUT, starting).await.expect("it serves").unwrap();
+    timeout(TIMEOUT, starting).await.expect("the adapter must start").unwrap();
 }
 
 #[tokio::test]
@@ -254,7 +255,7 @@ async fn a_restored_journal_refuses_old_revisions() {
 /// An operator finds that the restored point in time was too late, and restores an earlier one. Clients remember
 /// revisions of both clusters.
 #[tokio::test]
-async fn the_second_restore_of_a_past_has_the_higher_revisions() {
+async fn a_second_restore_has_higher_revisions_than_the_first() {
     let mut seen = 0;
     for puts in [20, 1] {
         let (journal, dir) = (MemoryJournal::new("restored"), tempfile::tempdir().unwrap());

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use crate::world::start;
 
-/// Failures that are accepted: the section, and how the description of the test begins.
+/// The h2spec tests that may fail. Each is given by its section and the beginning of its description.
 const ACCEPTED: &[(&str, &str)] = &[
-    // Such a connection counts as HTTP/1.1, and is answered as such.
+    // The adapter treats a connection without the HTTP/2 preface as HTTP/1.1.
     ("http2/3.5", "Sends invalid connection preface"),
     // Late frames of closed streams are normal, and ignored.
     ("http2/5.1", "closed: "),
@@ -17,7 +17,8 @@ const ACCEPTED: &[(&str, &str)] = &[
     ("http2/5.1.1", "Sends stream identifier that is numerically smaller than previous"),
     // RFC 9113 has dropped priorities.
     ("http2/5.3.1", ""),
-    // The adapter forwards no requests, and gRPC messages carry their own length.
+    // `content-length` is not checked, because the adapter forwards no requests, and gRPC messages carry their own
+    // length.
     ("http2/8.1.2.6", ""),
     // The stream may be answered and closed before these frames arrive.
     ("http2/6.9", "Sends a WINDOW_UPDATE frame with a flow control window increment of 0 on a stream"),

@@ -152,7 +152,7 @@ async fn scrape(world: &World) -> Page {
     for line in body.lines() {
         if let Some(declaration) = line.strip_prefix("# TYPE ") {
             let (name, kind) = declaration.split_once(' ').unwrap();
-            assert!(page.types.insert(name.into(), kind.into()).is_none(), "{name} is said twice");
+            assert!(page.types.insert(name.into(), kind.into()).is_none(), "{name} has two TYPE lines");
             continue;
         }
         let (name, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("no metric: {line}"));
@@ -194,7 +194,7 @@ async fn srv_3_metrics_of_the_stock_dashboards_exist() {
     assert_eq!(buckets("etcd_network_peer_round_trip_time_seconds"), 17);
 }
 
-/// Otherwise the panel of failed calls would have no data until the first failure.
+/// If the series did not exist from the start, the panel of failed calls would have no data until the first failure.
 #[tokio::test]
 async fn srv_3_each_method_has_a_series_for_each_code() {
     let page = scrape(&World::new().await).await;
@@ -215,7 +215,7 @@ async fn an_unlimited_quota_is_shown_as_by_etcd() {
 async fn what_clients_do_is_counted_as_etcd_counts_it() {
     let mut world = World::new().await;
     let before = scrape(&world).await;
-    assert!(!before.types.contains_key("grpc_server_handling_seconds"), "only --metrics=extensive asks for it");
+    assert!(!before.types.contains_key("grpc_server_handling_seconds"), "this needs --metrics=extensive");
     world.put("a", "1").await;
     world.put("b", "22").await;
     world.delete("a").await;

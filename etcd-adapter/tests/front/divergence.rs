@@ -61,7 +61,7 @@ impl Replica {
 
     async fn failed(&mut self) -> anyhow::Error {
         let failed = tokio::time::timeout(Duration::from_secs(10), self.adapter.failed()).await;
-        let error = failed.expect("it is found out");
+        let error = failed.expect("the divergence must be detected");
         assert!(error.to_string().contains("other adapters have another state at "), "{error}");
         error
     }
@@ -91,7 +91,7 @@ async fn until(what: &str, holds: impl AsyncFn() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("it never came to this: {what}");
+    panic!("timed out waiting until {what}");
 }
 
 #[tokio::test]
@@ -105,9 +105,9 @@ async fn a_diverged_adapter_of_three_is_replayed() {
     tokio::time::sleep(Duration::from_millis(1500)).await;
     three.faulty.corrupt_next_put();
     one.put("k", "written").await;
-    assert_eq!(three.get("k").await, "corrupted", "it did not really diverge");
+    assert_eq!(three.get("k").await, "corrupted", "the fault was not injected");
     let reports_disagreement = async |replica: &Replica| replica.page("/metrics").await.contains("adapter_disagrees 1\n");
-    until("the others show it", async || reports_disagreement(&one).await && reports_disagreement(&two).await).await;
+    until("the others report it", async || reports_disagreement(&one).await && reports_disagreement(&two).await).await;
     // These two are the majority, and keep serving.
     assert!(one.is_ready().await && two.is_ready().await);
 
@@ -125,7 +125,7 @@ async fn a_diverged_adapter_of_three_is_replayed() {
 }
 
 #[tokio::test]
-async fn of_two_the_older_is_replayed_first() {
+async fn if_two_adapters_differ_the_older_rebuilds_first() {
     let journal = MemoryJournal::new("divergence");
     let right = Replica::start(&journal, "right").await;
     let wrong = Replica::start(&journal, "wrong").await;
@@ -141,8 +141,9 @@ async fn of_two_the_older_is_replayed_first() {
     until("both are ready", async || right.is_ready().await && wrong.is_ready().await).await;
 }
 
-/// Either this build interprets an old entry differently, or the adapter was wrong for its whole lifetime. Clients hold
-/// revisions of the old history, so an operator has to accept the replay.
+/// A replay is disputed if its state hashes differ from those recorded in the journal. Then either this build
+/// interprets an old entry differently, or the adapter that recorded the hashes was wrong for its whole lifetime.
+/// Clients hold revisions of the old history, so an operator has to accept the replay.
 #[tokio::test]
 async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     let journal = MemoryJournal::new("divergence");
@@ -160,7 +161,7 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     let start = |more: &[&str]| Adapter::start_on(config(dir.path(), "one", more), Some(Arc::new(FaultyJournal::wrap(&journal))));
     let starting = tokio::spawn(start(&[&metrics]));
     let disputed_position = Mutex::new(String::new());
-    until("it says what is wrong", async || {
+    until("/readyz names the disputed position", async || {
         let Ok(stream) = UnixStream::connect(&socket).await else { return false };
         let page = ask(stream, "/readyz").await;
         let position = page.split_once("--accept-replay=").map(|(_, rest)| rest.split_whitespace().next().unwrap());

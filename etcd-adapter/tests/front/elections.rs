@@ -23,7 +23,7 @@ async fn tail_checks_in_a_second(world: &World) -> u64 {
 
 async fn next_value(observed: &mut Streaming<LeaderResponse>) -> bytes::Bytes {
     let next = tokio::time::timeout(Duration::from_secs(5), observed.message()).await;
-    next.expect("one more leader").unwrap().expect("the stream goes on").kv.unwrap().value
+    next.expect("one more leader").unwrap().expect("the stream must stay open").kv.unwrap().value
 }
 
 async fn campaign(election: &mut ElectionClient<Channel>, value: &str) -> LeaderKey {
@@ -36,7 +36,7 @@ async fn observe_reports_every_leader_without_journal_reads() {
     let world = World::new().await;
     let mut election = ElectionClient::new(world.channel.clone());
     let mut observed = election.observe(LeaderRequest { name: bytes("e") }).await.unwrap().into_inner();
-    // The adapter asks once a second anyway.
+    // A few checks are allowed, because an adapter checks the tail once a second even without observers.
     let tail_checks = tail_checks_in_a_second(&world).await;
     assert!(tail_checks < 10, "{tail_checks}");
     let leader = campaign(&mut election, "one").await;

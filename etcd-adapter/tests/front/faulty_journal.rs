@@ -19,7 +19,7 @@ use proto::{JournalId, Position};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// The connection of one adapter to the journal. Clones share its faults.
+/// One adapter's connection to a journal, into which a test can inject faults. Clones share the faults.
 #[derive(Clone)]
 pub struct FaultyJournal {
     journal: Arc<dyn Journal>,
@@ -31,17 +31,17 @@ pub struct FaultyJournal {
     corrupts_piece: Arc<AtomicBool>,
     /// The next put arrives with a different value than was written.
     corrupts_put: Arc<AtomicBool>,
-    /// How often the open tail streams were silenced.
+    /// Number of calls to `silence_tails`. A tail stream delivers nothing more once this number has risen.
     silenced: watch::Sender<u64>,
     /// Traffic is held in both directions, and delivered once the hold ends.
     held: watch::Sender<bool>,
     /// Appends reach the journal, but no entries reach the adapter.
     tails_paused: watch::Sender<bool>,
-    /// No entries arrive after the next run.
+    /// The tail streams pause again after they have delivered the next run (batch of entries).
     pauses_after_run: Arc<AtomicBool>,
     /// The journal has lost its last entries, and its client knows it.
     shorter: Arc<AtomicBool>,
-    /// The journal was not created for adapters, so all of its users may trim it.
+    /// The journal reports `TrimPolicy::Free`, which lets any client trim it. Adapters need `TrimPolicy::Checkpointed`.
     any_trim: Arc<AtomicBool>,
     /// The journal has no space for any entry.
     full: Arc<AtomicBool>,
@@ -98,7 +98,7 @@ impl FaultyJournal {
         self.tails_paused.send_replace(tails_paused);
     }
 
-    /// Lets a single run arrive.
+    /// Lets the paused tail streams deliver a single run (batch of entries).
     pub fn deliver_one_run(&self) {
         self.pauses_after_run.store(true, Ordering::SeqCst);
         self.pause_tails(false);

@@ -90,7 +90,7 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
         }
         slowest = slowest.max(written.elapsed());
     }
-    println!("{progress_count} times progress, {slowest:?} for an event");
+    println!("{progress_count} progress responses, the slowest event took {slowest:?}");
     assert!(progress_count > 1000, "no flood: {progress_count}");
     assert!(slowest < Duration::from_millis(500), "{slowest:?}");
 }

@@ -1,4 +1,5 @@
-//! Regression tests for what the oracle found: answers that once differed from etcd's.
+//! Regression tests for answers that once differed from etcd's. The differential oracle (`chaos/peers/oracle`) found
+//! them.
 
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::range_request::{SortOrder, SortTarget};
@@ -51,7 +52,7 @@ async fn tx_8_the_first_bad_operation_determines_the_error() {
 }
 
 #[tokio::test]
-async fn w_15_a_watch_of_what_comes_next_is_owed_progress_at_once() {
+async fn w_15_a_watch_without_start_revision_gets_progress_at_once() {
     let mut world = World::new().await;
     let revision = world.put("a", "1").await;
     let mut watching = world.watch().await;
@@ -123,7 +124,7 @@ async fn mt_8_a_negative_revision_hashes_no_key() {
 }
 
 #[tokio::test]
-async fn errors_of_locks_have_lost_their_codes() {
+async fn lock_errors_have_the_code_unknown_as_in_etcd() {
     let world = World::new().await;
     let mut lock = proto::v3lockpb::lock_client::LockClient::new(world.channel.clone());
     let refused = lock.lock(proto::v3lockpb::LockRequest { name: bytes("l"), lease: 99 }).await.unwrap_err();

@@ -77,13 +77,13 @@ impl Imported {
 
 /// etcd 3.5.21 reported these hashes when the files were recorded.
 #[tokio::test]
-async fn mt_11_an_adapter_goes_on_from_a_snapshot_of_etcd() {
+async fn mt_11_an_adapter_continues_from_a_snapshot_of_etcd() {
     let imported = import(include_bytes!("../oracle/etcd-3.5/snapshot.zst"), |_| None::<Tail<&[u8]>>).await;
     imported.check(5, &[(6, 3_946_276_975), (8, 1_548_945_337), (12, 1_152_579_580)]).await;
 }
 
 #[tokio::test]
-async fn mt_11_an_adapter_goes_on_from_the_files_of_a_stopped_etcd() {
+async fn mt_11_an_adapter_continues_from_the_files_of_a_stopped_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let log = recorded(include_bytes!("../oracle/etcd-3.5/log.zst"));
     std::fs::write(dir.path().join("0000000000000000-0000000000000000.wal"), log).unwrap();
@@ -92,7 +92,7 @@ async fn mt_11_an_adapter_goes_on_from_the_files_of_a_stopped_etcd() {
     imported.check(60, &[(60, 1_776_115_385), (152, 1_094_868_989), (162, 3_327_125_440)]).await;
 }
 
-/// Otherwise the adapter would serve an empty cluster to clients that expect their data.
+/// If it were started, the adapter would serve an empty cluster to clients that expect their data.
 #[tokio::test]
 async fn an_unfinished_import_is_not_started_as_a_new_journal() {
     let journal = empty_journal().await;

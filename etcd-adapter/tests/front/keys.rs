@@ -52,7 +52,7 @@ async fn hdr_2_a_read_of_the_past_has_the_current_revision() {
 }
 
 #[tokio::test]
-async fn pages_of_one_revision_know_how_many_keys_remain() {
+async fn a_paginated_range_counts_the_remaining_keys() {
     let mut world = World::new().await;
     for number in 0..25 {
         world.put(&format!("p/{number:02}"), "x").await;
@@ -128,7 +128,7 @@ async fn kv_r2_a_streamed_range_ends_where_a_compaction_overtakes_it() {
     let status = loop {
         match stream.message().await {
             Ok(Some(_)) => pieces += 1,
-            Ok(None) => panic!("{pieces} pieces, as if nothing had happened"),
+            Ok(None) => panic!("the stream ended without an error after {pieces} pieces"),
             Err(status) => break status,
         }
     };
@@ -154,7 +154,7 @@ async fn mt_4_beyond_the_quota_only_what_grows_is_refused() {
             break;
         }
     }
-    let refused = refused.expect("there is a quota");
+    let refused = refused.expect("the quota must refuse a put");
     assert_eq!(
         (refused.code(), refused.message()),
         (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded")
@@ -193,7 +193,7 @@ async fn a_txn_that_only_reads_never_reaches_the_journal() {
         response_op::Response::ResponseRange(range) => {
             assert_eq!(range.kvs[0].value, "1");
             let header = range.header.unwrap();
-            assert_eq!((header.revision, header.member_id), (revision, 0), "inner headers say a revision only");
+            assert_eq!((header.revision, header.member_id), (revision, 0), "inner headers hold only a revision");
         }
         other => panic!("{other:?}"),
     }

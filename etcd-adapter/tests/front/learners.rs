@@ -98,7 +98,7 @@ impl Node {
     /// Waits until the adapter exits by itself, and returns its error.
     async fn ended(mut self) -> String {
         let ended = tokio::time::timeout(Duration::from_secs(5), self.adapter.failed()).await;
-        ended.expect("it goes on").to_string()
+        ended.expect("the adapter must exit").to_string()
     }
 
     /// Whether a probe succeeds, and the body of its answer.
@@ -158,7 +158,7 @@ async fn cl_5_a_learner_serves_serializable_reads_and_status() {
     for other in [&one, &learner] {
         assert_eq!(other.get("k", true).await.unwrap(), 1);
     }
-    assert_eq!(one.get("k", false).await.unwrap(), 1, "the others are asked as before");
+    assert_eq!(one.get("k", false).await.unwrap(), 1, "a voting member still serves reads");
 }
 
 #[tokio::test]
@@ -181,7 +181,7 @@ async fn cl_5_6_kubeadm_joins_a_member_as_a_learner_and_promotes_it() {
     one.put("k", "v").await.unwrap();
     let added = one.add_learner().await;
     let early = one.promote(added.id).await.unwrap_err();
-    assert_eq!((early.code(), early.message()), (Code::FailedPrecondition, NOT_IN_SYNC), "it does not run");
+    assert_eq!((early.code(), early.message()), (Code::FailedPrecondition, NOT_IN_SYNC), "not started yet");
     let lines: Vec<_> = one.members().await.into_iter().map(|m| (m.name, m.is_learner)).collect();
     assert!(lines.contains(&(String::new(), true)) && lines.contains(&("one".into(), false)), "{lines:?}");
 
@@ -193,11 +193,11 @@ async fn cl_5_6_kubeadm_joins_a_member_as_a_learner_and_promotes_it() {
     let moved = MaintenanceClient::new(one.channel.clone()).move_leader(transfer).await.unwrap_err();
     assert_eq!((moved.code(), moved.message()), (Code::FailedPrecondition, "etcdserver: bad leader transferee"));
 
-    let members = one.promote(added.id).await.expect("it says that it serves");
+    let members = one.promote(added.id).await.expect("a running learner can be promoted");
     assert!(members.iter().all(|member| !member.is_learner), "{members:?}");
     let again = one.promote(added.id).await.unwrap_err();
     assert_eq!(again.message(), "etcdserver: can only promote a learner member");
-    // The promoted member learns of its promotion from the journal, as of any other change.
+    // Wait, because the member learns of its promotion only when it applies that entry of the journal.
     for _ in 0..50 {
         if two.probe("/readyz").await.0 {
             break;
@@ -220,7 +220,7 @@ async fn cl_5_6_kubeadm_joins_a_member_as_a_learner_and_promotes_it() {
 }
 
 #[tokio::test]
-async fn cl_5_a_learner_that_begins_anew_is_a_learner_still() {
+async fn cl_5_a_restarted_learner_is_still_a_learner() {
     let journal = MemoryJournal::new("learners");
     let (one, learner, added) = with_learner(&journal).await;
     learner.adapter.shutdown().await;
@@ -243,7 +243,7 @@ async fn cl_3_a_member_that_is_removed_ends() {
     assert_eq!(learner.ended().await, "this member was removed from the cluster");
 }
 
-/// Otherwise the adapter would keep serving clients under a membership that it has lost.
+/// The removed adapter must exit first. Otherwise it would keep serving clients under a membership that it has lost.
 #[tokio::test]
 async fn cl_3_5_a_replaced_member_returns_as_the_learner() {
     let journal = MemoryJournal::new("learners");

@@ -77,7 +77,7 @@ async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
 
 /// etcd's client gives up a lease if a renewal fails with any code other than `Unavailable`.
 #[tokio::test]
-async fn a_renewal_that_finds_no_room_is_unavailable() {
+async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("leases"));
     let config = config(&[], "http://127.0.0.1:0");
     let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
@@ -106,7 +106,7 @@ async fn a_renewal_that_finds_no_room_is_unavailable() {
 }
 
 #[tokio::test]
-async fn ls_5_what_is_left_of_a_lease_and_of_one_that_is_not_there() {
+async fn ls_5_time_to_live_of_an_existing_and_a_missing_lease() {
     let mut world = World::new().await;
     grant(&mut world, 7, 60).await;
     let put = PutRequest { key: bytes("leased"), lease: 7, ..Default::default() };
@@ -141,7 +141,7 @@ async fn ls_7_8_keys_end_with_their_lease_in_one_revision() {
     };
     let renewed = keep.await;
     let deleted = watching.next().await;
-    assert!(renewed.elapsed() > Duration::from_millis(1900), "it ended {:?} after a renewal", renewed.elapsed());
+    assert!(renewed.elapsed() > Duration::from_millis(1900), "expired {:?} after a renewal", renewed.elapsed());
     assert!(begun.elapsed() < Duration::from_secs(8));
     let keys: Vec<_> = deleted.events.iter().map(|event| event.kv.clone().unwrap().key).collect();
     assert_eq!(keys, ["l/a", "l/b"]);

@@ -12,7 +12,7 @@ use tonic::Code;
 
 use crate::world::{World, bytes};
 
-/// With two leases: 1 lasts, and 2 expires soon, because no client renews it.
+/// An adapter with two leases. Lease 1 outlasts the test. Lease 2 expires soon, because no client renews it.
 async fn world() -> World {
     let mut world = World::new().await;
     for (id, ttl) in [(1, 600), (2, 2)] {
@@ -27,7 +27,7 @@ async fn until_created_and_deleted(world: &mut World, key: &str) {
     let read = RangeRequest { key: bytes(key), ..Default::default() };
     for count in [1, 0] {
         while world.range(read.clone()).await.unwrap().count != count {
-            assert!(began.elapsed() < Duration::from_secs(10), "{key} is not there {count} times");
+            assert!(began.elapsed() < Duration::from_secs(10), "the count of {key} never becomes {count}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -43,14 +43,14 @@ async fn a_lock_waiter_whose_lease_ends_gets_an_error() {
     let mut other = lock.clone();
     let waits = tokio::spawn(async move { other.lock(request(2)).await });
     until_created_and_deleted(&mut world, "l/2").await;
-    assert!(!waits.is_finished(), "it does not hold the lock");
+    assert!(!waits.is_finished(), "the second client must still wait");
     lock.unlock(UnlockRequest { key: held.key }).await.unwrap();
     let refused = waits.await.unwrap().unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::Unknown, "mutex: session is expired"));
 }
 
-/// As in etcd, the campaign succeeds without a check of the lease. The client finds out with its first request as the
-/// leader.
+/// As in etcd, the campaign succeeds without a check of the lease. The client learns that its lease has expired only
+/// from its first request as the leader.
 #[tokio::test]
 async fn a_campaign_whose_lease_ends_gets_etcds_answer() {
     let mut world = world().await;
@@ -60,7 +60,7 @@ async fn a_campaign_whose_lease_ends_gets_etcds_answer() {
     let mut other = election.clone();
     let waits = tokio::spawn(async move { other.campaign(request(2)).await });
     until_created_and_deleted(&mut world, "e/2").await;
-    assert!(!waits.is_finished(), "it does not hold the lock");
+    assert!(!waits.is_finished(), "the second client must still wait");
     election.resign(ResignRequest { leader }).await.unwrap();
     let leader = waits.await.unwrap().unwrap().into_inner().leader.unwrap();
     assert_eq!(leader.key, "e/2");

@@ -20,7 +20,8 @@ use tonic::transport::{Channel, Endpoint};
 use crate::faulty_journal::FaultyJournal;
 use crate::world::{World, bytes, from};
 
-/// Number of keys that a command changes or a read finds: enough for many steps. `LONG_KEYS` overrides it.
+/// Number of keys that a long command changes or a long read finds. Large enough that the adapter splits the work into
+/// many steps. `LONG_KEYS` overrides it.
 fn keys() -> usize {
     std::env::var("LONG_KEYS").map_or(40_000, |keys| keys.parse().unwrap())
 }
@@ -105,14 +106,14 @@ async fn gets_during<T>(world: &World, task: &tokio::task::JoinHandle<T>) -> (us
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_of_very_many_keys_lets_others_of_its_thread_go_first() {
+async fn a_huge_read_yields_to_other_calls_on_its_thread() {
     let world = filled(0).await;
     let mut kv = world.kv.clone();
     let (key, range_end) = everything();
     let reading = tokio::spawn(async move { kv.range(RangeRequest { key, range_end, ..Default::default() }).await });
     let (gets, slowest) = gets_during(&world, &reading).await;
     assert_eq!(reading.await.unwrap().unwrap().into_inner().kvs.len(), keys());
-    assert!(gets >= 5, "only {gets} gets meanwhile, one of {slowest:?}");
+    assert!(gets >= 5, "only {gets} gets meanwhile, the slowest took {slowest:?}");
 }
 
 /// The watcher also wants the previous values, and must receive all deletions in one revision.
@@ -133,15 +134,15 @@ async fn a_huge_deletion_delays_no_reader_and_is_watched_whole() {
     });
     let (gets, slowest) = gets_during(&world, &deleting).await;
     let (deleted, deleting, watched, watched_after) = deleting.await.unwrap();
-    println!("{gets} gets, the slowest {slowest:?}; answered after {deleting:?}: {deleted:?}; told after {watched_after:?}");
-    assert!(gets >= 5 && slowest < Duration::from_secs(1), "{gets} gets meanwhile, one of {slowest:?}");
+    println!("{gets} gets, slowest {slowest:?}; answer after {deleting:?}: {deleted:?}; events after {watched_after:?}");
+    assert!(gets >= 5 && slowest < Duration::from_secs(1), "{gets} gets meanwhile, the slowest took {slowest:?}");
     assert_eq!(watched.events.len(), keys());
     assert!(watched.events.iter().all(|event| event.prev_kv.as_ref().is_some_and(|kv| kv.value == "v")));
 }
 
 /// The keys of a lease are deleted in one revision, so no response may list only some of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_never_shown_with_some_of_its_keys() {
+async fn a_lease_is_never_shown_with_only_some_of_its_keys() {
     let mut world = filled(7).await;
     let mut lease = LeaseClient::new(world.channel.clone()).max_decoding_message_size(usize::MAX);
     let revoking = tokio::spawn(async move { lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await });

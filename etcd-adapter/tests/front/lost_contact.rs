@@ -1,5 +1,6 @@
-//! Adapters and journals that lose contact. An adapter that is silent is declared gone, its late entries have no
-//! effect, and it comes back when it can. An adapter that receives nothing finds that out by itself.
+//! Adapters and journals that lose contact. An adapter that writes no status reports is declared gone. Its late entries
+//! then have no effect, and it rejoins once it reaches the journal again. An adapter that receives no entries detects
+//! this by itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use crate::faulty_journal::FaultyJournal;
 use crate::transport::{ask, ask_http1};
 use crate::world::{bytes, config, from};
 
-/// Long enough for two status reports.
+/// Time without a status report after which an adapter is declared gone. Long enough for two reports.
 const SILENCE: Duration = Duration::from_millis(2500);
 
 async fn start(faulty: &FaultyJournal, name: &str) -> (Adapter, Channel) {
@@ -51,7 +52,7 @@ async fn members(channel: &Channel) -> Vec<String> {
     names
 }
 
-/// Waits until this adapter knows whether the member runs.
+/// Waits until this adapter's state shows the member as running, or as gone if `runs` is false.
 async fn until_runs(adapter: &Adapter, member: &str, runs: bool) {
     let found = || adapter.shared.view.with_state(|state| state.member_named(member)?.producer.map(drop)).is_some();
     for _ in 0..120 {
@@ -60,7 +61,7 @@ async fn until_runs(adapter: &Adapter, member: &str, runs: bool) {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("{member} still runs: {}", !runs);
+    panic!("timed out: {member} still has running={}", !runs);
 }
 
 async fn put(channel: Channel, key: &'static str) -> Result<(), tonic::Status> {
@@ -89,7 +90,7 @@ async fn mt_10_a_snapshot_can_be_saved_without_the_journal() {
     assert_eq!(blob.len(), 32, "the checksum comes last");
 }
 
-/// Clients wait during the replay. Probes and scrapes use another address.
+/// Clients are not served during the replay, so probes and scrapes use the metrics address.
 #[tokio::test]
 async fn a_replay_reports_its_progress() {
     let journal = MemoryJournal::new("replayed");
@@ -111,7 +112,7 @@ async fn a_replay_reports_its_progress() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), replaying).await.expect("it says so");
+    tokio::time::timeout(Duration::from_secs(10), replaying).await.expect("/readyz must report the replay");
     let metrics = page("/metrics").await;
     assert!(metrics.contains("adapter_applied_position 1\n"), "{metrics}");
     lagging.pause_tails(false);
@@ -121,7 +122,7 @@ async fn a_replay_reports_its_progress() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), ready).await.expect("it has caught up");
+    tokio::time::timeout(Duration::from_secs(10), ready).await.expect("the adapter must become ready");
 }
 
 #[tokio::test]
@@ -149,7 +150,7 @@ async fn cl_1_a_silent_adapter_stays_a_member() {
     }
     until_runs(&one, "silent", true).await;
     let failed = tokio::time::timeout(Duration::from_millis(100), other.failed()).await;
-    assert!(failed.is_err(), "it goes on: {failed:?}");
+    assert!(failed.is_err(), "the adapter must keep running: {failed:?}");
 }
 
 #[tokio::test]
@@ -183,7 +184,7 @@ async fn a_restart_fences_entries_of_the_previous_process() {
     let (_again, again) = start(&FaultyJournal::wrap(&journal), "same").await;
     put(again.clone(), "after").await.unwrap();
     faulty.hold(false);
-    assert!(late.await.unwrap().is_err(), "it got an answer that cannot be known");
+    assert!(late.await.unwrap().is_err(), "the old process's put must fail");
     let mut adapter = adapter;
     let ended = tokio::time::timeout(Duration::from_secs(5), adapter.failed()).await.unwrap();
     assert!(ended.to_string().contains("another process has this adapter's name"), "{ended}");
@@ -226,7 +227,7 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
 
     faulty.hold(true);
     let ended = futures::future::join4(quiet.message(), once.message(), watching.message(), observing.message());
-    let ended = tokio::time::timeout(Duration::from_secs(6), ended).await.expect("they end by themselves");
+    let ended = tokio::time::timeout(Duration::from_secs(6), ended).await.expect("the streams must end");
     let no_leader =
         |status: Status| assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     no_leader(ended.0.unwrap_err());
@@ -235,7 +236,7 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     no_leader(ended.3.unwrap_err());
     let (request, _late) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
     no_leader(lease.lease_keep_alive(request).await.unwrap_err());
-    assert!(tokio::time::timeout(Duration::from_millis(50), leaderless.message()).await.is_err(), "it goes on");
+    assert!(tokio::time::timeout(Duration::from_millis(50), leaderless.message()).await.is_err(), "must stay open");
 }
 
 /// No client calls this adapter, and the tail stream that it follows delivers nothing more.
@@ -253,7 +254,7 @@ async fn a_quiet_adapter_detects_a_stale_tail() {
     put(first.clone(), "after").await.unwrap();
     let began = std::time::Instant::now();
     while applied() <= stale.next() {
-        assert!(began.elapsed() < Duration::from_secs(6), "it does not know that it is stale");
+        assert!(began.elapsed() < Duration::from_secs(6), "the stale tail stream is not detected");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // The tail stream really was silent for a while.
@@ -262,7 +263,7 @@ async fn a_quiet_adapter_detects_a_stale_tail() {
     assert_eq!(KvClient::new(second).range(read).await.unwrap().into_inner().count, 1);
 }
 
-/// Such a txn contains no range whose `serializable` flag could permit a stale answer.
+/// A txn that only compares contains no range whose `serializable` flag could permit a stale answer.
 #[tokio::test]
 async fn tx_6_a_read_only_txn_is_linearizable() {
     let journal = MemoryJournal::new("silence");
@@ -318,17 +319,19 @@ async fn timeouts_and_cancellations_have_different_codes() {
     }
 }
 
-/// The adapter's state then includes entries that other adapters never receive, or receive with different content.
+/// After such a loss, the adapter's state includes entries that other adapters never receive, or receive with different
+/// content.
 #[tokio::test]
 async fn an_adapter_stops_if_its_journal_lost_entries() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
     let (mut one, _) = start(&faulty, "one").await;
     faulty.lose_last_entries();
-    let ended = tokio::time::timeout(Duration::from_secs(5), one.failed()).await.expect("it asks for ever");
+    let ended = tokio::time::timeout(Duration::from_secs(5), one.failed()).await.expect("the adapter must stop");
     assert!(ended.to_string().contains("it lost entries"), "{ended}");
 }
 
-/// Both adapters know of an entry that they have not applied. Then one of them loses the journal altogether.
+/// Both adapters know of an entry that they have not applied. The adapter that still reaches the journal is stuck, and
+/// must fail the check. The adapter that is cut off from the journal must pass it, because a restart would not help.
 #[tokio::test]
 async fn only_a_stuck_adapter_fails_its_liveness_check() {
     let journal = MemoryJournal::new("silence");
@@ -344,7 +347,7 @@ async fn only_a_stuck_adapter_fails_its_liveness_check() {
     cut.hold(true);
     let began = std::time::Instant::now();
     while page(&one, "/livez").await.starts_with("HTTP/1.1 200") {
-        assert!(began.elapsed() < Duration::from_secs(20), "it is taken for alive");
+        assert!(began.elapsed() < Duration::from_secs(20), "the stuck adapter still passes /livez");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // If the outage made the other adapter fail its liveness probe, it would do so within a second.

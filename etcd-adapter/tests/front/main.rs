@@ -1,6 +1,6 @@
 //! Tests of an adapter in this process over its sockets, rule by rule.
 //!
-//! Names that begin with an id (`w_7`, `kv_r2`) are rules of etcd's surface.
+//! A test whose name begins with an id (`w_7`, `kv_r2`) checks the rule with that id in `docs/SURFACE.md`.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

@@ -44,7 +44,7 @@ async fn cl_1_the_members_are_the_running_adapters() {
 }
 
 #[tokio::test]
-async fn cl_4_5_a_learner_joins_is_not_promoted_unseen_and_leaves() {
+async fn cl_4_5_an_unstarted_learner_can_be_removed_but_not_promoted() {
     let world = World::new().await;
     let mut cluster = ClusterClient::new(world.channel.clone());
     let urls = vec!["http://127.0.0.1:1".to_owned()];
@@ -79,7 +79,7 @@ async fn member_urls_above_the_request_limit_are_refused() {
 }
 
 #[tokio::test]
-async fn cl_2_members_that_vote_are_added_no_faster_than_they_begin() {
+async fn cl_2_a_voter_is_added_only_if_enough_members_have_started() {
     let add = async |world: &World, port: u16, is_learner| {
         let add = MemberAddRequest { peer_ur_ls: vec![format!("http://127.0.0.1:{port}")], is_learner };
         ClusterClient::new(world.channel.clone()).member_add(add).await

@@ -14,7 +14,8 @@ use crate::transport::{Authority, ask, ask_http1, start_secured};
 use crate::world::{World, bytes};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_etcd-adapter");
-/// The promised time from start to ready. Debug builds get more time, because they run on busy machines.
+/// Maximum time from the start of the process until it is ready. Debug builds get more time, because they run on busy
+/// machines.
 const READY_WITHIN: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 50 });
 
 async fn hash(args: Vec<String>) -> Output {
@@ -48,12 +49,12 @@ async fn hashes_are_read_with_and_without_certificates() {
     let page = printed_page(&hash([with_ca.clone(), cert_flags.clone()].concat()).await).unwrap();
     assert!(page.contains("\"hash\":"), "{page}");
 
-    assert_eq!(printed_page(&hash(with_ca).await), None, "it demands a certificate");
-    assert_eq!(printed_page(&hash(vec![tls_address.clone()]).await), None, "it speaks no plain text");
+    assert_eq!(printed_page(&hash(with_ca).await), None, "the adapter requires a client certificate");
+    assert_eq!(printed_page(&hash(vec![tls_address.clone()]).await), None, "the adapter requires TLS");
     let unknown = hash(vec![format!("https://{tls_address}")]).await;
     assert!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("--cacert"));
     let without_ca = hash([vec![tls_address], cert_flags].concat()).await;
-    assert_eq!(without_ca.status.code(), Some(2), "no certificate is sent in plain text");
+    assert_eq!(without_ca.status.code(), Some(2), "--cert without --cacert is a usage error");
 }
 
 #[tokio::test]
@@ -107,11 +108,11 @@ fn start_as(mut command: Command) -> (Process, String) {
             return (process, entry["addresses"].as_str().unwrap().to_owned());
         }
     }
-    panic!("it is never ready");
+    panic!("the adapter exited before it was ready");
 }
 
 #[tokio::test]
-async fn an_adapter_that_keeps_everything_in_itself_is_ready_at_once() {
+async fn an_ephemeral_adapter_is_ready_at_once() {
     let mut best = Duration::MAX;
     // A single start may hit a moment in which the machine is busy.
     for _ in 0..5 {
@@ -126,7 +127,7 @@ async fn an_adapter_that_keeps_everything_in_itself_is_ready_at_once() {
     assert!(best < READY_WITHIN, "ready after {best:?}");
 }
 
-/// Otherwise the store could not open another file, and the adapter would exit.
+/// If connections used up all file descriptors, the store could not open another file, and the adapter would exit.
 #[tokio::test]
 async fn connections_leave_open_files_for_the_store_and_health_checks() {
     const FILES_MAX: usize = 160;
@@ -157,7 +158,7 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
         drop(clients);
         assert!(ask_http1(&address, "/health").await.starts_with("HTTP/1.1 200"));
     };
-    tokio::time::timeout(Duration::from_secs(30), checked).await.expect("there are files left for each of them");
+    tokio::time::timeout(Duration::from_secs(30), checked).await.expect("health checks must still be answered");
 }
 
 /// controller-runtime's envtest and Kubernetes' integration tests start a program called `etcd`, each with its own
@@ -194,7 +195,7 @@ async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
             }
         }
     };
-    let stream = tokio::time::timeout(Duration::from_secs(10), connected).await.expect("it listens");
+    let stream = tokio::time::timeout(Duration::from_secs(10), connected).await.expect("the adapter must listen");
     for answer in [to_envtest, ask(stream, "/health").await] {
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }

@@ -52,7 +52,7 @@ async fn hash_of(channel: &Channel, revision: i64) -> u32 {
     MaintenanceClient::new(channel.clone()).hash_kv(request).await.unwrap().into_inner().hash
 }
 
-/// Writes on two adapters, while the journal loses answers, entries and leaders. The seed decides which.
+/// Writes on two adapters, while the journal loses answers, entries and leaders. The seed determines the faults.
 async fn every_write_once(seed: u64) {
     let journal = journal();
     let (one, first) = start(&journal, "one").await;
@@ -173,7 +173,7 @@ async fn ls_10_a_restart_grants_leases_their_full_ttl() {
 }
 
 #[tokio::test]
-async fn an_entry_that_no_adapter_wrote_is_passed_over_by_all() {
+async fn all_adapters_skip_an_entry_that_no_adapter_wrote() {
     let journal = journal();
     let (_one, first) = start(&journal, "one").await;
     let put = PutRequest { key: bytes("a"), ..Default::default() };
@@ -191,7 +191,7 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
     let mut kv = KvClient::new(channel.clone());
     let put = PutRequest { key: bytes("a"), ..Default::default() };
     kv.put(put.clone()).await.unwrap();
-    // The rejection may also hit a status report. Only the entry that it hits is refused, and only once.
+    // The rejection may also hit a status report. The journal rejects only that one entry.
     journal.next(Fate::Rejected(Reason::OutOfSpace));
     use proto::etcd::request_op::Request;
     let op = |request| proto::etcd::RequestOp { request: Some(request) };
@@ -201,7 +201,7 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
         }
     };
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
-    assert_eq!(alarms(&channel).await, [AlarmType::Nospace], "as `etcdctl endpoint health` asks");
+    assert_eq!(alarms(&channel).await, [AlarmType::Nospace], "`etcdctl endpoint health` reads this alarm");
     let delete = proto::etcd::DeleteRangeRequest { key: bytes("a"), ..Default::default() };
     // Like an API server: a delete with a compare, and a read if the compare fails.
     let txn = proto::etcd::TxnRequest {
@@ -211,10 +211,10 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
     };
     assert!(kv.txn(txn).await.unwrap().into_inner().succeeded);
     let deleted = kv.delete_range(delete).await.unwrap().into_inner();
-    assert_eq!(deleted.deleted, 0, "it was there still");
+    assert_eq!(deleted.deleted, 0, "the txn did not delete the key");
     tokio::time::sleep(Duration::from_millis(1200)).await;
     kv.put(put).await.unwrap();
-    assert_eq!(alarms(&channel).await, [], "it ends without a disarm");
+    assert_eq!(alarms(&channel).await, [], "the alarm must clear without a disarm");
 }
 
 async fn alarms(channel: &Channel) -> Vec<AlarmType> {
@@ -292,7 +292,7 @@ pub async fn report_false_hash(journal: &MemoryJournal, name: &str) {
 }
 
 #[tokio::test]
-async fn of_two_that_disagree_the_older_begins_anew() {
+async fn if_two_adapters_disagree_the_older_one_rebuilds() {
     let journal = journal();
     let (mut one, channel) = start(&journal, "one").await;
     KvClient::new(channel).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();

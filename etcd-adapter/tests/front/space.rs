@@ -106,7 +106,7 @@ impl Replica {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        panic!("puts are never refused: {refused}");
+        panic!("timed out waiting for puts with refused={refused}");
     }
 }
 
@@ -145,7 +145,8 @@ async fn an_alarm_disarmed_too_early_is_raised_again() {
     assert_eq!(one.alarms().await, 1);
 }
 
-/// Otherwise the alarm would stop writes on all adapters because of data that can no longer be read.
+/// Without the sweep of compacted versions, the alarm would stop writes on all adapters because of data that can no
+/// longer be read.
 #[tokio::test]
 async fn garbage_is_swept_before_nospace_is_raised() {
     let journal = MemoryJournal::new("space");
@@ -225,7 +226,7 @@ async fn a_compaction_and_a_disarm_end_the_quota_alarm() {
             break;
         }
     }
-    assert_eq!(refused.expect("the quota ends it").message(), NO_SPACE);
+    assert_eq!(refused.expect("the quota must refuse a put").message(), NO_SPACE);
     one.free_space("k").await;
     one.disarm().await;
     // API servers keep writing meanwhile, and old versions are dropped only after the reads in flight have finished.
@@ -233,15 +234,15 @@ async fn a_compaction_and_a_disarm_end_the_quota_alarm() {
     while let Err(status) = one.put("k", &value).await {
         assert_eq!(status.message(), NO_SPACE);
         refused += 1;
-        assert!(refused < 50, "it never ends");
+        assert!(refused < 50, "puts are still refused");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(refused > 0, "there was room all the time");
+    assert!(refused > 0, "no put was refused after the disarm");
 }
 
 /// Leases are held in memory and written to the store, like keys.
 #[tokio::test]
-async fn leases_without_keys_come_to_the_quota_too() {
+async fn leases_without_keys_count_towards_the_quota() {
     let one = Replica::start(&MemoryJournal::new("space"), "one", &["--quota-backend-bytes=1000"]).await;
     let mut leases = LeaseClient::new(one.channel());
     for _ in 0..20 {
@@ -250,7 +251,7 @@ async fn leases_without_keys_come_to_the_quota_too() {
             return;
         }
     }
-    panic!("the quota ends nothing");
+    panic!("the quota refused no lease");
 }
 
 #[tokio::test]
@@ -279,7 +280,8 @@ async fn a_full_journal_refuses_commands_as_a_whole() {
     }
 }
 
-/// Otherwise a backup over a slow link would keep the store from dropping old rows, until all writes are refused.
+/// If it did not end, a backup over a slow link would keep the store from dropping old rows, until all writes are
+/// refused.
 #[tokio::test]
 async fn mt_10_a_slow_snapshot_ends_when_space_is_needed() {
     let journal = MemoryJournal::new("space");
@@ -294,7 +296,7 @@ async fn mt_10_a_slow_snapshot_ends_when_space_is_needed() {
     one.until_puts_are(true).await;
     let ended = loop {
         match snapshot.message().await {
-            Ok(message) => assert!(message.unwrap().remaining_bytes > 0, "all of it was read before"),
+            Ok(message) => assert!(message.unwrap().remaining_bytes > 0, "the snapshot was not aborted"),
             Err(status) => break status,
         }
     };

@@ -107,9 +107,9 @@ impl DataDirectory for Slow {
     }
 }
 
-/// Otherwise the kubelet or systemd would kill the adapter again and again before the store is open.
+/// If probes were not answered, the kubelet or systemd would kill the adapter again and again before the store is open.
 #[tokio::test]
-async fn probes_are_answered_while_a_store_is_opened_that_takes_long() {
+async fn probes_are_answered_while_the_store_opens_slowly() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
     let config = config(dir.path(), &format!("--listen-metrics-urls=unix://{}", socket.display()));
@@ -126,7 +126,7 @@ async fn probes_are_answered_while_a_store_is_opened_that_takes_long() {
     };
     let alive = ask(stream, "/livez").await;
     assert!(alive.starts_with("HTTP/1.1 200"), "{alive}");
-    permit.send(()).expect("it waits no longer");
+    permit.send(()).expect("the store must still wait for the permission");
     starting.await.unwrap().unwrap();
 }
 
@@ -138,7 +138,7 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let one = Adapter::start_on(config(dirs[0].path(), "--name=one"), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{}", one.addresses[0])).unwrap();
-    // The pieces arrive in more than one run.
+    // The value is so large that the checkpoint's pieces arrive in more than one run (batch of entries).
     let put = PutRequest { key: bytes("k"), value: noise(1_400_000), ..Default::default() };
     KvClient::new(endpoint.connect_lazy()).put(put).await.unwrap();
     let position = checkpoints.register().await;
@@ -178,7 +178,7 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
         }
         faulty.deliver_one_run();
     }
-    assert_eq!(loaded, bytes, "the last run completes it");
+    assert_eq!(loaded, bytes, "the last run must complete the checkpoint");
     faulty.pause_tails(false);
     starting.await.unwrap().unwrap();
 }

@@ -68,7 +68,7 @@ async fn an_unknown_method_is_unimplemented() {
 }
 
 #[tokio::test]
-async fn clients_may_compress_what_they_ask() {
+async fn clients_may_compress_their_requests() {
     let world = World::new().await;
     let channel = world.channel.clone();
     let put = PutRequest { key: bytes("k"), value: bytes(&"v".repeat(1000)), ..Default::default() };
@@ -233,7 +233,7 @@ async fn certificates_are_demanded_and_replaced_without_a_restart() {
         Ok(channel) => reads(channel).await,
         Err(error) => Err(error),
     };
-    assert!(bare.is_err(), "a client without papers was let in");
+    assert!(bare.is_err(), "a client without a certificate was accepted");
     assert!(secured(&address, &ca, "new.example", cert_and_key()).await.is_err());
 
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -244,7 +244,7 @@ async fn certificates_are_demanded_and_replaced_without_a_restart() {
 
 /// Alerts fire before a certificate expires, and when its replacement cannot be used.
 #[tokio::test]
-async fn the_end_of_certificates_and_failures_of_tls_are_reported() {
+async fn certificate_expiry_and_tls_failures_are_reported() {
     let authority = Authority::new();
     authority.issue("server", "server.example");
     let socket = authority.path("metrics");
@@ -353,7 +353,7 @@ async fn disabled_tls_versions_and_ciphers_are_refused() {
     assert_eq!(negotiated(&restricted, &authority, &TLS12, &others).await, None);
     let suite_name = negotiated(&restricted, &authority, &TLS12, &[]).await.and_then(|suite| suite.as_str());
     assert!(chosen.split(',').any(|suite| suite_name == Some(suite)), "{suite_name:?}");
-    assert!(negotiated(&restricted, &authority, &TLS13, &[]).await.is_some(), "the list is about TLS 1.2");
+    assert!(negotiated(&restricted, &authority, &TLS13, &[]).await.is_some(), "the list applies only to TLS 1.2");
 
     let any = start_secured(&authority, &[]).await;
     assert!(negotiated(&any, &authority, &TLS12, &others).await.is_some());

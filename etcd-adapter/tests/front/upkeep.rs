@@ -42,7 +42,7 @@ async fn kv_c5_only_the_adapter_that_leads_compacts_by_itself() {
         KvClient::new(first.clone()).put(PutRequest { key: bytes("k"), ..Default::default() }).await.unwrap();
     }
     tokio::time::sleep(Duration::from_secs(4)).await;
-    assert!(compact_revision(&first).await <= 0, "one that does not lead has compacted");
+    assert!(compact_revision(&first).await <= 0, "an adapter that does not lead has compacted");
 
     let status = MaintenanceClient::new(second.clone()).status(StatusRequest {}).await.unwrap().into_inner();
     let target_id = status.header.unwrap().member_id;
@@ -53,7 +53,7 @@ async fn kv_c5_only_the_adapter_that_leads_compacts_by_itself() {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("it was compacted to {}", compact_revision(&first).await);
+    panic!("the compact revision stays at {}", compact_revision(&first).await);
 }
 
 /// The member that this adapter considers the leader, and the term.
@@ -77,7 +77,7 @@ async fn cl_6_another_member_leads_after_the_leader_stops() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(10), leads).await.expect("it leads");
+        tokio::time::timeout(Duration::from_secs(10), leads).await.expect("the member must become leader");
     };
     let stopped = tokio::spawn(one.shutdown());
     until_leads(second, 3).await;

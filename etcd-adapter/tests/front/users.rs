@@ -28,7 +28,7 @@ const DENIED: &str = "etcdserver: permission denied";
 const INVALID: &str = "etcdserver: invalid auth token";
 const OLD: &str = "etcdserver: revision of auth store is old";
 
-/// A client that has logged in, or not.
+/// A client, with a token if it has logged in.
 #[derive(Clone)]
 struct Client {
     channel: Channel,
@@ -233,7 +233,7 @@ async fn au_12_a_certificates_common_name_is_the_user() {
     let (_, with_token) = root.enable_auth().await;
     assert_eq!([root.put("b").await, alice.put("a/1").await, alice.put("b").await], ["", "", DENIED]);
     assert_eq!(client("nobody").await.get("a/1").await, DENIED);
-    assert_eq!(with_token.put("b").await, DENIED, "a token counts more than root's certificate");
+    assert_eq!(with_token.put("b").await, DENIED, "a token overrides root's certificate");
     assert_eq!([root.put_as_json("a/1").await, with_token.put_as_json("a/1").await], [ANONYMOUS, ""]);
     let wrong = Client { token: Some("wrong.1".into()), ..root };
     assert_eq!(wrong.put("b").await, INVALID);
@@ -308,7 +308,7 @@ async fn au_9_a_token_is_valid_on_every_adapter() {
 }
 
 #[tokio::test]
-async fn au_9_a_token_ends_when_it_was_not_used_anywhere_for_its_time() {
+async fn au_9_a_token_expires_if_no_adapter_sees_it_for_its_ttl() {
     let journal = MemoryJournal::new("users");
     let now = Arc::new(AtomicU64::new(1_800_000_000_000));
     let env = || {
@@ -323,11 +323,11 @@ async fn au_9_a_token_ends_when_it_was_not_used_anywhere_for_its_time() {
     let advance_clock = |seconds: u64| now.fetch_add(1000 * seconds, Ordering::Relaxed);
     for _ in 0..3 {
         advance_clock(90);
-        // The renewal is in the journal before the put.
+        // Using the token renews it, and that renewal reaches the journal before the put.
         assert_eq!(alice.put("a/1").await, "");
     }
     advance_clock(99);
-    assert_eq!(on_two.get("a/1").await, "", "it was not used here yet");
+    assert_eq!(on_two.get("a/1").await, "", "use on one adapter renews the token on all");
     advance_clock(130);
     assert_eq!([alice.get("a/1").await, on_two.get("a/1").await], [INVALID; 2]);
 }
@@ -364,10 +364,11 @@ async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
     assert_eq!(refused.message(), "auth: token signing attempted with verify-only key");
     root.add_user("bob", "a").await;
     assert_eq!([on_two.put("a/1").await, on_two.get("a/1").await], [OLD; 2]);
-    assert_eq!(root.error_of("Auth/UserList", AuthUserListRequest {}).await, "", "root manages on");
+    assert_eq!(root.error_of("Auth/UserList", AuthUserListRequest {}).await, "", "root's old token can still manage users");
 }
 
-/// The order in the journal decides, not the state that the serving adapter had when it received the write.
+/// A write is authorized against the state at its position in the journal, not against the state that its adapter had
+/// when the write arrived.
 #[tokio::test]
 async fn au_11_a_write_sent_before_auth_enable_is_refused_after_it() {
     let journal = MemoryJournal::new("users");
@@ -390,7 +391,7 @@ async fn au_15_a_read_counts_only_if_permissions_stay_as_they_were() {
     let shared = &world.adapter.shared;
     let earlier = shared.caller(&Credentials::default()).await.unwrap();
     let (root, alice) = anonymous.enable_auth().await;
-    assert!(shared.check_unchanged(&earlier).is_ok(), "it began without authentication");
+    assert!(shared.check_unchanged(&earlier).is_ok(), "this read began before authentication was enabled");
     let credentials = Credentials { token: alice.token.as_deref().map(Into::into), ..Default::default() };
     let reader = shared.caller(&credentials).await.unwrap();
     assert!(shared.check_unchanged(&reader).is_ok());
@@ -429,7 +430,7 @@ async fn w_4_20_a_watch_needs_the_permission_to_read_its_whole_range() {
         assert_eq!((refused.watch_id, refused.canceled), (-1, true));
         assert_eq!(refused.cancel_reason, reason("PermissionDenied", DENIED));
     }
-    assert!(!watching.create(from("a/", 0)).await.canceled, "the stream goes on");
+    assert!(!watching.create(from("a/", 0)).await.canceled, "the stream must stay open");
     assert_eq!([root.put("b").await, alice.put("a/1").await], ["", ""]);
     assert_eq!(watching.events(1).await[0].0, "a/1");
 }

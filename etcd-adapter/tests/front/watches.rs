@@ -12,7 +12,7 @@ use proto::mvccpb::event::EventType;
 use crate::world::{World, bytes, config, from, key_value_revision};
 
 #[tokio::test]
-async fn w_1_an_empty_range_makes_a_watcher_that_ended_at_once() {
+async fn w_1_a_watch_of_an_empty_range_is_canceled_at_once() {
     let world = World::new().await;
     let mut watching = world.watch().await;
     let request = WatchCreateRequest { key: bytes("b"), range_end: bytes("a"), ..Default::default() };
@@ -34,7 +34,7 @@ async fn w_2_ids_are_chosen_from_zero_and_a_taken_one_is_refused() {
     watching.cancel(1).await;
     assert!(watching.next().await.canceled);
     let again = watching.create(WatchCreateRequest { watch_id: 1, ..from("e", 0) }).await;
-    assert_eq!((again.watch_id, again.canceled), (1, false), "an id may return");
+    assert_eq!((again.watch_id, again.canceled), (1, false), "an id may be reused");
 }
 
 #[tokio::test]
@@ -109,7 +109,7 @@ async fn w_9_10_a_revision_is_one_response_in_order() {
     let gone = |key: &str| (key.to_owned(), String::new(), revision);
     assert_eq!(deleted, [gone("k/a"), gone("k/b"), gone("k/c")]);
     let kv = response.events[0].kv.clone().unwrap();
-    assert_eq!((kv.create_revision, kv.version, kv.lease), (0, 0, 0), "a deletion says its key and revision only");
+    assert_eq!((kv.create_revision, kv.version, kv.lease), (0, 0, 0), "a deletion has only its key and revision");
 }
 
 /// Clients infer from the header which revisions a response covers, and from its length whether the watch keeps up.
@@ -137,7 +137,7 @@ async fn w_9_only_responses_of_the_past_merge_revisions() {
 }
 
 #[tokio::test]
-async fn w_11_the_version_before_comes_along_if_it_is_asked_for() {
+async fn w_11_events_carry_the_previous_version_on_request() {
     let mut world = World::new().await;
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { prev_kv: true, ..from("a", 0) }).await;
@@ -165,7 +165,8 @@ async fn w_11_a_recreated_key_has_no_previous_value() {
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { prev_kv: true, ..from("a", 0) }).await;
     let first = world.put("a", "1").await;
-    // etcd assumes that no put can lie in this range, although it holds every key.
+    // etcd permits this delete and a put in one txn, because its overlap check treats this range as empty, although the
+    // range covers every key.
     let all = DeleteRangeRequest { key: bytes("\0"), range_end: bytes("\0"), ..Default::default() };
     let put = PutRequest { key: bytes("a"), value: bytes("2"), ..Default::default() };
     let success = [RequestDeleteRange(all), RequestPut(put)].map(|request| RequestOp { request: Some(request) });
@@ -174,7 +175,7 @@ async fn w_11_a_recreated_key_has_no_previous_value() {
     while events.len() < 3 {
         events.extend(watching.next().await.events);
     }
-    assert_eq!(events[1].prev_kv.clone().unwrap().mod_revision, first, "what was deleted is told");
+    assert_eq!(events[1].prev_kv.clone().unwrap().mod_revision, first, "the deletion has the previous value");
     assert_eq!((events[2].kv.clone().unwrap().version, events[2].prev_kv.clone()), (1, None));
 }
 
@@ -203,7 +204,7 @@ async fn w_11_a_watch_from_the_compaction_hides_older_values() {
 }
 
 #[tokio::test]
-async fn w_12_filters_drop_events_and_what_is_left_empty_is_not_sent() {
+async fn w_12_filters_drop_events_and_no_empty_response_is_sent() {
     let mut world = World::new().await;
     let mut watching = world.watch().await;
     let filters = vec![FilterType::Noput.into()];
@@ -232,7 +233,7 @@ async fn w_13_large_responses_are_fragmented_if_it_is_asked_for() {
         }
         shapes.push(shape);
     }
-    assert_eq!(shapes[0], [[(2, true); 5].as_slice(), &[(2, false)]].concat(), "one response, as of etcd");
+    assert_eq!(shapes[0], [[(2, true); 5].as_slice(), &[(2, false)]].concat(), "one response, as in etcd");
     // etcd would send one message of 6 MB, which many clients refuse.
     assert_eq!(shapes[1], [(2, false); 6]);
 }
@@ -363,7 +364,7 @@ async fn w_18_a_slow_watcher_delays_no_one_and_misses_no_event() {
     let mut quick = world.watch().await;
     slow.create(from("s/", 0)).await;
     quick.create(from("s/", 0)).await;
-    // Far more events than the flow-control windows, the queues and the ring can hold.
+    // Far more events than the flow-control windows, the queues and the ring buffer of recent events can hold.
     const COUNT: usize = 600;
     let value = "v".repeat(100_000);
     let mut last = 0;
@@ -398,7 +399,7 @@ async fn w_19_an_unreadable_request_ends_its_stream() {
 }
 
 #[tokio::test]
-async fn a_watch_of_the_past_goes_over_into_the_present_without_a_gap() {
+async fn a_watch_from_the_past_catches_up_without_a_gap() {
     let mut world = World::new().await;
     let first = world.put("p/0", "0").await;
     for number in 1..300 {
@@ -415,7 +416,8 @@ async fn a_watch_of_the_past_goes_over_into_the_present_without_a_gap() {
     assert_eq!(revisions, (first..first + 600).collect::<Vec<_>>());
 }
 
-/// etcd sends no progress notification between its ticks unless a client requests one.
+/// The adapter sends progress early only when a consistent list of an API server waits for that server's watch cache.
+/// In all other cases it behaves like etcd, which sends no progress between its ticks unless a client requests it.
 #[tokio::test]
 async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     let mut world = World::new().await;
@@ -433,7 +435,7 @@ async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
         assert!(progress.events.is_empty());
         assert_eq!((progress.watch_id, progress.header.unwrap().revision), (0, revision));
         world.range(latest(folder)).await.unwrap();
-        assert!(watching.is_silent().await, "this list does not wait, and the other watches hold no list up");
+        assert!(watching.is_silent().await, "no progress is due, because no list waits for a watch");
     }
     world.put("elsewhere", "2").await;
     for other in ["/registry/pod", "/registry/pods/a", "elsewhere"] {
@@ -464,7 +466,7 @@ async fn one_stream_cannot_fill_the_memory_with_watchers() {
             break response;
         }
         created += 1;
-        assert!(created < 20, "they take as much as all watches may");
+        assert!(created < 20, "one stream can use the memory of all watches");
     };
     assert_eq!(refused.cancel_reason, "etcdserver: too many requests");
     assert!(!other.create(from(&long, 0)).await.canceled);
@@ -473,7 +475,7 @@ async fn one_stream_cannot_fill_the_memory_with_watchers() {
     assert!(!greedy.create(from("a", 0)).await.canceled);
 }
 
-/// Otherwise, a client that reads its events slowly would cause other clients' new watches to be canceled.
+/// If they could not, a client that reads its events slowly would cause other clients' new watches to be canceled.
 #[tokio::test]
 async fn watches_can_be_created_while_events_fill_the_memory() {
     let world = World::new().await;
@@ -485,7 +487,7 @@ async fn watches_can_be_created_while_events_fill_the_memory() {
     }
 }
 
-/// Otherwise, watchers that are behind would get only one piece of the log every three seconds.
+/// If no memory were left for events, watchers that are behind would get only one piece of the log every three seconds.
 #[tokio::test]
 async fn the_watchers_of_many_streams_leave_memory_for_events() {
     let config = Config { memory_bytes: 32 << 20, ..config(&[], "http://127.0.0.1:0") };

@@ -151,13 +151,13 @@ impl Watching {
 
     pub async fn next_within(&mut self, limit: Duration) -> WatchResponse {
         let next = tokio::time::timeout(limit, self.responses.message()).await;
-        next.expect("one more response").unwrap().expect("the stream goes on")
+        next.expect("one more response").unwrap().expect("the stream must stay open")
     }
 
     /// Waits for the stream to end, which may take as long as the drain, and returns its status.
     pub async fn end(&mut self) -> Status {
         let end = tokio::time::timeout(Duration::from_secs(15), self.responses.message()).await;
-        end.expect("an end").expect_err("nothing more comes")
+        end.expect("the stream must end").expect_err("the stream must end with an error")
     }
 
     /// Whether no response arrives for a while.

@@ -154,7 +154,7 @@ fn run(program: &Path, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// etcd's programs. Prints the reason and returns `None` if they cannot be built.
+/// The paths of `etcdctl` and `etcdutl`. Prints the reason and returns `None` if they cannot be built.
 fn programs() -> Option<(PathBuf, PathBuf)> {
     let programs = peer("etcd").and(peer("etcdctl")).zip(peer("etcdutl"));
     if programs.is_none() {
@@ -202,7 +202,7 @@ async fn restored(programs: &(PathBuf, PathBuf), endpoint: String, latest: i64, 
 }
 
 #[tokio::test]
-async fn mt_10_a_real_etcd_goes_on_from_what_an_adapter_saved() {
+async fn mt_10_a_real_etcd_continues_from_an_adapters_snapshot() {
     let Some(programs) = programs() else { return };
     let listen = "http://127.0.0.1:0";
     let args = ["etcd-adapter", "--ephemeral", "--listen-client-urls", listen, "--advertise-client-urls", listen];
@@ -329,7 +329,7 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     let endpoint = format!("unix://{}/client", dir.path().display());
     run(&etcdctl, &["--endpoints", &endpoint, "snapshot", "save", file.to_str().unwrap()]);
     let in_use = Reader::open(&dir.path().join("data/member/snap/db"));
-    assert!(matches!(in_use, Err(Unreadable::InUse)), "it changes meanwhile");
+    assert!(matches!(in_use, Err(Unreadable::InUse)), "the database of a running etcd must be refused");
     etcd.kill();
     let saved = Content::read(&mut Reader::open(&file).unwrap());
     saved.check(&reported);
@@ -339,7 +339,8 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     assert!(auth.users().values().all(|user| user.password.as_ref().unwrap().0.starts_with("$2a$10$")));
     assert_eq!(auth.roles()["reader"].permissions()[0].range_end, "/k0");
 
-    // A restore may raise the revision, by a scheduled compaction and a version without a key.
+    // `etcdutl` can raise the revision during a restore. It does so by writing a scheduled compaction and a version
+    // without a key into the database.
     let raised = dir.path().join("raised");
     let args = ["snapshot", "restore", file.to_str().unwrap(), "--data-dir", raised.to_str().unwrap()];
     run(&etcdutl, &[&args[..], &["--bump-revision", "1000", "--mark-compacted"]].concat());
@@ -364,7 +365,7 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     let mut database = Reader::open(&member.join("snap/db")).unwrap();
     let mut tail = Tail::open(&member.join("wal"), &database).unwrap();
     let mut content = Content::read(&mut database);
-    // The last change that etcd commits to its database immediately is the end of a lease; the rest is in the log.
+    // etcd commits the revocation of a lease to its database at once. All later changes are only in the log.
     assert!(content.follow(&mut tail) > 600);
     drop(database);
     let etcd = Etcd::start(dir.path(), &[]).await;

@@ -57,7 +57,7 @@ fn er_1_every_error_has_etcds_text_and_code() {
 /// Compares over gRPC, and through both JSON gateways. `ORACLE_SEQUENCES` sets the number of random sequences, and
 /// `ORACLE_SEED` their seed.
 #[test]
-fn an_adapter_cannot_be_told_from_etcd() {
+fn an_adapter_answers_exactly_like_etcd() {
     let Some(oracle) = oracle() else {
         skipped("there is no etcd to compare with");
         return;

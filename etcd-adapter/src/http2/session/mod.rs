@@ -39,21 +39,21 @@ pub const REPLY_BYTES_MAX: usize = 2 * OUT_BYTES_MAX;
 pub const PARKED_BYTES_MAX: usize = 16 << 20;
 /// Limit on calls that wait to be polled. At the limit, reading stops or new calls are refused.
 const WAITING_MAX: usize = 10_000;
-/// Rate limit against rapid resets: calls per second that a client may cancel right after starting them, or end with a
-/// protocol error.
+/// Rate limit against the rapid reset attack, in calls per second. It counts the calls that a client cancels right
+/// after starting them, and the calls that it ends with a protocol error.
 const RESETS_MAX: usize = 1000;
 /// Once in this interval, a client may cancel all its open calls regardless of the rate limit, because the program that
 /// made them may have exited.
 const MASS_CANCEL_INTERVAL: Duration = Duration::from_secs(10);
-/// Burst allowance of the reset rate limit, in seconds. After a stall of this process, the resets of several seconds
-/// are read at once.
+/// Burst allowance of the reset rate limit, in seconds. The allowance is needed because, after a stall, this process
+/// reads the resets of several seconds at once.
 const STALL_SECONDS: u64 = 10;
 /// Cancelling a call that is at least this old does not count as a rapid reset, because many callers may reach their
 /// deadlines together.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(20);
 /// The slot number that wakes the connection but no stream.
 const NO_SLOT: usize = usize::MAX;
-/// Payloads of the server's pings: before a graceful close, and to a silent client.
+/// Payloads of the server's two pings: the ping of a graceful close, and the keepalive ping to a silent client.
 const PING_CLOSING: [u8; 8] = *b"closing!";
 const PING_ALIVE: [u8; 8] = *b"alive?\0\0";
 /// The highest stream id of the protocol.
@@ -92,14 +92,15 @@ pub struct Session<A: Handler> {
     last_processed_id: u32,
     concurrent_max: usize,
     resets: Rate,
-    /// When the client last cancelled calls together, and the highest stream id at that time.
+    /// When the client last used its allowance to cancel all open calls (see [`MASS_CANCEL_INTERVAL`]), and the highest
+    /// stream id at that time. Resets of streams up to that id are exempt from the rate limit.
     mass_cancel: Option<(Instant, u32)>,
     pub(super) pings: Pings,
     pub(super) round: Round,
     /// Number of ready streams to poll before reading from the socket again. At most the length of `ready`.
     polls_before_read: usize,
-    /// Sums over all streams, in the order of the fields: the memory of requests whose calls have not begun; the bytes
-    /// of messages admitted beyond their windows; [`Stream::body`]; [`Stream::unsent`]; [`Stream::parked`].
+    /// This field and the next four are sums over all streams: of [`Stream::request_bytes`],
+    /// [`Stream::admitted_bytes`], [`Stream::body`], [`Stream::unsent`] and [`Stream::parked`].
     pub(super) request_bytes: usize,
     pub(super) admitted_bytes: usize,
     pub(super) bodies: usize,
@@ -110,7 +111,7 @@ pub struct Session<A: Handler> {
     pub(super) paused: BTreeSet<usize>,
     /// The slot after the one that was resumed last, so that paused slots take turns.
     pub(super) resume_at: usize,
-    /// Streams whose long messages wait to be admitted, the oldest first.
+    /// Ids of the streams whose request message is longer than their window and waits for admission, oldest first.
     waiting: BTreeSet<u32>,
     consumed: Arc<ConsumedBytes>,
     /// Wakes the connection when handlers have consumed enough bytes for a WINDOW_UPDATE.
@@ -147,7 +148,7 @@ impl From<hpack::BadBlock> for FrameError {
 }
 
 impl<A: Handler> Session<A> {
-    /// Creates a session with our SETTINGS frame as pending output. The caller has read the client's preface.
+    /// Creates a session with our SETTINGS frame as pending output. The caller must have read the client's preface.
     /// `pings_every` is the shortest allowed interval between pings. A client that pings more often, without having
     /// received anything since its last ping, is disconnected.
     pub fn new(handler: A, concurrent_max: Option<u32>, pings_every: Duration, memory: Account) -> Self {
@@ -213,13 +214,13 @@ impl<A: Handler> Session<A> {
         self.round.is_time_up()
     }
 
-    /// Whether there is so much pending output that no more responses may be made.
+    /// Whether there is so much pending output that no more responses may be produced.
     pub fn is_output_full(&self) -> bool {
         self.out.len() >= OUT_BYTES_MAX
     }
 
-    /// Whether so many responses wait for the client's windows that no more may be made. The session still reads,
-    /// because only input can enlarge the windows.
+    /// Whether so many response bytes wait for the client's flow-control windows that no more responses may be
+    /// produced. The session still reads, because only input can enlarge the windows.
     fn is_window_blocked(&self) -> bool {
         self.parked >= PARKED_BYTES_MAX || !self.memory.allows(self.parked)
     }
@@ -293,10 +294,11 @@ impl<A: Handler> Session<A> {
         if self.phase == Phase::Failed { input.len() } else { at }
     }
 
-    /// Polls the woken calls until the time slice is used up. True: there may be more to do.
+    /// Polls the woken calls until the time slice is used up. Returns true if there may be more to do.
     pub fn run(&mut self) -> bool {
         self.wakes.drain(&mut self.ready);
-        // Clear the flag before its causes are handled, so that a later cause wakes the connection again.
+        // Rearm the waker before the evictions and consumed bytes that it signals are handled, so that later ones wake
+        // the connection again.
         self.window_wake.rearm();
         self.reset_evicted();
         let mut done = false;
@@ -368,7 +370,7 @@ impl<A: Handler> Session<A> {
         if open { self.count_reset(id) } else { Ok(()) }
     }
 
-    /// Counts a call that ended before it was answered, and fails above the rate limit.
+    /// Counts a call that was reset before it was answered. Returns an error if the client exceeds the rate limit.
     fn count_reset(&mut self, id: u32) -> Result<(), Reason> {
         let now = self.round.began();
         if self.mass_cancel.is_none_or(|(since, _)| now.duration_since(since) >= MASS_CANCEL_INTERVAL) {
@@ -456,7 +458,8 @@ impl<A: Handler> Session<A> {
                 setting::HEADER_TABLE_SIZE if (value as usize) < hpack::TABLE_BYTES_MAX => self.announce_no_table = true,
                 // Apply only the last value of the frame, so that many values in one frame cost nothing.
                 setting::INITIAL_WINDOW_SIZE => window = Some(i64::from(value)),
-                // The value is only validated, because our frames never exceed the protocol's minimum.
+                // The value is only validated, because our frames never exceed the smallest limit that a client may
+                // set.
                 setting::MAX_FRAME_SIZE if !(16 << 10..1 << 24).contains(&value) => {
                     return Err(Reason::Protocol.into());
                 }

@@ -8,14 +8,14 @@ use tokio::time::Instant;
 /// Time slice of a round, after which other connections on the thread get their turn. Long enough that responses are
 /// still batched into one write if the thread is briefly preempted.
 const ROUND_MAX: Duration = Duration::from_millis(4);
-/// Maximum number of steps between two reads of the clock. The clock is read more often at the start of a round,
-/// because a single step may be slow.
+/// Maximum number of steps (frames or polls) between two reads of the clock. The clock is read more often at the start
+/// of a round, because a single step may be slow.
 const CLOCK_STEPS_MAX: usize = 16;
 const SECOND: Duration = Duration::from_secs(1);
 /// Number of consecutive too-early pings that a client may send before it is disconnected.
 const EARLY_MAX: usize = 2;
 
-/// The work of a session since other connections had their turn.
+/// One time slice of a session: the work that it has done since it last yielded to other connections.
 pub(in crate::http2) struct Round {
     began: Instant,
     /// Steps of work so far, and the step at which the clock is read next.
@@ -42,7 +42,7 @@ impl Round {
         }
     }
 
-    /// The time slice is used up, and other connections must get their turn.
+    /// Whether the time slice is used up, so that other connections must get their turn.
     pub(in crate::http2) fn is_time_up(&self) -> bool {
         self.time_up
     }
@@ -75,8 +75,8 @@ impl Rate {
     }
 }
 
-/// Rate limit for pings. Some clients measure the round-trip time with a ping each time that they receive something, so
-/// a ping after output to the client does not count.
+/// Rate limit for pings. Some clients measure the round-trip time with a ping each time that they receive something. So
+/// a ping does not count as too early if the server has sent a response since the previous ping.
 pub(in crate::http2) struct Pings {
     /// Shortest allowed interval between two pings.
     every: Duration,
@@ -108,19 +108,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_round_is_late_soon_after_a_slow_call() {
+    async fn a_time_slice_ends_soon_after_a_slow_call() {
         for quick in [0, 1, 5, 1000] {
             let mut round = Round::begin();
             (0..quick).for_each(|_| round.count_step());
             assert!(!round.is_time_up());
             tokio::time::advance(ROUND_MAX).await;
             (0..CLOCK_STEPS_MAX.min(quick + 1)).for_each(|_| round.count_step());
-            assert!(round.is_time_up(), "after {quick} quick ones");
+            assert!(round.is_time_up(), "after {quick} quick steps");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_rate_is_of_one_second() {
+    async fn the_rate_limit_resets_after_a_second() {
         let mut rate = Rate::new(0);
         assert!((0..10).all(|_| !rate.exceeds(10)));
         assert!(rate.exceeds(10));
@@ -130,7 +130,7 @@ mod tests {
 
     /// After a stall of the process, the calls of several seconds are read at once.
     #[tokio::test(start_paused = true)]
-    async fn a_rate_may_make_up_for_some_seconds_of_silence() {
+    async fn idle_seconds_give_a_limited_burst_allowance() {
         let mut rate = Rate::new(3);
         tokio::time::advance(60 * SECOND).await;
         assert!((0..40).all(|_| !rate.exceeds(10)));

@@ -138,7 +138,8 @@ impl<A: Handler> Session<A> {
         Ok(())
     }
 
-    /// Gives the request to a handler that reads the body piece by piece. `begun` is the part that was read already.
+    /// Gives the request to a handler that reads the body piece by piece. `begun` is the part of the body that has
+    /// already arrived.
     fn serve(&mut self, slot: usize, head: &Head<A::Call>, begun: Bytes) -> Result<(), FrameError> {
         let waker = self.streams.waker(slot);
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
@@ -162,7 +163,8 @@ impl<A: Handler> Session<A> {
             return Err(Reason::FlowControl.into());
         }
         let content = header.content(payload)?;
-        // Count all bytes as consumed for now, so that bytes without a reader open the connection's window again.
+        // Count the whole frame as consumed, so that the connection's window also recovers from bytes that no handler
+        // reads. Bytes that are passed to a handler are subtracted again below.
         self.unreported += length;
         let Some(slot) = self.streams.find(id) else {
             return if id > self.last_id { Err(Reason::Protocol.into()) } else { Ok(()) };
@@ -227,8 +229,8 @@ impl<A: Handler> Session<A> {
                 stream.count_body(&mut self.bodies);
                 if stream.body > BODY_BYTES_FREE && !self.memory.allows(self.bodies) {
                     self.memory.count_refused();
-                    // Not REFUSED_STREAM, because earlier messages were answered. Clients resume watches and lease
-                    // renewals after an internal error.
+                    // The code must not be REFUSED_STREAM, because earlier messages of this call were processed.
+                    // Clients resume watches and lease renewals after an internal error.
                     return Err(FrameError::Stream(id, Reason::Internal));
                 }
             }
@@ -289,8 +291,8 @@ impl<A: Handler> Session<A> {
 }
 
 impl<C> Stream<C> {
-    /// Counts the request memory of a streaming call, which reads messages while it responds. `all` is the sum over all
-    /// streams.
+    /// Updates `body`, the request memory of a streaming call, which reads messages while it responds. Also updates
+    /// `all`, the sum of `body` over all streams.
     pub(in crate::http2) fn count_body(&mut self, all: &mut usize) {
         let held = match (&self.work, &self.inbox) {
             (Work::Streaming(_), Some(inbox)) => inbox.held(),

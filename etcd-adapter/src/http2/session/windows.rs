@@ -1,7 +1,8 @@
 //! Flow control: how much clients may still send to us, and we to them.
 //!
 //! WINDOW_UPDATE frames are sent in large steps, and only for bytes that were consumed: this is the backpressure for
-//! clients. A message that is longer than the window of its stream is admitted as a whole, when there is memory for it.
+//! clients. A request message that is longer than the window of its stream waits for admission. Once there is memory
+//! for the whole message, one WINDOW_UPDATE lets the client send all of it.
 
 use super::{Session, FrameError};
 use crate::http2::Handler;
@@ -48,8 +49,9 @@ impl<A: Handler> Session<A> {
         Ok(())
     }
 
-    /// Admits messages that are longer than a window, oldest first. Only a few are admitted at a time, so that they
-    /// have the memory to complete. The others wait, and keep the part that has arrived.
+    /// Admits request messages that are longer than their stream's window, oldest first, by granting a window for the
+    /// whole message. Only a few are admitted at a time, so that each has enough memory to arrive completely. The other
+    /// streams wait, and keep the part of their message that has arrived.
     pub(super) fn admit_waiting(&mut self) {
         while !self.is_output_full()
             && let Some(id) = self.waiting.first().copied()
@@ -59,9 +61,9 @@ impl<A: Handler> Session<A> {
                 && let Some(length) = stream.lacks_window()
             {
                 let rest = length - stream.message_bytes();
-                // One message is admitted whatever its length, unless other connections leave no memory at all.
-                // Together, admitted messages get half of the connection's share, so that small requests can still be
-                // served.
+                // One message is admitted whatever its length, unless other connections leave no memory at all. Further
+                // messages are admitted only while all requests fit into half of the connection's share of the memory,
+                // so that small requests can still be served.
                 if self.admitted_bytes > 0 && !self.memory.allows(2 * (self.request_bytes + rest)) {
                     return;
                 }

@@ -1,4 +1,4 @@
-//! Limits for one client on the shared resources: the thread's time, and the memory.
+//! Tests that one client can use only a limited share of the thread's time and of the memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use crate::http2::session::{PARKED_BYTES_MAX, Session};
 use crate::http2::{Answer, Fields, RequestBody, hpack};
 use crate::memory::{Account, Pool, ResponseMemory};
 
-/// A service whose calls each take longer than a round may. It counts them.
+/// A service that counts its calls. Each call takes longer than the time slice of a round.
 #[derive(Clone, Default)]
 struct Slow(Arc<AtomicUsize>);
 
@@ -78,13 +78,13 @@ fn receive<A: Handler>(session: &mut Session<A>, write: impl FnOnce(&mut Vec<u8>
     while !rest.is_empty() {
         session.begin_round();
         let consumed = session.receive(rest);
-        assert!(consumed > 0, "a whole frame is left");
+        assert!(consumed > 0, "the session consumed no frame");
         rest = &rest[consumed..];
     }
     fuzz::check_counts(session);
 }
 
-/// Runs one more round. True: there may be more to do.
+/// Runs one more round. Returns true if there may be more to do.
 fn run<A: Handler>(session: &mut Session<A>) -> bool {
     session.begin_round();
     let more = session.run();
@@ -133,7 +133,7 @@ fn a_round_ends_in_time_and_calls_keep_their_order() {
 }
 
 #[tokio::test]
-async fn slow_calls_in_a_row_let_others_go_between_them() {
+async fn other_tasks_run_between_slow_calls() {
     const CALLS: usize = 50;
     let slow = Slow::default();
     let (mut pipe, _served) = serve(slow.clone(), transport(100), CancellationToken::new());
@@ -141,8 +141,8 @@ async fn slow_calls_in_a_row_let_others_go_between_them() {
     frame::write_settings(&[], &mut out);
     (0..CALLS).for_each(|number| fuzz::write_call(2 * number as u32 + 1, "/Slow", b"x", &mut out));
     pipe.write_all(&out).await.unwrap();
-    // Yields like the connection's task: it runs after the tasks that are ready now, and before those that become ready
-    // later.
+    // This task yields in the same way as the connection's task, so it runs after the tasks that are ready now, and
+    // before those that become ready later.
     let others = tokio::spawn(async move {
         let mut turns = 0;
         while slow.call_count() < CALLS {
@@ -175,8 +175,8 @@ fn a_full_connection_gets_no_more_small_answers() {
     let begun = echo.begun();
     assert!(begun * BYTES > PARKED_BYTES_MAX / 2, "{begun}");
     assert!(begun * BYTES <= PARKED_BYTES_MAX + BYTES, "{begun}");
-    assert!(!run(&mut session), "it would go on for ever");
-    assert!(!session.must_stop_reading(), "it would not hear of room");
+    assert!(!run(&mut session), "a blocked session must not ask for another round");
+    assert!(!session.must_stop_reading(), "the session must keep reading, to receive window updates");
     // Both cancelled calls and larger windows free memory for other responses.
     receive(&mut session, |out| {
         (1..200).step_by(2).for_each(|stream| frame::write_reset(stream, Reason::NoError, out))
@@ -197,7 +197,7 @@ fn a_full_connection_gets_no_more_small_answers() {
 
 /// A watch may have very many events to send at once, and its client may make another call before it continues to read.
 #[test]
-fn a_long_piece_that_waits_for_room_keeps_no_call_waiting() {
+fn a_large_blocked_watch_response_delays_no_other_call() {
     let mut session = begun(Slow::default(), &[(4, 100)]);
     let ends = flag::END_HEADERS | flag::END_STREAM;
     receive(&mut session, |out| fuzz::write(kind::HEADERS, ends, 1, &fuzz::request("/Watch"), out));
@@ -229,7 +229,7 @@ async fn too_many_pings_close_the_connection_with_a_reason() {
 
 /// An incomplete message counts as memory until it is complete, and so do its headers.
 #[test]
-fn half_a_request_counts_until_it_is_whole_or_gone() {
+fn a_partial_request_counts_until_it_is_complete_or_reset() {
     let mut session = begun(Echo::default(), &[]);
     let whole = enveloped(&[7; 1000]);
     let (half, rest) = whole.split_at(500);
@@ -250,7 +250,7 @@ fn half_a_request_counts_until_it_is_whole_or_gone() {
         fuzz::write(kind::DATA, flag::END_STREAM, 7, b"", out);
     });
     let handlers = session.request_bytes - whole.len() - 3 * (per_stream + 500);
-    assert!(handlers > 2 * block.len(), "handlers have theirs, as a map, until they end");
+    assert!(handlers > 2 * block.len(), "a handler's header map counts until the handler ends");
     receive(&mut session, |out| fuzz::write(kind::DATA, flag::END_STREAM, 5, b"", out));
     while run(&mut session) {}
     assert_eq!((session.streams.len(), session.request_bytes), (1, per_stream + 500));
@@ -293,14 +293,14 @@ fn requests_above_the_budget_are_admitted_in_turn() {
             }
         }
         session.out.clear();
-        assert!(echo.begun() == CALLS || calls.iter().any(|(rest, window)| !rest.is_empty() && *window > 0), "all wait");
+        assert!(echo.begun() == CALLS || calls.iter().any(|(rest, window)| !rest.is_empty() && *window > 0), "deadlock: no request has a window");
     }
 }
 
-/// 200 kB on the wire can decode to 260 MB of headers, which are kept until the requests are complete. Calls in
-/// progress continue.
+/// 200 kB on the wire can decode to 260 MB of headers, which are kept until the requests are complete. So new requests
+/// are refused when the connection exceeds its share of the memory, while calls in progress continue.
 #[test]
-fn headers_of_open_requests_have_a_share_of_the_memory() {
+fn headers_of_open_requests_stay_within_the_memory_share() {
     let mut session = begun(Echo::default(), &[]);
     let mut first = fuzz::request("/Stream");
     first.push(0x40);
@@ -314,7 +314,7 @@ fn headers_of_open_requests_have_a_share_of_the_memory() {
     while resets(&session.out).is_empty() {
         stream += 2;
         receive(&mut session, |out| fuzz::write(kind::HEADERS, flag::END_HEADERS, stream, &block, out));
-        assert!(session.request_bytes < fuzz::MEMORY_BYTES / 3 + (1 << 20), "it takes headers without end");
+        assert!(session.request_bytes < fuzz::MEMORY_BYTES / 3 + (1 << 20), "the memory for headers is not limited");
     }
     let refused = Some(Reason::RefusedStream as u32);
     assert_eq!(resets(&session.out), [(stream, refused)]);
@@ -328,10 +328,10 @@ fn headers_of_open_requests_have_a_share_of_the_memory() {
     assert_eq!((answered(&session.out), resets(&session.out)), (vec![1], vec![(3, refused)]));
 }
 
-/// A watch reads its request while it answers, and keeps the beginning of a message until the rest has arrived. No call
-/// waits for that rest, so a client could leave half a message on each of very many streams.
+/// A watch reads its request while it answers, and keeps the beginning of a message until the rest has arrived. The
+/// server does not limit that wait, so a client could leave half a message on each of very many streams.
 #[test]
-fn half_messages_of_open_calls_have_a_share_of_the_memory() {
+fn partial_messages_stay_within_the_memory_share() {
     const MEMORY_BYTES: usize = 8 << 20;
     const PIECE_BYTES: usize = 10_000;
     let mut session = begun_within(Echo::default(), &[(4, 1 << 30)], MEMORY_BYTES);
@@ -398,23 +398,23 @@ impl Handler for NeverFinishes {
 /// A client may end its request with an empty frame, after the handler has read the whole message. If the request were
 /// refused then, the client would retry it and write twice.
 #[test]
-fn a_call_that_has_its_request_is_never_refused() {
+fn a_request_that_its_handler_has_read_is_never_refused() {
     let mut session = begun_within(NeverFinishes, &[], 0);
     let block = fuzz::request("/v3/kv/put");
     let is_refused = (1..10_000).step_by(2).any(|stream| {
         receive(&mut session, |out| fuzz::write(kind::HEADERS, flag::END_HEADERS, stream, &block, out));
         !resets(&session.out).is_empty()
     });
-    assert!(is_refused, "the connection never holds more than its share");
+    assert!(is_refused, "no request was refused for lack of memory");
     session.out.clear();
     receive(&mut session, |out| fuzz::write(kind::DATA, flag::END_STREAM, 1, b"", out));
     assert!(resets(&session.out).is_empty());
-    assert!(session.streams.find(1).is_some(), "its call goes on");
+    assert!(session.streams.find(1).is_some(), "the call must stay open");
 }
 
-/// Otherwise very many idle connections would keep the memory that they once needed.
+/// If the slots were not freed, very many idle connections would keep the memory that they once needed.
 #[test]
-fn slots_of_a_burst_of_streams_are_given_back() {
+fn slots_are_freed_after_a_burst_of_streams() {
     let mut session = begun(Echo::default(), &[]);
     let block = fuzz::request("/Stream");
     let streams = || (1..4000).step_by(2);
@@ -431,7 +431,7 @@ fn slots_of_a_burst_of_streams_are_given_back() {
 
 /// Clients request `/metrics`, leave their requests open and grant no window.
 #[test]
-fn pages_of_open_requests_have_a_share_of_the_memory() {
+fn unsent_pages_stay_within_the_memory_share() {
     let pool = Pool::new(fuzz::MEMORY_BYTES);
     let begin = || {
         let mut session = Session::new(Echo::default(), None, Duration::ZERO, Account::new(pool.clone()));
@@ -462,9 +462,9 @@ fn pages_of_open_requests_have_a_share_of_the_memory() {
     assert_eq!(pool.held(), 0);
 }
 
-/// Each stream of a watch may have a long piece to send to a client that reads nothing.
+/// Each of many watch streams may have a large response to send to a client that reads nothing.
 #[test]
-fn pieces_of_answers_are_made_within_the_share_of_the_memory() {
+fn streamed_responses_stay_within_the_memory_share() {
     let mut session = begun(Slow::default(), &[(4, 0)]);
     receive(&mut session, |out| {
         for call in 0..20 {
@@ -486,9 +486,9 @@ fn pieces_of_answers_are_made_within_the_share_of_the_memory() {
     assert_eq!((session.streams.len(), session.unsent), (0, 0));
 }
 
-/// Otherwise streams that always have more to send would starve the other paused ones.
+/// Without round-robin order, streams that always have more to send would starve the other paused ones.
 #[test]
-fn paused_streams_go_on_in_turn() {
+fn paused_streams_resume_in_round_robin_order() {
     let mut session = begun(Echo::default(), &[]);
     session.paused.extend([1, 5, 9]);
     for _ in 0..4 {
@@ -498,8 +498,8 @@ fn paused_streams_go_on_in_turn() {
     assert_eq!(session.ready, [1, 5, 9, 1]);
 }
 
-/// Otherwise one long piece that its client does not read would leave no memory for the other requests of the
-/// connection.
+/// If it were charged twice, one large response that the client does not read would leave no memory for the other
+/// requests of the connection.
 #[test]
 fn memory_of_answers_is_not_charged_to_the_connection_twice() {
     let mut session = begun(Slow::default(), &[(4, 0)]);
@@ -552,7 +552,7 @@ fn frames_that_take_long_are_received_over_several_rounds() {
 }
 
 #[tokio::test]
-async fn frames_left_by_a_late_round_need_no_new_input() {
+async fn frames_left_by_a_round_are_handled_without_new_input() {
     let (mut pipe, _served) = serve(SlowHeaders, transport(100), CancellationToken::new());
     let mut out = Vec::new();
     frame::write_settings(&[], &mut out);
@@ -561,7 +561,7 @@ async fn frames_left_by_a_late_round_need_no_new_input() {
     let mut output = Vec::new();
     while answered(&output).len() < 5 {
         let read = tokio::time::timeout(Duration::from_secs(10), pipe.read_buf(&mut output));
-        assert!(read.await.expect("it goes on").unwrap() > 0);
+        assert!(read.await.expect("the remaining frames were not handled").unwrap() > 0);
     }
 }
 

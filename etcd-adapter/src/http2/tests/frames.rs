@@ -57,7 +57,7 @@ async fn cached_headers_are_valid_until_the_table_changes() {
 }
 
 #[tokio::test]
-async fn windows_are_kept_as_they_change() {
+async fn changing_send_windows_are_respected() {
     let mut client = Client::with(&[(4, 0)], 100).await;
     client.write_call(1, "/Large", &100u32.to_be_bytes());
     client.send().await;
@@ -73,7 +73,8 @@ async fn windows_are_kept_as_they_change() {
     let mut headers = [client.receive().await.0, client.receive().await.0];
     headers.sort_by_key(|header| header.kind);
     assert_eq!(data(headers[0]), (kind::DATA, 10, 0));
-    // Ten bytes are used, so the window is at -5. Ten more open it to 5.
+    // Ten bytes were sent, so an initial window of 5 leaves the stream's window at -5. The first update of 5 raises it
+    // to 0, and the second to 5.
     frame::write_settings(&[(4, 5)], &mut client.out);
     frame::write_window_update(1, 5, &mut client.out);
     client.send().await;
@@ -112,7 +113,7 @@ async fn a_smaller_header_table_is_confirmed_once() {
 }
 
 #[tokio::test]
-async fn too_many_streams_are_refused_and_others_go_on() {
+async fn streams_above_the_limit_are_refused_and_others_continue() {
     let mut client = Client::with(&[], 2).await;
     for stream in [1, 3, 5] {
         client.write_call(stream, "/Hold", b"x");
@@ -124,7 +125,7 @@ async fn too_many_streams_are_refused_and_others_go_on() {
     client.write_call(7, "/Echo", b"y");
     client.send().await;
     client.assert_answered(7, b"y").await;
-    assert_eq!(client.echo.in_flight(), 1, "the other one was cancelled");
+    assert_eq!(client.echo.in_flight(), 1, "the call of stream 1 must be cancelled");
     client.echo.release();
     client.assert_answered(3, b"x").await;
 }
@@ -229,7 +230,7 @@ async fn errors_of_a_stream_reset_it() {
 }
 
 #[tokio::test]
-async fn a_block_of_headers_has_its_bounds() {
+async fn the_size_of_a_header_block_is_limited() {
     let mut client = Client::new().await;
     client.write(kind::HEADERS, 0, 1, &fuzz::request("/Echo"));
     for _ in 0..100 {
@@ -255,7 +256,7 @@ async fn a_block_of_headers_has_its_bounds() {
 }
 
 #[tokio::test]
-async fn calls_begun_and_cancelled_without_end_are_an_attack() {
+async fn rapid_resets_close_the_connection() {
     let mut client = Client::new().await;
     for stream in (1..4000).step_by(2) {
         client.write_call(stream, "/Hold", b"x");
@@ -270,7 +271,7 @@ async fn calls_begun_and_cancelled_without_end_are_an_attack() {
 
 /// When the journal is unavailable for a moment, very many calls reach their deadlines together.
 #[tokio::test(start_paused = true)]
-async fn calls_that_were_waited_for_are_cancelled_at_will() {
+async fn cancelling_older_calls_is_not_rate_limited() {
     let mut client = Client::new().await;
     for round in 0..40 {
         let streams = (0..100).map(|call| 2 * (100 * round + call) + 1);
@@ -287,7 +288,7 @@ async fn calls_that_were_waited_for_are_cancelled_at_will() {
 
 /// Some clients renew a lease once on a stream of its own, and cancel the stream when they have the response.
 #[tokio::test(start_paused = true)]
-async fn calls_that_had_their_answers_are_cancelled_at_will() {
+async fn cancelling_answered_calls_is_not_rate_limited() {
     let mut client = Client::new().await;
     for stream in (1..4000).step_by(2) {
         client.write(kind::HEADERS, flag::END_HEADERS, stream, &fuzz::request("/Stream"));
@@ -304,7 +305,7 @@ async fn calls_that_had_their_answers_are_cancelled_at_will() {
 
 /// A client that provokes resets with protocol errors is rate limited like a client that cancels its calls.
 #[tokio::test]
-async fn calls_begun_and_broken_without_end_are_an_attack() {
+async fn rapid_stream_errors_close_the_connection() {
     let mut client = Client::new().await;
     for stream in (1..4000).step_by(2) {
         client.write_call(stream, "/Hold", b"x");
@@ -319,7 +320,7 @@ async fn calls_begun_and_broken_without_end_are_an_attack() {
 
 /// grpc-java over OkHttp reads a limit of 2^32 - 1 as -1 and never begins a call.
 #[tokio::test]
-async fn settings_leave_out_a_limit_of_streams_that_there_is_not() {
+async fn settings_omit_the_stream_limit_if_there_is_none() {
     for (limit, expected) in [(None, None), (Some(7), Some((3, 7)))] {
         let session = Session::new(Echo::default(), limit, Duration::ZERO, fuzz::account(0));
         let header = Header::read(&session.out).unwrap();
@@ -364,7 +365,7 @@ async fn a_client_that_pings_without_reading_gets_backpressure() {
     let mut sent_bytes = 0;
     while tokio::time::timeout(Duration::from_millis(100), client.pipe.write_all(&pings)).await.is_ok() {
         sent_bytes += pings.len();
-        assert!(sent_bytes < 2 * (REPLY_BYTES_MAX + 2 * PIPE_BYTES), "it takes pings without end");
+        assert!(sent_bytes < 2 * (REPLY_BYTES_MAX + 2 * PIPE_BYTES), "the server never stops reading pings");
     }
 }
 
@@ -389,7 +390,7 @@ async fn data_above_the_window_is_a_protocol_error() {
             break true;
         }
     };
-    assert!(is_read, "it stopped reading after {sent_bytes}");
+    assert!(is_read, "the server stopped reading after {sent_bytes} bytes");
     loop {
         let (header, payload) = client.receive().await;
         if header.kind == kind::RST_STREAM {

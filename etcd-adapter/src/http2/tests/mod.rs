@@ -27,7 +27,7 @@ fn transport(concurrent_streams: u32) -> Transport {
     }
 }
 
-/// Serves a connection on a pipe. The preface counts as read.
+/// Serves a connection on a pipe. The client must not send the preface.
 fn serve<A: Handler>(
     handler: A,
     transport: Transport,
@@ -97,7 +97,7 @@ impl Client {
     async fn assert_silence(&mut self) {
         let mut byte = [0];
         let read = tokio::time::timeout(Duration::from_millis(20), self.pipe.read(&mut byte)).await;
-        assert!(read.is_err(), "it says something");
+        assert!(read.is_err(), "the server sent unexpected bytes");
     }
 
     /// Asserts that a unary call gets a complete response.
@@ -135,6 +135,6 @@ impl Client {
     async fn assert_end(&mut self, (header, payload): (Header, Vec<u8>), reason: Reason) {
         assert_eq!(header.kind, kind::GOAWAY, "{header:?}");
         assert_eq!(frame::number(&payload[4..]), Some(reason as u32));
-        assert_eq!(self.pipe.read(&mut [0]).await.unwrap(), 0, "it goes on");
+        assert_eq!(self.pipe.read(&mut [0]).await.unwrap(), 0, "the server sent more after GOAWAY");
     }
 }

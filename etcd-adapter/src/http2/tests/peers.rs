@@ -13,7 +13,7 @@ use crate::http2::{Fields, RequestBody};
 
 async fn connect<A: Handler>(handler: A, builder: &Builder) -> SendRequest<Bytes> {
     let (mut pipe, _) = serve(handler, transport(10_000), CancellationToken::new());
-    // The crate sends the preface, which the connection expects to be read already.
+    // Strip the preface that `h2` sends, because `Connection` expects its caller to have read it.
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
     tokio::spawn(async move {
         let (mut ours, mut preface) = (ours, [0; 24]);
@@ -66,7 +66,7 @@ fn message(number: usize, length: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn many_calls_at_once_are_answered_each_with_its_own() {
+async fn concurrent_calls_each_get_their_own_response() {
     let client = connect(Echo::default(), &Builder::new()).await;
     let calls = (0..1000).map(|number| {
         let (client, message) = (client.clone(), message(number, number * number % 50_000));
@@ -106,7 +106,8 @@ async fn large_messages_go_through_small_windows() {
     }
 }
 
-/// Transfers more than one window of each kind, repeatedly: WINDOW_UPDATEs must follow for all consumed bytes.
+/// Transfers several times as much as the stream window and the connection window allow. That works only if the server
+/// sends WINDOW_UPDATEs for all consumed bytes.
 #[tokio::test]
 async fn the_window_is_extended_again_and_again() {
     let client = connect(Echo::default(), &Builder::new()).await;
@@ -150,7 +151,7 @@ impl Handler for Teapot {
     }
 
     fn answer(&self, (): (), _: Bytes) -> BoxFuture<'static, Result<crate::http2::Answer, Status>> {
-        Box::pin(async { panic!("it was asked to") })
+        Box::pin(async { panic!("deliberate panic for the test") })
     }
 
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {

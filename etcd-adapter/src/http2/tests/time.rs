@@ -19,7 +19,7 @@ async fn a_client_that_does_not_answer_a_ping_is_disconnected() {
     assert!(began.elapsed().as_secs() <= 31, "{:?}", began.elapsed());
 }
 
-/// Otherwise the call would stay in the wait queue of a lock.
+/// If the call did not end, a vanished client would keep its place in the wait queue of a lock.
 #[tokio::test(start_paused = true)]
 async fn a_call_of_a_vanished_client_ends_within_a_minute() {
     let rare_pings = Transport { keepalive_interval: Duration::from_secs(7200), ..transport(100) };
@@ -30,7 +30,7 @@ async fn a_call_of_a_vanished_client_ends_within_a_minute() {
     frame::write_settings(&[], &mut out);
     pipe.write_all(&out).await.unwrap();
     tokio::time::sleep(Duration::from_secs(600)).await;
-    assert!(!served.is_finished(), "without a call it may be silent for hours");
+    assert!(!served.is_finished(), "a client without calls may be silent for hours");
     out.clear();
     fuzz::write_call(1, "/Hold", b"x", &mut out);
     pipe.write_all(&out).await.unwrap();
@@ -40,7 +40,7 @@ async fn a_call_of_a_vanished_client_ends_within_a_minute() {
 }
 
 #[tokio::test]
-async fn a_planned_end_finishes_what_was_begun() {
+async fn a_graceful_close_finishes_the_calls_in_progress() {
     let mut client = Client::new().await;
     client.write_call(1, "/Hold", b"x");
     client.send().await;

@@ -89,7 +89,7 @@ impl Lines {
         let mut line = Vec::new();
         while !line.ends_with(b"\n") {
             let frame = timeout(Duration::from_secs(5), self.body.frame()).await.expect("one more line");
-            line.extend(frame.expect("the stream goes on").unwrap().into_data().unwrap());
+            line.extend(frame.expect("the stream must stay open").unwrap().into_data().unwrap());
         }
         serde_json::from_slice(&line).unwrap()
     }

@@ -98,7 +98,7 @@ async fn gw_5_a_lock_waiter_may_time_out_or_leave() {
     drop(leaves);
     let contenders = RangeRequest { key: bytes("lock/"), range_end: bytes("lock0"), ..Default::default() };
     let alone = async { while world.range(contenders.clone()).await.unwrap().count > 1 {} };
-    timeout(Duration::from_secs(8), alone).await.expect("it no longer waits for the lock");
+    timeout(Duration::from_secs(8), alone).await.expect("both waiters must leave the queue");
 }
 
 #[tokio::test]
@@ -122,7 +122,8 @@ async fn gw_6_unlisted_origins_and_hosts_are_refused() {
     assert_eq!(Client::of(&without).await.ask("/v3/kv/range", range).await.0, 404);
 }
 
-/// Clients send a whole request before they read the answer, so an early answer would be lost.
+/// The gateway must read an oversized request to its end before it refuses it, because clients send the whole request
+/// before they read the answer.
 #[tokio::test]
 async fn gw_3_requests_above_the_limit_are_refused() {
     let world = World::new().await;

@@ -1,4 +1,4 @@
-//! Requests whose answers were recorded from etcd 3.7.3. On a fresh etcd, this records them anew:
+//! Requests whose answers were recorded from etcd 3.7.3. To record them again, run this against a fresh etcd:
 //!
 //!     GATEWAY_RECORD=127.0.0.1:2379 cargo test -p etcd-adapter --test front gw_1_2_3
 
@@ -160,7 +160,7 @@ async fn gw_1_2_3_answers_match_those_recorded_from_etcd() {
     let world = World::new().await;
     let answers = play(&world.adapter.addresses[0]).await;
     let expected = std::fs::read_to_string(path).unwrap();
-    assert_eq!(answers.lines().count(), expected.lines().count(), "record them anew: see above");
+    assert_eq!(answers.lines().count(), expected.lines().count(), "record again: see the module doc");
     for ((request, answer), expected) in REQUESTS.iter().zip(answers.lines()).zip(expected.lines()) {
         assert_eq!(answer, expected, "{request:?}");
     }
