@@ -158,7 +158,10 @@ pub fn session(data: &[u8]) -> &'static str {
         let most = REPLY_BYTES_MAX + 2 * (end - begin + step) + 2 * frame::PAYLOAD_MAX;
         assert!(session.out.len() <= most, "the output exceeds its limit");
         assert!(echo.in_flight() <= STREAMS_MAX, "more calls than streams");
-        assert!(end - begin <= frame::HEADER_BYTES + frame::PAYLOAD_MAX + step, "the unconsumed input exceeds its limit");
+        assert!(
+            end - begin <= frame::HEADER_BYTES + frame::PAYLOAD_MAX + step,
+            "the unconsumed input exceeds its limit"
+        );
         if reads {
             check_frames(&session.out);
             session.out.clear();

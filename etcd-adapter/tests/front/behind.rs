@@ -149,7 +149,11 @@ fn cost_of_streams_that_reopen_in_the_past() {
                 (before, took, events)
             };
             let ((put, get), (before, took, events)) = futures::future::join(probes, work).await;
-            println!("{round}: {events} events in {took:?}\n  puts: {}\n  gets: {}", percentiles(&put), percentiles(&get));
+            println!(
+                "{round}: {events} events in {took:?}\n  puts: {}\n  gets: {}",
+                percentiles(&put),
+                percentiles(&get)
+            );
             for (name, spent) in cpu_times() {
                 let spent = spent.saturating_sub(before.get(&name).copied().unwrap_or_default());
                 if spent > Duration::from_millis(5) {

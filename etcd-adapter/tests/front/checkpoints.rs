@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::faulty_journal::{Step, FaultyJournal};
+use crate::faulty_journal::{FaultyJournal, Step};
 use crate::proposals::report_false_hash;
 use crate::world::{bytes, noise};
 
@@ -151,7 +151,8 @@ impl Simulated {
         let listener = ClientListener::given(mpsc::channel(1).1, config.listen_client[0].clone());
         let env = Env { data_directory: Some(kept.clone()), drive: Drive::Tasks, ..Env::default() };
         let faulty = FaultyJournal::wrap(journal);
-        let adapter = Adapter::start_in(config, env, Some(Arc::new(faulty.clone())), Some(vec![listener])).await.unwrap();
+        let adapter =
+            Adapter::start_in(config, env, Some(Arc::new(faulty.clone())), Some(vec![listener])).await.unwrap();
         Simulated { adapter, faulty, kept }
     }
 

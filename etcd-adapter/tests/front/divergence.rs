@@ -106,7 +106,8 @@ async fn a_diverged_adapter_of_three_is_replayed() {
     three.faulty.corrupt_next_put();
     one.put("k", "written").await;
     assert_eq!(three.get("k").await, "corrupted", "the fault was not injected");
-    let reports_disagreement = async |replica: &Replica| replica.page("/metrics").await.contains("adapter_disagrees 1\n");
+    let reports_disagreement =
+        async |replica: &Replica| replica.page("/metrics").await.contains("adapter_disagrees 1\n");
     until("the others report it", async || reports_disagreement(&one).await && reports_disagreement(&two).await).await;
     // These two are the majority, and keep serving.
     assert!(one.is_ready().await && two.is_ready().await);
@@ -158,7 +159,9 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
     let metrics = format!("--listen-metrics-urls=unix://{}", socket.display());
-    let start = |more: &[&str]| Adapter::start_on(config(dir.path(), "one", more), Some(Arc::new(FaultyJournal::wrap(&journal))));
+    let start = |more: &[&str]| {
+        Adapter::start_on(config(dir.path(), "one", more), Some(Arc::new(FaultyJournal::wrap(&journal))))
+    };
     let starting = tokio::spawn(start(&[&metrics]));
     let disputed_position = Mutex::new(String::new());
     until("/readyz names the disputed position", async || {

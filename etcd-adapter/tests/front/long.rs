@@ -134,7 +134,9 @@ async fn a_huge_deletion_delays_no_reader_and_is_watched_whole() {
     });
     let (gets, slowest) = gets_during(&world, &deleting).await;
     let (deleted, deleting, watched, watched_after) = deleting.await.unwrap();
-    println!("{gets} gets, slowest {slowest:?}; answer after {deleting:?}: {deleted:?}; events after {watched_after:?}");
+    println!(
+        "{gets} gets, slowest {slowest:?}; answer after {deleting:?}: {deleted:?}; events after {watched_after:?}"
+    );
     assert!(gets >= 5 && slowest < Duration::from_secs(1), "{gets} gets meanwhile, the slowest took {slowest:?}");
     assert_eq!(watched.events.len(), keys());
     assert!(watched.events.iter().all(|event| event.prev_kv.as_ref().is_some_and(|kv| kv.value == "v")));

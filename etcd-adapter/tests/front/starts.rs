@@ -43,7 +43,8 @@ async fn the_store_is_reopened_and_only_what_came_since_is_replayed() {
     let journal = MemoryJournal::new("starts");
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), "--name=one");
-    let start = async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
+    let start =
+        async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
     let adapter = start().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap();
     let mut kv = KvClient::new(endpoint.connect_lazy());
@@ -63,7 +64,8 @@ async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
     let journal = MemoryJournal::new("starts");
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), "--name=one");
-    let start = async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
+    let start =
+        async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
     start().await.abandon().await;
     let mut best = Duration::MAX;
     // A single start may hit a moment in which the machine is busy.
@@ -114,8 +116,10 @@ async fn probes_are_answered_while_the_store_opens_slowly() {
     let socket = dir.path().join("metrics");
     let config = config(dir.path(), &format!("--listen-metrics-urls=unix://{}", socket.display()));
     let (permit, permission) = mpsc::channel();
-    let env =
-        Env { data_directory: Some(Arc::new(Slow(Mutex::new(Some(permission)), InMemory::default()))), ..Env::default() };
+    let env = Env {
+        data_directory: Some(Arc::new(Slow(Mutex::new(Some(permission)), InMemory::default()))),
+        ..Env::default()
+    };
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("starts"));
     let starting = tokio::spawn(Adapter::start_in(config, env, Some(Arc::new(faulty)), None));
     let stream = loop {
@@ -136,7 +140,9 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
     let journal = MemoryJournal::new("starts");
     let mut checkpoints = Checkpoints::of(&journal).await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let one = Adapter::start_on(config(dirs[0].path(), "--name=one"), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
+    let one = Adapter::start_on(config(dirs[0].path(), "--name=one"), Some(Arc::new(FaultyJournal::wrap(&journal))))
+        .await
+        .unwrap();
     let endpoint = Endpoint::from_shared(format!("http://{}", one.addresses[0])).unwrap();
     // The value is so large that the checkpoint's pieces arrive in more than one run (batch of entries).
     let put = PutRequest { key: bytes("k"), value: noise(1_400_000), ..Default::default() };

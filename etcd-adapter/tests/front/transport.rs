@@ -181,7 +181,8 @@ impl Authority {
 /// An adapter with the certificate `server`, which trusts this CA.
 pub async fn start_secured(authority: &Authority, flags: &[&str]) -> Adapter {
     let flag = |name: &str, file: &str| format!("--{name}={}", authority.path(file).display());
-    let tls_flags = [flag("cert-file", "server.pem"), flag("key-file", "server.key"), flag("trusted-ca-file", "ca.pem")];
+    let tls_flags =
+        [flag("cert-file", "server.pem"), flag("key-file", "server.key"), flag("trusted-ca-file", "ca.pem")];
     let flags: Vec<_> = tls_flags.iter().map(String::as_str).chain(flags.iter().copied()).collect();
     start(&flags, "https://127.0.0.1:0").await
 }

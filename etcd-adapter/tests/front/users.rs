@@ -43,7 +43,8 @@ fn connect(adapter: &Adapter) -> Client {
 /// A client with this certificate.
 async fn certified(adapter: &Adapter, authority: &Authority, file: &str) -> Client {
     let cert_and_key = (authority.path(&format!("{file}.pem")), authority.path(&format!("{file}.key")));
-    let channel = secured(&adapter.addresses[0], &authority.path("ca.pem"), "server", Some(cert_and_key)).await.unwrap();
+    let channel =
+        secured(&adapter.addresses[0], &authority.path("ca.pem"), "server", Some(cert_and_key)).await.unwrap();
     Client { channel, token: None }
 }
 
@@ -264,7 +265,8 @@ async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
     let made = [
         root.error_of("Auth/UserAdd", AuthUserAddRequest { name: name(), options, ..Default::default() }).await,
         root.error_of("Auth/RoleAdd", AuthRoleAddRequest { name: name() }).await,
-        root.error_of("Auth/RoleGrantPermission", AuthRoleGrantPermissionRequest { name: name(), perm: Some(perm) }).await,
+        root.error_of("Auth/RoleGrantPermission", AuthRoleGrantPermissionRequest { name: name(), perm: Some(perm) })
+            .await,
         root.error_of("Auth/UserGrantRole", AuthUserGrantRoleRequest { user: name(), role: name() }).await,
     ];
     assert_eq!(made, [""; 4]);
@@ -364,7 +366,11 @@ async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
     assert_eq!(refused.message(), "auth: token signing attempted with verify-only key");
     root.add_user("bob", "a").await;
     assert_eq!([on_two.put("a/1").await, on_two.get("a/1").await], [OLD; 2]);
-    assert_eq!(root.error_of("Auth/UserList", AuthUserListRequest {}).await, "", "root's old token can still manage users");
+    assert_eq!(
+        root.error_of("Auth/UserList", AuthUserListRequest {}).await,
+        "",
+        "root's old token can still manage users"
+    );
 }
 
 /// A write is authorized against the state at its position in the journal, not against the state that its adapter had

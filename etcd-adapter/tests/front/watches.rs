@@ -56,7 +56,10 @@ async fn w_5_6_created_comes_first_with_the_revision() {
     let revision = world.put("a", "1").await;
     let response = watching.next().await;
     assert_eq!(response.header.unwrap().revision, revision);
-    assert_eq!(response.events.iter().map(key_value_revision).collect::<Vec<_>>(), [("a".into(), "1".into(), revision)]);
+    assert_eq!(
+        response.events.iter().map(key_value_revision).collect::<Vec<_>>(),
+        [("a".into(), "1".into(), revision)]
+    );
 }
 
 #[tokio::test]

@@ -455,7 +455,9 @@ impl<A: Handler> Session<A> {
                 setting::INITIAL_WINDOW_SIZE if i64::from(value) > frame::WINDOW_MAX => {
                     return Err(Reason::FlowControl.into());
                 }
-                setting::HEADER_TABLE_SIZE if (value as usize) < hpack::TABLE_BYTES_MAX => self.announce_no_table = true,
+                setting::HEADER_TABLE_SIZE if (value as usize) < hpack::TABLE_BYTES_MAX => {
+                    self.announce_no_table = true
+                }
                 // Apply only the last value of the frame, so that many values in one frame cost nothing.
                 setting::INITIAL_WINDOW_SIZE => window = Some(i64::from(value)),
                 // The value is only validated, because our frames never exceed the smallest limit that a client may

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::windows::{STREAM_WINDOW, WINDOW_STEP};
-use super::{Phase, Session, WAITING_MAX, FrameError};
+use super::{FrameError, Phase, Session, WAITING_MAX};
 use crate::http2::Handler;
 use crate::http2::frame::{self, GRPC_PREFIX_BYTES, Header, Reason, flag};
 use crate::http2::head::{Head, LIST_BYTES_MAX};

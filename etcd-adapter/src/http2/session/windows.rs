@@ -4,7 +4,7 @@
 //! clients. A request message that is longer than the window of its stream waits for admission. Once there is memory
 //! for the whole message, one WINDOW_UPDATE lets the client send all of it.
 
-use super::{Session, FrameError};
+use super::{FrameError, Session};
 use crate::http2::Handler;
 use crate::http2::frame::{self, Reason};
 use crate::http2::outgoing::Place;

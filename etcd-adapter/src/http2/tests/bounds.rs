@@ -293,7 +293,10 @@ fn requests_above_the_budget_are_admitted_in_turn() {
             }
         }
         session.out.clear();
-        assert!(echo.begun() == CALLS || calls.iter().any(|(rest, window)| !rest.is_empty() && *window > 0), "deadlock: no request has a window");
+        assert!(
+            echo.begun() == CALLS || calls.iter().any(|(rest, window)| !rest.is_empty() && *window > 0),
+            "deadlock: no request has a window"
+        );
     }
 }
 
