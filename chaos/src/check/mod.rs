@@ -38,7 +38,7 @@ pub enum Violation {
         why: String,
     },
     /// An append got a lower position than another append that was acknowledged before this one was called.
-    BeforeItsTime {
+    RealTimeOrder {
         id: EntryId,
         position: Position,
         acknowledged: Position,
@@ -180,7 +180,7 @@ fn check_times(history: &History, places: &BTreeMap<EntryId, Vec<Position>>, vio
     for append in &history.appends {
         let acknowledged = before(append.called);
         for position in places.get(&append.id).into_iter().flatten().filter(|at| **at <= acknowledged) {
-            violations.push(Violation::BeforeItsTime { id: append.id, position: *position, acknowledged });
+            violations.push(Violation::RealTimeOrder { id: append.id, position: *position, acknowledged });
         }
     }
     for check in &history.tail_checks {
@@ -353,7 +353,7 @@ mod tests {
             .answered((2, 0), (20, 30), UNKNOWN())
             .entry(4, 2, 0)
             .entry(5, 1, 0);
-        assert!(matches!(case.only_violation(), Violation::BeforeItsTime { acknowledged: Position(5), .. }));
+        assert!(matches!(case.only_violation(), Violation::RealTimeOrder { acknowledged: Position(5), .. }));
     }
 
     #[test]

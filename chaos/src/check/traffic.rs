@@ -16,14 +16,14 @@ use crate::check::history::{Append, EntryId, History, Outcome, TailCheck};
 /// The parameters of the traffic.
 #[derive(Debug, Clone)]
 pub struct Load {
-    /// Number of appenders that wait for each answer and then pause for `rest`.
+    /// Number of appenders that wait for each answer and then pause for `think_time`.
     pub appenders: u32,
-    pub rest: Duration,
+    pub think_time: Duration,
     /// Number of appenders that each have their own stream and keep `in_flight` entries in flight.
     pub streamers: u32,
     pub in_flight: usize,
     pub entry_bytes: usize,
-    /// Whether a task also reads the linearizable tail, pausing for `rest` between reads.
+    /// Whether a task also reads the linearizable tail, pausing for `think_time` between reads.
     pub tail_checks: bool,
 }
 
@@ -31,7 +31,7 @@ impl Default for Load {
     fn default() -> Self {
         Load {
             appenders: 8,
-            rest: Duration::from_millis(2),
+            think_time: Duration::from_millis(2),
             streamers: 2,
             in_flight: 8,
             entry_bytes: 256,
@@ -59,7 +59,7 @@ impl Traffic {
             workers.spawn(stream(journal.clone(), load.clone(), appender, stop.clone()));
         }
         if load.tail_checks {
-            workers.spawn(check_tails(journal.clone(), load.rest.max(Duration::from_millis(5)), stop.clone()));
+            workers.spawn(check_tails(journal.clone(), load.think_time.max(Duration::from_millis(5)), stop.clone()));
         }
         Traffic { stop, workers }
     }
@@ -159,7 +159,7 @@ async fn append(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: Canc
         let called = Instant::now();
         let outcome = outcome_of(journal.append(Entry::new(id.payload(load.entry_bytes))).await);
         history.appends.push(Append { id, called, answered: Instant::now(), outcome });
-        sleep(load.rest).await;
+        sleep(load.think_time).await;
     }
     history
 }
@@ -184,29 +184,29 @@ async fn stream(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: Canc
             let answered = futures::future::join_all(
                 tickets.into_iter().map(|ticket| ticket.map(|answer| (answer, Instant::now()))),
             );
-            let mut over = false;
+            let mut stream_failed = false;
             for (id, (answer, answered)) in ids.into_iter().zip(answered.await) {
-                over |= answer.is_err();
+                stream_failed |= answer.is_err();
                 history.appends.push(Append { id, called, answered, outcome: outcome_of(answer) });
             }
-            if over {
+            if stream_failed {
                 sleep(Duration::from_millis(10)).await;
                 continue 'streams;
             }
-            sleep(load.rest).await;
+            sleep(load.think_time).await;
         }
     }
     history
 }
 
-async fn check_tails(journal: Arc<dyn Journal>, rest: Duration, stop: CancellationToken) -> History {
+async fn check_tails(journal: Arc<dyn Journal>, think_time: Duration, stop: CancellationToken) -> History {
     let mut history = History::default();
     while !stop.is_cancelled() {
         let called = Instant::now();
         if let Ok(tail) = journal.check_tail().await {
             history.tail_checks.push(TailCheck { called, answered: Instant::now(), tail: tail.tail });
         }
-        sleep(rest).await;
+        sleep(think_time).await;
     }
     history
 }

@@ -51,7 +51,7 @@ pub struct AdapterProfile {
     pub pause: Duration,
     pub outage: Duration,
     pub clients: u32,
-    pub rest: Duration,
+    pub think_time: Duration,
     pub keys: u64,
     pub watchers: u32,
     pub keepers: u32,
@@ -75,7 +75,7 @@ impl AdapterProfile {
             pause: ms(*[200, 500, 1200].choose(rng).expect("not empty")),
             outage: ms(*[300, 1500, 4000].choose(rng).expect("not empty")),
             clients: rng.random_range(3..7),
-            rest: ms(*[15, 40, 100].choose(rng).expect("not empty")),
+            think_time: ms(*[15, 40, 100].choose(rng).expect("not empty")),
             keys: *[3, 8, 20].choose(rng).expect("not empty"),
             watchers: rng.random_range(1..4),
             keepers: rng.random_range(0..3),
@@ -85,10 +85,10 @@ impl AdapterProfile {
     }
 
     /// Switches to a profile without random faults.
-    pub fn calm(&mut self) {
+    pub fn set_for_scenario(&mut self) {
         self.kinds.clear();
         self.clients = 3;
-        self.rest = ms(50);
+        self.think_time = ms(50);
         self.keys = 8;
         self.watchers = 2;
         self.keepers = 1;

@@ -8,24 +8,24 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 static SIMULATING: AtomicBool = AtomicBool::new(false);
-static SKIPPING: AtomicBool = AtomicBool::new(false);
+static CALIBRATING: AtomicBool = AtomicBool::new(false);
 static NOW_MS: AtomicU64 = AtomicU64::new(0);
-static CHANCE: AtomicU64 = AtomicU64::new(0);
+static RANDOM_STATE: AtomicU64 = AtomicU64::new(0);
 
 /// From now on this process gets time and randomness only from the simulation. This cannot be undone.
 pub fn begin(seed: u64) {
-    SKIPPING.store(true, Ordering::Relaxed);
+    CALIBRATING.store(true, Ordering::Relaxed);
     SIMULATING.store(true, Ordering::Relaxed);
     // Creating the metrics handle calibrates the processor's clock against the system clock, and so waits for the
     // system clock to advance.
     journal_server::process::metrics::handle();
-    SKIPPING.store(false, Ordering::Relaxed);
+    CALIBRATING.store(false, Ordering::Relaxed);
     NOW_MS.store(0, Ordering::Relaxed);
-    CHANCE.store(seed ^ 0x5851_f42d_4c95_7f2d, Ordering::Relaxed);
+    RANDOM_STATE.store(seed ^ 0x5851_f42d_4c95_7f2d, Ordering::Relaxed);
 }
 
 /// Advances the simulated time.
-pub fn reached(ms: u64) {
+pub fn advance_to(ms: u64) {
     NOW_MS.fetch_max(ms, Ordering::Relaxed);
 }
 
@@ -34,7 +34,7 @@ pub fn now_ms() -> Option<u64> {
     if !SIMULATING.load(Ordering::Relaxed) {
         return None;
     }
-    if SKIPPING.load(Ordering::Relaxed) {
+    if CALIBRATING.load(Ordering::Relaxed) {
         return Some(500_000_000 + NOW_MS.fetch_add(5, Ordering::Relaxed));
     }
     Some(1_000_000_000 + NOW_MS.load(Ordering::Relaxed))
@@ -46,7 +46,7 @@ pub fn random() -> Option<u64> {
         return None;
     }
     // SplitMix64.
-    let seed = CHANCE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
+    let seed = RANDOM_STATE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
     let z = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     Some(z ^ (z >> 31))

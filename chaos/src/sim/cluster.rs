@@ -38,9 +38,9 @@ pub struct TestCluster {
 /// After all faults ended, the whole cluster has to answer again within this much simulated time.
 pub const RECOVERY: Duration = Duration::from_secs(30);
 /// Time limit for member changes.
-const CHANGES: Duration = Duration::from_secs(120);
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Every append has to be answered within this time.
-const ANSWERS: Duration = Duration::from_secs(60);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The appender number of the scenario itself.
 const OWN: u32 = 900_000;
 /// The appender number of appends that only probe whether the cluster works again. Their outcomes are not
@@ -52,7 +52,7 @@ impl TestCluster {
     pub async fn begin(world: Arc<World>) -> anyhow::Result<TestCluster> {
         let operator = Operator::new(world.clone());
         for host in operator.used() {
-            world.node(host).want(true);
+            world.node(host).set_enabled(true);
         }
         let mut journals = Vec::new();
         for host in CLIENTS {
@@ -78,7 +78,7 @@ impl TestCluster {
         let profile = &self.world.profile;
         let load = Load {
             appenders: profile.appenders,
-            rest: profile.rest,
+            think_time: profile.think_time,
             streamers: profile.streamers,
             in_flight: 4,
             entry_bytes: profile.entry_bytes,
@@ -109,9 +109,9 @@ impl TestCluster {
     /// that it began.
     pub async fn recovers(&self) -> anyhow::Result<()> {
         let healed = Instant::now();
-        answers(&self.journals[0], healed + RECOVERY).await?;
+        wait_for_append(&self.journals[0], healed + RECOVERY).await?;
         self.world.trace.event(format_args!("answers again {:?} after all faults ended", healed.elapsed()));
-        self.settled(healed + CHANGES).await?;
+        self.settled(healed + MEMBER_CHANGE_TIMEOUT).await?;
         self.world.trace.event(format_args!("member changes finished {:?} after all faults ended", healed.elapsed()));
         Ok(())
     }
@@ -120,7 +120,7 @@ impl TestCluster {
     pub async fn end(self) -> anyhow::Result<Verdict> {
         let mut history = self.own;
         for traffic in self.traffic {
-            let one = timeout(ANSWERS, traffic.stop()).await.context("an append got no answer")?;
+            let one = timeout(ANSWER_TIMEOUT, traffic.stop()).await.context("an append got no answer")?;
             history.appends.extend(one.appends);
             history.tail_checks.extend(one.tail_checks);
         }
@@ -133,7 +133,7 @@ impl TestCluster {
     }
 
     /// What an operator can learn about a node with a bad disk from the node's own status.
-    fn look_at(&self, host: Host) -> DiskState {
+    fn disk_state(&self, host: Host) -> DiskState {
         let Some(groups) = self.world.node(host).server().and_then(|server| server.groups()) else {
             return DiskState::Unknown;
         };
@@ -162,7 +162,7 @@ impl TestCluster {
                     None => {
                         ensure!(members.fenced.is_empty(), "nodes are fenced: {:?}", members.fenced);
                         let bad = bad.filter(|host| self.operator.is_used(*host));
-                        match bad.map_or(DiskState::Healthy, |host| self.look_at(host)) {
+                        match bad.map_or(DiskState::Healthy, |host| self.disk_state(host)) {
                             DiskState::Healthy => return Ok(()),
                             DiskState::Unrepairable => {
                                 self.operator.wipe(bad.expect("only a bad disk is unrepairable"));
@@ -203,7 +203,7 @@ fn readers(world: &World, journals: &[Arc<RemoteJournal>], stop: &CancellationTo
 }
 
 /// Waits until an append succeeds.
-async fn answers(journal: &RemoteJournal, deadline: Instant) -> anyhow::Result<()> {
+async fn wait_for_append(journal: &RemoteJournal, deadline: Instant) -> anyhow::Result<()> {
     for number in 0.. {
         let entry = Entry::new(EntryId { appender: PROBE, number }.payload(16));
         match timeout(Duration::from_secs(5), journal.append(entry)).await {

@@ -53,13 +53,13 @@ impl Faults {
         self.world.trace.event("all faults end");
         self.healing.cancel();
         while self.outages.join_next().await.is_some() {}
-        self.world.wire.mend_all();
+        self.world.wire.restore_all_links();
         for node in &self.world.nodes {
             node.disk().heal();
             node.set_speed(self.world.profile.disk);
             node.power();
             if self.operator.is_used(node.host) {
-                node.want(true);
+                node.set_enabled(true);
             }
         }
     }
@@ -127,10 +127,10 @@ impl Faults {
                 self.log(format_args!("{host} is restarted"));
                 self.outages.spawn(async move {
                     let node = world.node(host);
-                    node.want(false);
+                    node.set_enabled(false);
                     node.stop().await;
                     healing.run_until_cancelled(sleep(outage)).await;
-                    node.want(true);
+                    node.set_enabled(true);
                 });
             }
             Kind::PowerInStop => {
@@ -140,10 +140,10 @@ impl Faults {
                 self.log(format_args!("{host} gets SIGTERM, and its power fails after {steps} disk operations"));
                 self.outages.spawn(async move {
                     let node = world.node(host);
-                    node.want(false);
+                    node.set_enabled(false);
                     node.stop_and_power_off(steps, end).await;
                     healing.run_until_cancelled(sleep(outage / 4)).await;
-                    node.want(true);
+                    node.set_enabled(true);
                 });
             }
             Kind::Freeze => self.freeze(outage),
@@ -190,7 +190,7 @@ impl Faults {
                 self.log(format_args!("{host}'s disk has {left} bytes left"));
                 let disk = self.world.node(host).disk();
                 disk.set_capacity(disk.used_bytes() + left);
-                self.after(outage, move |world| world.node(host).empty_disk());
+                self.after(outage, move |world| world.node(host).restore_disk_capacity());
             }
             Kind::Transfer => self.transfer(),
             Kind::Trim => self.trim(),
@@ -211,9 +211,9 @@ impl Faults {
     fn end(&mut self, host: Host, end: End, outage: Duration) {
         self.log(format_args!("{host} ends: {end:?}, for {outage:?}"));
         let node = self.world.node(host);
-        node.want(false);
+        node.set_enabled(false);
         node.end(end, "a fault");
-        self.after(outage, move |world| world.node(host).want(true));
+        self.after(outage, move |world| world.node(host).set_enabled(true));
     }
 
     /// Ends all processes at once. Each machine restarts after its own random delay. Some are stopped in the middle of
@@ -235,7 +235,7 @@ impl Faults {
         let names: Vec<String> = links.iter().map(|(a, b)| format!("{a}>{b}")).collect();
         self.log(format_args!("{} cut for {outage:?}", names.join(" ")));
         links.iter().for_each(|(a, b)| self.world.wire.cut(*a, *b));
-        self.after(outage, move |world| links.iter().for_each(|(a, b)| world.wire.mend(*a, *b)));
+        self.after(outage, move |world| links.iter().for_each(|(a, b)| world.wire.restore_link(*a, *b)));
     }
 
     /// Pauses a machine's disk and its traffic in both directions. Its timers keep running, because otherwise they
@@ -258,14 +258,14 @@ impl Faults {
         let host = *self.world.bad_disk.lock().get_or_insert(drawn);
         self.log(format_args!("{host} ends for {outage:?}, and a bit of its disk flips"));
         let node = self.world.node(host);
-        node.want(false);
+        node.set_enabled(false);
         node.end(End::Kill, "a fault");
         self.after(outage, move |world| {
             let node = world.node(host);
             if node.server().is_none() {
                 node.flip();
             }
-            node.want(true);
+            node.set_enabled(true);
         });
     }
 

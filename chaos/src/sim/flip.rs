@@ -66,7 +66,7 @@ pub fn last(disk: &FaultDisk, data_dir: &Path, group: u64, rng: &mut StdRng) -> 
 }
 
 /// Damages a bit of an entry and then cuts the log before it, as `journal repair --accept-loss` does.
-pub fn give_up(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[u8]) -> anyhow::Result<()> {
+pub fn damage_and_cut(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[u8]) -> anyhow::Result<()> {
     let dir = data_dir.join("groups").join(group.to_string());
     let holds = |path: &PathBuf| {
         let bytes = disk.durable_bytes(path)?;

@@ -29,7 +29,7 @@ struct Inner {
 #[derive(Default)]
 struct State {
     /// What readers received, by position. `None` means that there is no entry.
-    shown: BTreeMap<u64, Option<TailEntry>>,
+    received: BTreeMap<u64, Option<TailEntry>>,
     /// The term of each position that some node reported as committed, by group and position.
     committed: BTreeMap<(u64, u64), u64>,
     /// The leader, by group and term.
@@ -62,29 +62,29 @@ impl Invariants {
     }
 
     /// Checks a run that a reader received.
-    pub fn shown(&self, who: &str, run: &Run) {
-        let mut wrong = None;
+    pub fn check_run(&self, reader: &str, run: &Run) {
+        let mut violation = None;
         {
             let mut state = self.0.state.lock();
             let entries: BTreeMap<u64, &TailEntry> =
                 run.entries.iter().map(|entry| (entry.position.0, entry)).collect();
             if let Some(outside) = entries.keys().find(|at| **at < run.from.0 || **at >= run.to.0) {
-                wrong = Some(format!("{who} was shown {outside} in a run of [{}, {})", run.from, run.to));
+                violation = Some(format!("{reader} was shown {outside} in a run of [{}, {})", run.from, run.to));
             }
             for position in run.from.0..run.to.0 {
                 let now = entries.get(&position).map(|entry| (*entry).clone());
-                match state.shown.get(&position) {
-                    None => drop(state.shown.insert(position, now)),
+                match state.received.get(&position) {
+                    None => drop(state.received.insert(position, now)),
                     Some(before) if *before == now => {}
                     Some(before) => {
-                        let name = |shown: &Option<TailEntry>| match shown {
+                        let name = |received: &Option<TailEntry>| match received {
                             None => "nothing".to_owned(),
                             Some(TailEntry { payload, time_ms, .. }) => {
                                 format!("{:?} of {time_ms}", crate::check::history::EntryId::of(payload))
                             }
                         };
-                        wrong = Some(format!(
-                            "{who} was shown {} at {position}, where {} had been shown",
+                        violation = Some(format!(
+                            "{reader} was shown {} at {position}, where {} had been shown",
                             name(&now),
                             name(before)
                         ));
@@ -92,39 +92,41 @@ impl Invariants {
                 }
             }
         }
-        if let Some(wrong) = wrong {
-            self.violated(wrong);
+        if let Some(violation) = violation {
+            self.violated(violation);
         }
     }
 
     /// The position after the last one that any reader received.
-    pub fn reached(&self) -> Position {
-        Position(self.0.state.lock().shown.keys().next_back().map_or(0, |last| last + 1))
+    pub fn received_to(&self) -> Position {
+        Position(self.0.state.lock().received.keys().next_back().map_or(0, |last| last + 1))
     }
 
     /// All entries that readers received, by position.
     pub fn entries(&self) -> Vec<(Position, Bytes)> {
         let state = self.0.state.lock();
-        let entries =
-            state.shown.iter().filter_map(|(at, shown)| Some((Position(*at), shown.as_ref()?.payload.clone())));
+        let entries = state
+            .received
+            .iter()
+            .filter_map(|(at, received)| Some((Position(*at), received.as_ref()?.payload.clone())));
         entries.collect()
     }
 
     /// Checks the current state of a group on a node.
-    pub fn look(&self, name: &str, group: &Group) {
-        let (mark, status) = (group.progress(), group.status());
+    pub fn check_group(&self, name: &str, group: &Group) {
+        let (progress, status) = (group.progress(), group.status());
         let id = group.id();
-        if mark.tail_term > 0 {
-            let at = mark.tail - 1;
+        if progress.tail_term > 0 {
+            let at = progress.tail - 1;
             let held = group.replica().log().log_id_at(at);
             // An entry that was committed and then trimmed is no longer in the log.
-            if held.is_some_and(|held| held != LogId::new(mark.tail_term, at)) {
+            if held.is_some_and(|held| held != LogId::new(progress.tail_term, at)) {
                 self.violated(format!(
                     "{name}: group {id} reports {at} of term {} as committed, but has {held:?}",
-                    mark.tail_term
+                    progress.tail_term
                 ));
             }
-            self.committed(name, id, at, mark.tail_term);
+            self.committed(name, id, at, progress.tail_term);
         }
         if status.role == Role::Leader {
             let node = group.replica().node();
@@ -156,7 +158,7 @@ impl Invariants {
     }
 
     /// Checks the vote that a node has after a restart.
-    pub fn holds_vote(&self, name: &str, node: u64, group: u64, vote: Option<Vote>) {
+    pub fn check_vote(&self, name: &str, node: u64, group: u64, vote: Option<Vote>) {
         let known = self.0.state.lock().votes.get(&(node, group)).copied();
         if let Some(known) = known
             && !vote.is_some_and(|vote| may_follow(&known, &vote))

@@ -57,7 +57,7 @@ struct State {
     /// How to end the process when the simulated disk stops in the middle of an operation. Set by `stop_within`.
     stopping: Option<End>,
     /// Whether the supervisor starts the server again after it ended.
-    wanted: bool,
+    enabled: bool,
     /// A clean stop is in progress.
     ending: bool,
     /// The disk is replaced before the next start.
@@ -107,7 +107,7 @@ impl SimNode {
                 starts: 0,
                 running: None,
                 stopping: None,
-                wanted: false,
+                enabled: false,
                 ending: false,
                 wipe_due: false,
                 last_exit: None,
@@ -127,7 +127,7 @@ impl SimNode {
     }
 
     /// Restores the initial capacity of the disk.
-    pub fn empty_disk(&self) {
+    pub fn restore_disk_capacity(&self) {
         self.disk().set_capacity(self.disk_bytes);
     }
 
@@ -156,21 +156,21 @@ impl SimNode {
     }
 
     /// Sets whether the server should run. If so, it is restarted whenever it exits.
-    pub fn want(&self, wanted: bool) {
-        self.state.lock().wanted = wanted;
+    pub fn set_enabled(&self, enabled: bool) {
+        self.state.lock().enabled = enabled;
     }
 
     /// Starts processes and cleans up after ended ones, for ever.
     pub async fn supervise(self: Arc<Self>) {
         loop {
             sleep(Duration::from_millis(2)).await;
-            let (running, wanted, wipe) = {
+            let (running, enabled, wipe) = {
                 let mut state = self.state.lock();
                 if state.ending {
                     continue;
                 }
                 let wipe = state.running.is_none() && std::mem::take(&mut state.wipe_due);
-                (state.running.clone(), state.wanted, wipe)
+                (state.running.clone(), state.enabled, wipe)
             };
             if wipe {
                 self.trace.event(format_args!("{} has a new disk", self.name));
@@ -190,7 +190,7 @@ impl SimNode {
                         sleep(RESTART).await;
                     }
                 }
-                None if wanted => self.start().await,
+                None if enabled => self.start().await,
                 None => {}
             }
         }
@@ -341,8 +341,8 @@ impl SimNode {
 
     /// Damages an entry and then, as an operator would by hand, cuts the log before it. Call only while no process uses
     /// the disk.
-    pub fn give_up(&self, group: u64, payload: &[u8]) -> anyhow::Result<()> {
-        flip::give_up(&self.disk(), Path::new(DATA_DIR), group, payload)?;
+    pub fn damage_and_cut(&self, group: u64, payload: &[u8]) -> anyhow::Result<()> {
+        flip::damage_and_cut(&self.disk(), Path::new(DATA_DIR), group, payload)?;
         self.trace.event(format_args!("{}: the end of group {group} is cut by hand", self.name));
         Ok(())
     }

@@ -104,10 +104,10 @@ impl Operator {
         }
         let Some(id) = self.id_of(host) else { return false };
         let node = self.world.node(host);
-        node.want(false);
+        node.set_enabled(false);
         node.end(End::PowerAll, "its disk is lost");
         node.wipe_when_ended();
-        node.want(true);
+        node.set_enabled(true);
         self.begin(Task::Replace(id, host, host));
         true
     }
@@ -127,7 +127,7 @@ impl Operator {
             state.busy = true;
             if let Task::Grow(new) | Task::Replace(_, _, new) = task {
                 state.used.insert(new);
-                self.world.node(new).want(true);
+                self.world.node(new).set_enabled(true);
             }
         }
         self.tasks.try_send(task).expect("only one task runs at a time");
@@ -182,7 +182,7 @@ impl Operator {
     /// Stops the machine and wipes its disk, so that it can be added again.
     fn retire(&self, host: Host) {
         let node = self.world.node(host);
-        node.want(false);
+        node.set_enabled(false);
         node.end(End::Kill, "it was removed from the cluster");
         self.state.lock().used.remove(&host);
         node.wipe_when_ended();

@@ -88,16 +88,16 @@ impl AsyncWrite for End {
             return Poll::Ready(Err(reset()));
         }
         let reachable = !switch.is_cut(pipe.to.0, pipe.from.0);
-        if pipe.deaf && reachable {
+        if pipe.reader_closed && reachable {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::BrokenPipe, "closed by peer")));
         }
-        let room = PIPE_BYTES.saturating_sub(pipe.bytes);
-        if room == 0 {
+        let free_bytes = PIPE_BYTES.saturating_sub(pipe.bytes);
+        if free_bytes == 0 {
             let pipe = switch.pipes.get_mut(&self.writes).expect("just seen");
             pipe.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let taken = room.min(bytes.len());
+        let taken = free_bytes.min(bytes.len());
         switch.send(self.writes, Bytes::copy_from_slice(&bytes[..taken]));
         Poll::Ready(Ok(taken))
     }
@@ -127,7 +127,7 @@ impl Drop for End {
             wake(&mut pipe.reader);
         }
         if let Some(pipe) = switch.pipes.get_mut(&self.reads) {
-            pipe.deaf |= alive;
+            pipe.reader_closed |= alive;
             pipe.chunks.clear();
             pipe.bytes = 0;
             wake(&mut pipe.writer);

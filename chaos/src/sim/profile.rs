@@ -124,7 +124,7 @@ pub struct Profile {
     pub sizes: Sizes,
     pub appenders: u32,
     pub streamers: u32,
-    pub rest: Duration,
+    pub think_time: Duration,
     pub entry_bytes: usize,
     /// The position at which the journal begins.
     pub first: u64,
@@ -195,7 +195,7 @@ impl Profile {
             },
             appenders: rng.random_range(1..4),
             streamers: rng.random_range(0..3),
-            rest: ms(*[5, 20, 60].choose(rng).expect("not empty")),
+            think_time: ms(*[5, 20, 60].choose(rng).expect("not empty")),
             entry_bytes: *[40, 300, 3000].choose(rng).expect("not empty"),
             first: *[1, 1, 70, 1 << 40].choose(rng).expect("not empty"),
             adapters: None,

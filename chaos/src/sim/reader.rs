@@ -49,7 +49,7 @@ impl Reader {
                 }
                 Ok(run) => {
                     self.trace.number("shown", run.to.0);
-                    self.invariants.shown(&self.name, &run);
+                    self.invariants.check_run(&self.name, &run);
                     at = run.to;
                 }
                 Err(TailError::Gap { start }) => {

@@ -42,7 +42,7 @@ pub struct Options {
     pub bug: Option<PlantedBug>,
 }
 
-const ADAPTERS_CHANCE: u64 = 0x6164_6170_7465_7273;
+const ADAPTERS_SEED_MASK: u64 = 0x6164_6170_7465_7273;
 
 /// Runs the simulation of a seed. In a program that overrides the system's time and random calls (see
 /// [`super::clock`]), this process cannot leave the simulation again.
@@ -65,7 +65,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         let adapters = options.adapters.or(options.scenario.and_then(Scenario::adapters));
         if let Some(adapters) = adapters {
             // Use a separate generator, because the nodes must behave the same with and without adapters.
-            let mut rng = StdRng::seed_from_u64(seed ^ ADAPTERS_CHANCE);
+            let mut rng = StdRng::seed_from_u64(seed ^ ADAPTERS_SEED_MASK);
             profile.with_adapters(adapter_profile::AdapterProfile::draw(&mut rng, adapters));
         }
         if let Some(scenario) = options.scenario {
@@ -76,7 +76,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         }
         trace.event(format_args!("seed {seed}: {profile:?}"));
         let world = World::new(&mut rng, profile, options.bug, trace.clone());
-        let verdict = match live(&world, &mut rng, options.scenario).await {
+        let verdict = match simulate(&world, &mut rng, options.scenario).await {
             Ok(verdict) => match world.invariants.violations() {
                 broken if broken.is_empty() => Ok(verdict),
                 broken => Err(broken),
@@ -97,9 +97,9 @@ fn run_here(seed: u64, options: Options) -> Outcome {
     })
 }
 
-async fn live(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenario>) -> anyhow::Result<Verdict> {
+async fn simulate(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenario>) -> anyhow::Result<Verdict> {
     if world.profile.adapters.is_some() {
-        return etcd::live(world, rng, scenario.and_then(Scenario::of_adapters)).await;
+        return etcd::simulate(world, rng, scenario.and_then(Scenario::of_adapters)).await;
     }
     let mut cluster = TestCluster::begin(world.clone()).await?;
     match scenario {

@@ -122,7 +122,7 @@ impl Scenario {
     pub fn set(self, profile: &mut Profile) {
         profile.nodes = 3;
         if let Some(adapters) = &mut profile.adapters {
-            adapters.calm();
+            adapters.set_for_scenario();
         }
         profile.latency = Latency { least: ms(0), spread: ms(2), spike_in: 0, spike: ms(0) };
         profile.disk = DiskSpeed { least: ms(0), spread: ms(3), spike_in: 0, spike: ms(0) };
@@ -168,10 +168,10 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
         }
     }
     eventually("the others have a leader", || [a, b].iter().any(|host| leads(cluster, *host))).await?;
-    let mut wanted = 0;
-    while wanted < 5 {
+    let mut committed = 0;
+    while committed < 5 {
         if let Outcome::Committed(_) = cluster.append().await {
-            wanted += 1;
+            committed += 1;
         }
     }
     // The old leader rejoins, and its machine stops while its uncommitted entries are being replaced.
@@ -203,7 +203,7 @@ async fn wiped_voter(cluster: &mut TestCluster) -> anyhow::Result<()> {
     }
     let now = server_id(cluster, a).context("the wiped node does not run")?;
     ensure!(now != before, "a wiped disk kept its identity");
-    cluster.world.wire.mend_all();
+    cluster.world.wire.restore_all_links();
     cluster.recovers().await
 }
 
@@ -237,7 +237,7 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     cluster.world.trace.event(format_args!("the entry is acknowledged, {} restarts later", node.starts() - starts));
     // If node `a` acknowledged the entry, the entry must survive this power failure.
     node.end(End::PowerAll, "power failure");
-    cluster.world.node(leader).want(false);
+    cluster.world.node(leader).set_enabled(false);
     cluster.world.node(leader).end(End::PowerAll, "power failure");
     cut(cluster, a, b, false);
     eventually("the entry is served without the old leader", || {
@@ -288,7 +288,7 @@ async fn leader_sync_fails(cluster: &mut TestCluster, rng: &mut StdRng) -> anyho
         "no follower has the entry, so this run does not test the scenario"
     );
     node.set_speed(cluster.world.profile.disk);
-    cluster.world.wire.mend_all();
+    cluster.world.wire.restore_all_links();
     cluster.recovers().await?;
     // Every possible new leader had the entry, so it was committed.
     eventually("all nodes have the entry", || [leader, a, b].iter().all(|host| has_entry(cluster, *host, &entry))).await
@@ -316,15 +316,15 @@ async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
 
 async fn silent_successor(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, silent, other] = roles(cluster)?;
-    let led = group(cluster, leader).context("the leader has no journal")?;
+    let leaders_group = group(cluster, leader).context("the leader has no journal")?;
     let [silent_id, other_id] = [silent, other].map(|host| server_id(cluster, host).map(|id| id.0));
-    eventually("both followers have acknowledged entries", || led.status().matched.len() == 3).await?;
+    eventually("both followers have acknowledged entries", || leaders_group.status().matched.len() == 3).await?;
     cut_off(cluster, silent, true);
     let began = Instant::now();
-    let successor = led.transfer(silent_id, |_| true).await.ok();
+    let successor = leaders_group.transfer(silent_id, |_| true).await.ok();
     ensure!(successor == other_id, "{successor:?} leads instead of {other_id:?}");
     ensure!(began.elapsed() < ms(400), "the journal had no leader for {:?}", began.elapsed());
-    drop(led);
+    drop(leaders_group);
     heal(cluster).await
 }
 
@@ -364,10 +364,10 @@ async fn old_backup(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     if rng.random_bool(0.5) {
         node.put_disk(backup);
     } else {
-        node.want(false);
+        node.set_enabled(false);
         node.end(End::Kill, "a fault");
-        node.give_up(cluster.journals[0].id().0, &first)?;
-        node.want(true);
+        node.damage_and_cut(cluster.journals[0].id().0, &first)?;
+        node.set_enabled(true);
     }
     eventually("the leader fences the node", || !cluster.world.members().fenced.is_empty()).await?;
     // Replicating to the fenced node would hide the loss, so the other nodes continue without it.
@@ -392,14 +392,14 @@ async fn lost_voter(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "two of three nodes refused an entry");
     }
     node.put_disk(backup);
-    let knows = || {
+    let knows_it_is_fenced = || {
         let groups = cluster.world.node(a).server().and_then(|server| server.groups());
         groups.is_some_and(|groups| groups.shared().peers.fenced().contains(groups.shared().node()))
     };
-    eventually("the node learns that it is fenced", knows).await?;
+    eventually("the node learns that it is fenced", knows_it_is_fenced).await?;
     // Only the leader has these entries now.
     let holder = cluster.world.node(leader).clone();
-    holder.want(false);
+    holder.set_enabled(false);
     holder.end(End::Power, "power failure");
     cut(cluster, a, b, false);
     let until = Instant::now() + Duration::from_secs(8);
@@ -440,7 +440,7 @@ async fn slow_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
         cluster.world.node(host).set_speed(slow);
     }
     let node = cluster.world.node(leader).clone();
-    node.want(false);
+    node.set_enabled(false);
     node.end(End::Power, "power failure");
     let gone = Instant::now();
     eventually("another node is elected", || [a, b].iter().any(|host| leads(cluster, *host))).await?;
@@ -453,14 +453,14 @@ async fn slow_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
 
 async fn behind_a_trim(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
     let [leader, a, _] = roles(cluster)?;
-    let led = term(cluster, leader);
+    let term_before = term(cluster, leader);
     cluster.load();
     sleep(ms(300)).await;
     let node = cluster.world.node(a).clone();
     cut_off(cluster, a, true);
-    let away = rng.random_bool(0.5);
-    if away {
-        node.want(false);
+    let powered_off = rng.random_bool(0.5);
+    if powered_off {
+        node.set_enabled(false);
         node.end(End::Power, "power failure");
     }
     sleep(ms(rng.random_range(500..3000))).await;
@@ -469,14 +469,14 @@ async fn behind_a_trim(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::R
     let slow = ms(rng.random_range(1..150));
     node.set_speed(DiskSpeed { least: slow, spread: ms(5), spike_in: 0, spike: ms(0) });
     cut_off(cluster, a, false);
-    node.want(true);
+    node.set_enabled(true);
     for _ in 0..10 {
         sleep(ms(rng.random_range(1..120))).await;
         cluster.world.wire.reset(leader, a);
     }
     node.set_speed(cluster.world.profile.disk);
     cluster.recovers().await?;
-    ensure!(leads(cluster, leader) && term(cluster, leader) == led, "the returning node deposed the leader");
+    ensure!(leads(cluster, leader) && term(cluster, leader) == term_before, "the returning node deposed the leader");
     Ok(())
 }
 
@@ -489,7 +489,7 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     eventually("the follower has the entry", || has_entry(cluster, a, &entry)).await?;
     sleep(ms(rng.random_range(0..30))).await;
     let node = cluster.world.node(a).clone();
-    node.want(false);
+    node.set_enabled(false);
     node.end(End::Kill, "a fault");
     eventually("the process has ended", || node.server().is_none()).await?;
     let proven = node.flip_last(cluster.journals[0].id().0)?;
@@ -501,7 +501,7 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
             sleep(ms(20)).await;
         }
     }
-    node.want(true);
+    node.set_enabled(true);
     for _ in 0..rng.random_range(0..5) {
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
     }
@@ -587,7 +587,7 @@ fn cut(cluster: &TestCluster, a: Host, b: Host, cut: bool) {
         if cut {
             cluster.world.wire.cut(from, to);
         } else {
-            cluster.world.wire.mend(from, to);
+            cluster.world.wire.restore_link(from, to);
         }
     }
 }
@@ -600,10 +600,10 @@ fn cut_off(cluster: &TestCluster, host: Host, off: bool) {
 }
 
 async fn heal(cluster: &TestCluster) -> anyhow::Result<()> {
-    cluster.world.wire.mend_all();
+    cluster.world.wire.restore_all_links();
     for host in cluster.operator.used() {
         cluster.world.node(host).disk().heal();
-        cluster.world.node(host).want(true);
+        cluster.world.node(host).set_enabled(true);
     }
     cluster.recovers().await
 }

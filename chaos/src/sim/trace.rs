@@ -59,7 +59,7 @@ impl Trace {
     /// Records an event that is printed as a line.
     pub fn event(&self, what: impl Display) {
         let now = self.now_ms();
-        clock::reached(now);
+        clock::advance_to(now);
         let line = format!("{:>6}.{:03} {what}", now / 1000, now % 1000);
         {
             let mut state = self.0.state.lock();
@@ -78,7 +78,7 @@ impl Trace {
     /// Records bytes that a receiver read.
     pub fn delivered(&self, pipe: u64, bytes: &[u8]) {
         let now = self.now_ms();
-        clock::reached(now);
+        clock::advance_to(now);
         let crc = crc32fast::hash(bytes);
         {
             let mut state = self.0.state.lock();
@@ -95,7 +95,7 @@ impl Trace {
     /// Adds a number that must be the same in every run to the hash, without printing a line.
     pub fn number(&self, what: &'static str, number: u64) {
         let now = self.now_ms();
-        clock::reached(now);
+        clock::advance_to(now);
         {
             let mut state = self.0.state.lock();
             state.feed(now);

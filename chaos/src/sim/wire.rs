@@ -112,7 +112,7 @@ pub(super) struct Pipe {
     /// The writer closed the connection. The reader sees this after the chunks.
     pub fin: bool,
     /// The reader closed the connection. The writer gets an error when it writes.
-    pub deaf: bool,
+    pub reader_closed: bool,
     /// The connection was reset. Both ends get an error.
     pub reset: bool,
     pub reader: Option<Waker>,
@@ -196,7 +196,7 @@ impl Wire {
         self.state.lock().cut.insert((from, to));
     }
 
-    pub fn mend(&self, from: Host, to: Host) {
+    pub fn restore_link(&self, from: Host, to: Host) {
         let mut switch = self.state.lock();
         if switch.cut.remove(&(from, to)) {
             switch.redeliver(from, to);
@@ -225,11 +225,11 @@ impl Wire {
         self.changed.notify_waiters();
     }
 
-    pub fn mend_all(&self) {
+    pub fn restore_all_links(&self) {
         let frozen: Vec<_> = self.state.lock().frozen.iter().copied().collect();
         frozen.into_iter().for_each(|host| self.thaw(host));
         let cut: Vec<_> = self.state.lock().cut.iter().copied().collect();
-        cut.into_iter().for_each(|(from, to)| self.mend(from, to));
+        cut.into_iter().for_each(|(from, to)| self.restore_link(from, to));
         self.state.lock().slow.clear();
     }
 
@@ -328,7 +328,7 @@ impl Switch {
             bytes: 0,
             last_arrival: Instant::now(),
             fin: false,
-            deaf: false,
+            reader_closed: false,
             reset: false,
             reader: None,
             writer: None,

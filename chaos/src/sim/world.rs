@@ -147,11 +147,11 @@ impl World {
                 let starts = node.starts();
                 let Some(groups) = node.server().and_then(|server| server.groups()) else { continue };
                 for group in groups.all() {
-                    self.invariants.look(&node.name, &group);
+                    self.invariants.check_group(&node.name, &group);
                     let (id, log) = (groups.shared().node(), group.replica().log());
                     // The first check of a process sees the vote that recovery found, or a newer one.
                     if seen.insert((node.host, group.id()), starts) != Some(starts) {
-                        self.invariants.holds_vote(&node.name, id, group.id(), log.vote());
+                        self.invariants.check_vote(&node.name, id, group.id(), log.vote());
                     }
                     if round % 20 == u64::from(node.host.0)
                         && let Some(vote) = log.vote()

@@ -93,22 +93,22 @@ fn cold_starts_succeed_while_the_journal_is_trimmed() {
 #[test]
 fn planted_bugs_of_adapters_are_found() {
     let drawn = ["--adapters", "2"];
-    for (plant, world, worlds, marks) in [
+    for (bug, world, worlds, expected_texts) in [
         ("unasked-tail", drawn, 6, &["was shown before", "had been compacted to"][..]),
         ("renumbered", ["--scenario", "ride-on-resent"], 8, &["took effect at"]),
         ("lost-entry", drawn, 4, &["another state", "has the state"]),
         ("content-unchecked", ["--scenario", "diverged-uploader"], 3, &["has another content than the journal"]),
     ] {
         let worlds = format!("0..{worlds}");
-        let args = ["--seeds", &worlds, "--bug", plant, "--timeout", "60"];
+        let args = ["--seeds", &worlds, "--bug", bug, "--timeout", "60"];
         let output = sim(&[&world[..], &args[..]].concat());
         let output_text = text(&output);
-        assert!(!output.status.success(), "{plant} was not found in {worlds}");
+        assert!(!output.status.success(), "{bug} was not found in {worlds}");
         assert!(
-            marks.iter().any(|mark| output_text.contains(mark)),
-            "{plant} was found by another violation:\n{output_text}"
+            expected_texts.iter().any(|expected| output_text.contains(expected)),
+            "{bug} was found by another violation:\n{output_text}"
         );
         let found = output_text.lines().filter(|line| line.starts_with("failed: ")).count();
-        println!("{plant}: found in {found} of {worlds}");
+        println!("{bug}: found in {found} of {worlds}");
     }
 }

@@ -64,21 +64,21 @@ fn random_worlds_have_no_violation() {
 /// Checks that the simulation finds disks that lie, each by the expected violation.
 #[test]
 fn planted_bugs_are_found() {
-    for (plant, worlds, marks) in [
+    for (bug, worlds, expected_texts) in [
         ("nothing-synced", 24, &["after all was mended", "BROKEN"][..]),
         ("segments-not-synced", 24, &["was durable there", "was committed"]),
         ("names-not-synced", 24, &["after all was mended"]),
         ("failures-hidden", 100, &["damaged", "does not reach the tail", "after all was mended", "BROKEN"]),
     ] {
-        let output = sim(&["--seeds", &format!("0..{worlds}"), "--bug", plant, "--timeout", "30"]);
+        let output = sim(&["--seeds", &format!("0..{worlds}"), "--bug", bug, "--timeout", "30"]);
         let output_text = text(&output);
-        assert!(!output.status.success(), "{plant} was not found in {worlds} worlds");
+        assert!(!output.status.success(), "{bug} was not found in {worlds} worlds");
         assert!(
-            marks.iter().any(|mark| output_text.contains(mark)),
-            "{plant} was found by another violation:\n{output_text}"
+            expected_texts.iter().any(|expected| output_text.contains(expected)),
+            "{bug} was found by another violation:\n{output_text}"
         );
         let found = output_text.lines().filter(|line| line.starts_with("failed: ")).count();
-        println!("{plant}: found in {found} of {worlds} worlds");
+        println!("{bug}: found in {found} of {worlds} worlds");
     }
 }
 

@@ -27,24 +27,24 @@ pub use table::{Comparison, Figure, Table};
 pub async fn measure(plan: &Plan) -> Table {
     let mut table = Table::default();
     if plan.wants(&throughput::NAMES) {
-        let how = throughput::measure(plan, &mut table).await;
-        table.ended("throughput", how);
+        let result = throughput::measure(plan, &mut table).await;
+        table.record_part("throughput", result);
     }
     if plan.wants(&restart::NAMES) {
-        let how = restart::measure(plan, &mut table).await;
-        table.ended("restart", how);
+        let result = restart::measure(plan, &mut table).await;
+        table.record_part("restart", result);
     }
     if plan.wants(&failover::NAMES) {
-        let how = failover::measure(plan, &mut table).await;
-        table.ended("failover", how);
+        let result = failover::measure(plan, &mut table).await;
+        table.record_part("failover", result);
     }
     if plan.wants(&disks::NAMES) {
-        let how = disks::measure(plan, &mut table).await;
-        table.ended("disks", how);
+        let result = disks::measure(plan, &mut table).await;
+        table.record_part("disks", result);
     }
     if plan.wants(&idle::NAMES) {
-        let how = idle::measure(plan, &mut table).await;
-        table.ended("idle", how);
+        let result = idle::measure(plan, &mut table).await;
+        table.record_part("idle", result);
     }
     adapters::measure(plan, &mut table).await;
     table

@@ -84,8 +84,8 @@ impl Table {
 
     /// Records the result of one part of the run. If a part fails, the figures of the other parts are kept, because
     /// they took an hour to measure.
-    pub fn ended(&mut self, part: &str, how: anyhow::Result<()>) {
-        if let Err(error) = how {
+    pub fn record_part(&mut self, part: &str, result: anyhow::Result<()>) {
+        if let Err(error) = result {
             eprintln!("    {part}: not measured: {error:#}");
             self.missing.push(format!("{part} ({error:#})"));
         }

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::adapters::closed;
+use super::adapters::closed_loop;
 use super::{Comparison, Figure, Plan, Table, list, median, print_step};
 use crate::bench::load::{self, Profile};
 use local_cluster::etcd::{self, Etcd};
@@ -27,7 +27,7 @@ pub const NAMES: [&str; 6] = [
 /// Pause after the closed loops. They write gigabytes to each node, and all of it is trimmed when they end. The trim
 /// keeps the disk (or the physical disk behind a virtual one) so busy that, for a while, every sync takes hundreds of
 /// milliseconds.
-const REST: Duration = Duration::from_secs(20);
+const PAUSE_AFTER_LOAD: Duration = Duration::from_secs(20);
 
 /// The results of one pair of runs.
 #[derive(Default)]
@@ -107,7 +107,7 @@ async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyh
     let ours = ["--endpoints", &endpoints, "--journal", "figures", "--server-pids", &pids, "--sizes", "256"];
     let appends = bench(plan, lines, &[&ours[..], &["--only", "closed", "--appenders", "1,256,1000"]].concat()).await?;
     let (rate_256, _, _) = of_load(&appends, 256)?;
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(PAUSE_AFTER_LOAD).await;
     let half = format!("{}", (rate_256 / 2.0) as u64);
     let open =
         bench(plan, lines, &[&ours[..], &["--only", "open", "--rates", &half, "--tail-node", &follower]].concat())
@@ -125,7 +125,7 @@ async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyh
             endpoints: vec![members.leader().await?],
             server_pids: members.pids(),
             warm_up: Duration::from_secs(plan.warm_up_s),
-            ..closed(Profile::Put, appenders, 100_000, 256, plan.duration_s)
+            ..closed_loop(Profile::Put, appenders, 100_000, 256, plan.duration_s)
         };
         let theirs = tokio::task::spawn_blocking(move || load::run(&theirs)).await??;
         ensure!(theirs.failed == 0, "{} puts failed: {:?}", theirs.failed, theirs.first_failure);

@@ -123,11 +123,11 @@ impl Counters {
         now >= self.from && now < self.upto
     }
 
-    pub fn count(&mut self, kind: Kind, now: Instant, latency: Duration, wrong: Option<String>) {
+    pub fn count(&mut self, kind: Kind, now: Instant, latency: Duration, failure: Option<String>) {
         if !self.counts(now) {
             return;
         }
-        if let Some(why) = wrong {
+        if let Some(why) = failure {
             self.failed += 1;
             self.first_failure.get_or_insert(why);
             return;

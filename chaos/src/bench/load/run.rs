@@ -110,7 +110,7 @@ impl Driver {
             self.flush()?;
             self.poll.poll(&mut events, Some(Duration::from_secs(1)))?;
             let mut failure = None;
-            self.take(&events, |call, happened| match happened {
+            self.take(&events, |call, call_event| match call_event {
                 CallEvent::Answered { .. } => {
                     done += 1;
                     free.push(call as usize);
@@ -178,10 +178,10 @@ impl Driver {
             self.poll.poll(&mut events, Some(Duration::from_millis(100)))?;
             let now = Instant::now();
             let origin = self.origin;
-            self.take(&events, |call, happened| match happened {
+            self.take(&events, |call, call_event| match call_event {
                 CallEvent::Answered { head, .. } => {
-                    let wrong = work.answered(call as usize, head).err();
-                    answered.push((call as usize, wrong.map(str::to_owned)));
+                    let failure = work.answered(call as usize, head).err();
+                    answered.push((call as usize, failure.map(str::to_owned)));
                 }
                 CallEvent::Failed { status, why, .. } if call < WATCHES => {
                     work.failed(call as usize);
@@ -205,13 +205,13 @@ impl Driver {
                     }
                 }
             })?;
-            for (client, wrong) in answered.drain(..) {
+            for (client, failure) in answered.drain(..) {
                 last_answer = now;
                 if watchers > 0 {
                     answers.insert(stamps[client], now);
                 }
                 let Call { kind, due } = self.calls[client];
-                counters.count(kind, now, now.duration_since(due), wrong);
+                counters.count(kind, now, now.duration_since(due), failure);
                 free.push_back(client);
             }
             let waits = free.len() < self.calls.len();
@@ -247,7 +247,7 @@ impl Driver {
         while created < watchers {
             self.poll.poll(&mut events, Some(Duration::from_millis(100)))?;
             let mut failure = None;
-            self.take(&events, |_, happened| match happened {
+            self.take(&events, |_, call_event| match call_event {
                 CallEvent::Message { .. } => created += 1,
                 CallEvent::Failed { why, .. } => failure = Some(why.to_owned()),
                 CallEvent::Answered { .. } => {}
@@ -286,13 +286,13 @@ impl Driver {
                 self.full[number] = false;
             }
             if event.is_readable() || event.is_error() || event.is_read_closed() {
-                self.connections[number].read(|happened| {
-                    let call = match &happened {
+                self.connections[number].read(|call_event| {
+                    let call = match &call_event {
                         CallEvent::Answered { call, .. }
                         | CallEvent::Message { call, .. }
                         | CallEvent::Failed { call, .. } => *call,
                     };
-                    on_event(call, happened);
+                    on_event(call, call_event);
                 })?;
                 // Reading may have queued acknowledgements and window updates.
                 self.dirty[number] = true;

@@ -17,7 +17,7 @@ use super::checker::{check, check_duplicates};
 use super::client::{Client, Endpoint, all, key};
 use super::history::{CallHistory, Outcome};
 use super::keeper;
-use super::machine::{Machine, Parts};
+use super::machine::{Machine, MachineOptions};
 use super::reference::Reference;
 use super::uploads::Uploads;
 use super::watcher::Watcher;
@@ -29,16 +29,16 @@ use crate::sim::wire::{Host, HostNet};
 use crate::sim::world::{World, fork};
 
 /// The first host number of the adapters' machines.
-const MACHINES: u8 = 31;
+const FIRST_HOST: u8 = 31;
 /// The host of their clients.
-const USERS: Host = Host(111);
+const CLIENT_HOST: Host = Host(111);
 /// The first client number of the probes that check whether an adapter works again.
 const PROBE: u32 = 800;
-const KEEPERS: u32 = 700;
+const FIRST_KEEPER: u32 = 700;
 /// Leases that are not renewed end within this time. It includes their TTL.
-const EXPIRY: Duration = Duration::from_secs(60);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the state of each adapter is recorded.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Adapters {
     pub world: Arc<World>,
@@ -69,15 +69,15 @@ impl Adapters {
     pub async fn begin(world: Arc<World>, mut rng: StdRng) -> anyhow::Result<Adapters> {
         let profile = world.profile.adapters.clone().context("this profile has no adapters")?;
         let history = CallHistory::new(world.invariants.clone());
-        let net = world.wire.boot(USERS);
+        let net = world.wire.boot(CLIENT_HOST);
         let uploads = Uploads::default();
         let mut machines = Vec::new();
         for number in 0..profile.adapters {
-            let (name, host) = (format!("a{}", number + 1), Host(MACHINES + number as u8));
+            let (name, host) = (format!("a{}", number + 1), Host(FIRST_HOST + number as u8));
             machines.push(machine(&world, &profile, &history, &uploads, name, host, &mut rng));
         }
         let endpoints: Vec<Endpoint> = machines.iter().map(|machine| Endpoint::new(&net, machine)).collect();
-        machines.iter().for_each(|machine| machine.want(true));
+        machines.iter().for_each(|machine| machine.set_enabled(true));
         let cluster = world.client(Host(112));
         let name = "kubernetes".parse().expect("a valid name");
         let deadline = Instant::now() + RECOVERY;
@@ -123,18 +123,18 @@ impl Adapters {
             probes: 0,
         };
         adapters.all_answer().await?;
-        tokio::spawn(look(adapters.machines.clone(), adapters.history.clone()));
-        tokio::spawn(look_at_checkpoints(adapters.world.clone(), adapters.journal.id().0, adapters.history.clone()));
+        tokio::spawn(record_states(adapters.machines.clone(), adapters.history.clone()));
+        tokio::spawn(record_checkpoints(adapters.world.clone(), adapters.journal.id().0, adapters.history.clone()));
         Ok(adapters)
     }
 
     /// Adds a machine on which no adapter runs yet, and which the clients do not know.
     pub fn add(&mut self, name: &str) -> Arc<Machine> {
-        let host = Host(MACHINES + self.machines.len() as u8);
+        let host = Host(FIRST_HOST + self.machines.len() as u8);
         let (history, uploads) = (&self.history, &self.uploads);
         let machine = machine(&self.world, &self.profile, history, uploads, name.to_owned(), host, &mut self.rng);
         self.machines.push(machine.clone());
-        tokio::spawn(look(vec![machine.clone()], self.history.clone()));
+        tokio::spawn(record_states(vec![machine.clone()], self.history.clone()));
         machine
     }
 
@@ -155,7 +155,7 @@ impl Adapters {
             self.clients.spawn(client.work(self.profile.clone(), self.stop_clients.clone()));
         }
         for number in 0..self.profile.keepers {
-            let client = self.client(KEEPERS + number);
+            let client = self.client(FIRST_KEEPER + number);
             self.keepers.spawn(keeper::keep(client, u64::from(number), self.stop_keepers.clone()));
         }
         for number in 0..self.profile.watchers {
@@ -255,7 +255,7 @@ impl Adapters {
     async fn hashes(&mut self, revision: i64) -> anyhow::Result<Vec<(String, i64, u32)>> {
         let deadline = Instant::now() + RECOVERY;
         let mut hashes = Vec::new();
-        for machine in self.machines.clone().into_iter().filter(|machine| machine.is_wanted()) {
+        for machine in self.machines.clone().into_iter().filter(|machine| machine.is_enabled()) {
             let mut client = self.client(PROBE);
             client.endpoints = vec![self.endpoint(&machine)];
             client.use_endpoint(0);
@@ -264,7 +264,7 @@ impl Adapters {
                     Ok(hash) => break hash,
                     Err(why) => ensure!(Instant::now() < deadline, "{} does not answer HashKV: {why}", machine.name),
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             };
             hashes.push((machine.name.clone(), revision, hash));
         }
@@ -273,7 +273,7 @@ impl Adapters {
 
     /// Waits until all leases that are not renewed have ended.
     async fn expired(&mut self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + EXPIRY;
+        let deadline = Instant::now() + EXPIRY_TIMEOUT;
         let mut channel = proto::etcd::lease_client::LeaseClient::new(self.endpoints[0].channel.clone());
         loop {
             let response = channel.lease_leases(proto::etcd::LeaseLeasesRequest {});
@@ -311,15 +311,15 @@ impl Adapters {
         for machine in &self.machines {
             while machine.apply_status().is_none_or(|apply_status| apply_status.lock().applied < tail) {
                 ensure!(Instant::now() < deadline + RECOVERY, "{} does not reach the tail {tail}", machine.name);
-                if !machine.is_wanted() {
+                if !machine.is_enabled() {
                     break;
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
-        while self.readers.reached() < tail {
+        while self.readers.received_to() < tail {
             ensure!(Instant::now() < deadline + RECOVERY, "readers do not reach the tail {tail}");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(goal)
     }
@@ -343,33 +343,33 @@ fn machine(
         world.endpoints()
     };
     let (nearest, bug, uploads) = (profile.nearest, world.bug, uploads.clone());
-    let parts = Parts { name, host, endpoints, nearest, bug, uploads, seed: rng.random() };
-    Machine::new(parts, &world.wire, &world.trace, history)
+    let options = MachineOptions { name, host, endpoints, nearest, bug, uploads, seed: rng.random() };
+    Machine::new(options, &world.wire, &world.trace, history)
 }
 
 /// Records the position and the state hash of each adapter periodically.
-async fn look(machines: Vec<Arc<Machine>>, history: CallHistory) {
+async fn record_states(machines: Vec<Arc<Machine>>, history: CallHistory) {
     loop {
         for machine in &machines {
             if let Some(apply_status) = machine.apply_status() {
                 let apply_status = *apply_status.lock();
-                history.state_is(&machine.name, apply_status.applied, apply_status.hash);
+                history.record_state(&machine.name, apply_status.applied, apply_status.hash);
             }
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Records every checkpoint that is registered for the journal.
-async fn look_at_checkpoints(world: Arc<World>, journal: u64, history: CallHistory) {
+async fn record_checkpoints(world: Arc<World>, journal: u64, history: CallHistory) {
     loop {
         for groups in world.nodes.iter().filter_map(|node| node.server()?.groups()) {
             groups.with_catalogue(|catalogue| {
                 for registered in catalogue.checkpoints(journal).filter_map(|(_, checkpoint)| checkpoint.registered) {
-                    history.is_registered(Position(registered.position), u128::from_be_bytes(registered.hash));
+                    history.record_checkpoint(Position(registered.position), u128::from_be_bytes(registered.hash));
                 }
             });
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -47,7 +47,7 @@ const WRITE_EVERY: Duration = ms(400);
 const VERSIONS_KEPT: i64 = 2;
 /// Timeout for the journal to be trimmed up to a new checkpoint. If an adapter is killed during an upload, another
 /// adapter takes over after a minute.
-const TRIMMED: Duration = Duration::from_secs(300);
+const TRIM_TIMEOUT: Duration = Duration::from_secs(300);
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -57,20 +57,20 @@ const fn ms(ms: u64) -> Duration {
 pub async fn dead_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
     if rng.random_bool(0.5) {
-        trimmed(adapters, &mut writer).await?;
+        write_until_trimmed(adapters, &mut writer).await?;
     }
     let held = adapters.uploads.hold(*Step::ENDS.choose(rng).expect("not empty"));
     let held = write_until(&mut writer, held).await?;
     let machine = writer_of(adapters, &held);
     let end = *[End::Kill, End::KillEmpty, End::Power].choose(rng).expect("not empty");
-    machine.want(false);
+    machine.set_enabled(false);
     machine.end(end);
-    let back = ms(*[100, 3_000, 12_000].choose(rng).expect("not empty"));
+    let downtime = ms(*[100, 3_000, 12_000].choose(rng).expect("not empty"));
     tokio::spawn(async move {
-        sleep(back).await;
-        machine.want(true);
+        sleep(downtime).await;
+        machine.set_enabled(true);
     });
-    trimmed(adapters, &mut writer).await?;
+    write_until_trimmed(adapters, &mut writer).await?;
     drop(held);
     cold_start(adapters).await
 }
@@ -99,13 +99,13 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
         sleep(ms(rng.random_range(0..4000))).await;
         ensure!(self::unfinished(adapters) == unfinished, "the adapter that was replaced ended its successor's upload");
     }
-    trimmed(adapters, &mut writer).await?;
+    write_until_trimmed(adapters, &mut writer).await?;
     cold_start(adapters).await
 }
 
 /// An adapter has lost an old version of a key, which no state hash covers, and then writes a checkpoint.
 pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
-    adapters.history.expects("other adapters have another state");
+    adapters.history.allow_exit("other adapters have another state");
     if rng.random_bool(0.7) {
         // With a third adapter, a majority has the correct state. With only two, each drops its store in turn.
         start(adapters, "a3").await?;
@@ -115,17 +115,17 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
     for _ in 0..3 {
         writer.put(key(1), 0).await;
     }
-    let wrong = adapters.machines[0].clone();
+    let diverged = adapters.machines[0].clone();
     let tail = adapters.journal.check_tail().await?.tail;
     eventually("it has applied the write", || {
-        wrong.apply_status().is_some_and(|apply_status| apply_status.lock().applied >= tail)
+        diverged.apply_status().is_some_and(|apply_status| apply_status.lock().applied >= tail)
     })
     .await?;
-    wrong.flush();
-    wrong.want(false);
-    wrong.end(End::Kill);
-    eventually("it has ended", || wrong.apply_status().is_none()).await?;
-    wrong.lose(At::start_of(revision));
+    diverged.flush();
+    diverged.set_enabled(false);
+    diverged.end(End::Kill);
+    eventually("it has ended", || diverged.apply_status().is_none()).await?;
+    diverged.lose(At::start_of(revision));
     // In most seeds the diverged adapter writes the next checkpoint, and the other adapters write only later ones.
     let names: Vec<String> = adapters.machines[1..].iter().map(|machine| machine.name.clone()).collect();
     let mut others = Vec::new();
@@ -133,9 +133,9 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
         others.extend(names.iter().map(|name| adapters.uploads.hold_of(name, Step::Begin)));
     }
     let newest = adapters.history.checkpoints().into_keys().last();
-    wrong.want(true);
+    diverged.set_enabled(true);
     let is_found = || adapters.machines.iter().any(|machine| !machine.exits().is_empty());
-    let deadline = Instant::now() + TRIMMED;
+    let deadline = Instant::now() + TRIM_TIMEOUT;
     while !is_found() && adapters.history.checkpoints().into_keys().last() == newest {
         ensure!(Instant::now() < deadline, "no adapter writes a checkpoint");
         // Do not compact, because a compaction would remove the lost version from all adapters.
@@ -146,19 +146,19 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
         adapters.history.violated("a checkpoint is registered although the adapters had different contents".into());
     }
     drop(others);
-    trimmed(adapters, &mut writer).await?;
+    write_until_trimmed(adapters, &mut writer).await?;
     cold_start(adapters).await
 }
 
 /// The disks of all nodes fill up while a checkpoint is written.
 pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
-    trimmed(adapters, &mut writer).await?;
+    write_until_trimmed(adapters, &mut writer).await?;
     let nodes = &cluster.world.nodes[..cluster.world.profile.nodes];
     let steps = [Step::Begun, Step::Piece(1), Step::Written, Step::Register];
     let held = adapters.uploads.hold(*steps.choose(rng).expect("not empty"));
     let held = write_until(&mut writer, held).await?;
-    let deadline = Instant::now() + TRIMMED;
+    let deadline = Instant::now() + TRIM_TIMEOUT;
     while !matches!(put(&mut writer).await, Outcome::Refused { .. }) {
         ensure!(Instant::now() < deadline, "the disks do not fill up");
     }
@@ -171,11 +171,11 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
         // The upload continues, because its pieces are admitted.
         0 => drop(held),
         1 => {
-            machine.want(false);
+            machine.set_enabled(false);
             machine.end(End::KillEmpty);
             sleep(ms(rng.random_range(0..2000))).await;
             drop(held);
-            machine.want(true);
+            machine.set_enabled(true);
         }
         // Another program fills the remaining space for a while, so not even checkpoints are admitted.
         _ => {
@@ -183,15 +183,15 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
             sleep(ms(1000)).await;
             drop(held);
             sleep(ms(rng.random_range(1000..20_000))).await;
-            nodes.iter().for_each(|node| node.empty_disk());
+            nodes.iter().for_each(|node| node.restore_disk_capacity());
         }
     }
-    let deadline = Instant::now() + TRIMMED;
+    let deadline = Instant::now() + TRIM_TIMEOUT;
     while !matches!(write(&mut writer).await, Outcome::Done { .. }) {
         ensure!(Instant::now() < deadline, "the disks stay full");
         sleep(WRITE_EVERY).await;
     }
-    trimmed(adapters, &mut writer).await?;
+    write_until_trimmed(adapters, &mut writer).await?;
     let left: u64 = nodes.iter().map(|node| node.disk().used_bytes()).sum();
     ensure!(left < used, "no space came back: {left} bytes are used, after {used}");
     cold_start(adapters).await
@@ -209,7 +209,7 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
     survivor.set_speed(DiskSpeed { least, ..cluster.world.profile.disk });
     let before = start_of(adapters);
     let writing = Writing::begin(writer, WRITE_EVERY);
-    let deadline = Instant::now() + TRIMMED;
+    let deadline = Instant::now() + TRIM_TIMEOUT;
     while start_of(adapters) == before {
         ensure!(Instant::now() < deadline, "the journal is not trimmed further");
         sleep(ms(1)).await;
@@ -217,7 +217,7 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
     sleep(ms(*[0, 100, 10_000].choose(rng).expect("not empty")).mul_f64(rng.random())).await;
     let end = *[node::End::Kill, node::End::Power, node::End::PowerAll].choose(rng).expect("not empty");
     for node in nodes.iter().filter(|node| node.host != survivor.host) {
-        node.want(false);
+        node.set_enabled(false);
         node.end(end, "a fault");
     }
     let starts = survivor.starts();
@@ -232,7 +232,7 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
     sleep(ms(rng.random_range(0..3000))).await;
     let groups = survivor.server().and_then(|server| server.groups()).context("the remaining node has ended")?;
     let state = restored(&groups, journal).with_context(|| format!("{} cannot replace the others", survivor.name))?;
-    adapters.history.state_is(&survivor.name, state.applied(), state.hash());
+    adapters.history.record_state(&survivor.name, state.applied(), state.hash());
 
     // No adapter has kept its store.
     for machine in &adapters.machines {
@@ -240,7 +240,7 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
     }
     sleep(ms(rng.random_range(0..3000))).await;
     survivor.set_speed(cluster.world.profile.disk);
-    nodes.iter().for_each(|node| node.want(true));
+    nodes.iter().for_each(|node| node.set_enabled(true));
     cluster.recovers().await?;
     adapters.all_answer().await?;
     writing.end().await?;
@@ -250,7 +250,7 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
 /// Adapters start without a store, over slow links, while the journal is trimmed again and again.
 pub async fn cold_starts(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
-    trimmed(adapters, &mut writer).await?;
+    write_until_trimmed(adapters, &mut writer).await?;
     let writing = Writing::begin(writer, WRITE_EVERY / 2);
     let before = start_of(adapters);
     let new = start(adapters, "a3").await?;
@@ -311,7 +311,7 @@ impl Writing {
 
 /// Writes until an upload is paused at the chosen step.
 async fn write_until(writer: &mut Client, mut held: oneshot::Receiver<Held>) -> anyhow::Result<Held> {
-    let deadline = Instant::now() + TRIMMED;
+    let deadline = Instant::now() + TRIM_TIMEOUT;
     loop {
         write(writer).await;
         match timeout(WRITE_EVERY, &mut held).await {
@@ -327,15 +327,15 @@ fn writer_of(adapters: &Adapters, held: &Held) -> Arc<Machine> {
 }
 
 /// Writes until all current entries of the journal are trimmed, and no files of replaced checkpoints remain.
-async fn trimmed(adapters: &Adapters, writer: &mut Client) -> anyhow::Result<()> {
-    let deadline = Instant::now() + TRIMMED;
+async fn write_until_trimmed(adapters: &Adapters, writer: &mut Client) -> anyhow::Result<()> {
+    let deadline = Instant::now() + TRIM_TIMEOUT;
     let tail = timeout(RECOVERY, adapters.journal.check_tail()).await??.tail;
     while start_of(adapters) < tail {
         ensure!(Instant::now() < deadline, "the journal is not trimmed up to {tail}");
         write(writer).await;
         sleep(WRITE_EVERY).await;
     }
-    eventually("the nodes have deleted all other journals", || !has_remains(&adapters.world)).await
+    eventually("the nodes have deleted all other journals", || !has_leftover_files(&adapters.world)).await
 }
 
 /// Where the adapters' journal begins.
@@ -355,7 +355,7 @@ fn unfinished(adapters: &Adapters) -> Option<u64> {
 }
 
 /// Whether a node has files of a journal that is not in its catalogue.
-fn has_remains(world: &World) -> bool {
+fn has_leftover_files(world: &World) -> bool {
     world.nodes.iter().any(|node| {
         let Some(groups) = node.server().and_then(|server| server.groups()) else { return false };
         let known: BTreeSet<u64> = groups.with_catalogue(|catalogue| catalogue.journals.keys().copied().collect());
@@ -368,7 +368,7 @@ fn has_remains(world: &World) -> bool {
 /// Starts another adapter.
 async fn start(adapters: &mut Adapters, name: &str) -> anyhow::Result<Arc<Machine>> {
     let new = adapters.add(name);
-    new.want(true);
+    new.set_enabled(true);
     let endpoint = adapters.endpoint(&new);
     adapters.endpoints.push(endpoint);
     adapters.all_answer().await?;

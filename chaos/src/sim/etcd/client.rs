@@ -74,8 +74,8 @@ impl Client {
     /// Makes random calls until it is stopped.
     pub async fn work(mut self, profile: AdapterProfile, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            let rest = profile.rest.mul_f64(self.rng.random_range(0.1..2.0));
-            sleep(rest).await;
+            let think_time = profile.think_time.mul_f64(self.rng.random_range(0.1..2.0));
+            sleep(think_time).await;
             if self.rng.random_range(0..12) == 0 {
                 self.at = self.rng.random_range(0..self.endpoints.len());
             }

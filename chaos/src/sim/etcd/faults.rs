@@ -56,7 +56,7 @@ impl Faults {
     pub async fn heal(&mut self) {
         self.healing.cancel();
         while self.outages.join_next().await.is_some() {}
-        self.machines.iter().for_each(|machine| machine.want(true));
+        self.machines.iter().for_each(|machine| machine.set_enabled(true));
     }
 
     fn act(&mut self, kind: Kind) {
@@ -78,9 +78,9 @@ impl Faults {
                     machine.flush();
                 }
                 self.log(format_args!("{name} ends: {end:?}, for {outage:?}, flushed: {flushed}"));
-                machine.want(false);
+                machine.set_enabled(false);
                 machine.end(end);
-                self.after(outage, move |_| machine.want(true));
+                self.after(outage, move |_| machine.set_enabled(true));
             }
             Kind::Cut => self.cut(&machine, vec![(machine.host, node), (node, machine.host)], outage),
             Kind::CutOneWay => {
@@ -117,10 +117,10 @@ impl Faults {
             trace.event(format_args!("FAULT {} ends in its upload at {step:?}: {end:?}, for {outage:?}", held.adapter));
             let machine = machines.iter().find(|machine| machine.name == held.adapter);
             let machine = machine.expect("only these machines run adapters");
-            machine.want(false);
+            machine.set_enabled(false);
             machine.end(end);
             healing.run_until_cancelled(sleep(outage)).await;
-            machine.want(true);
+            machine.set_enabled(true);
         });
     }
 
@@ -128,7 +128,7 @@ impl Faults {
         let names: Vec<String> = links.iter().map(|(a, b)| format!("{a}>{b}")).collect();
         self.log(format_args!("{}: {} cut for {outage:?}", machine.name, names.join(" ")));
         links.iter().for_each(|(a, b)| self.world.wire.cut(*a, *b));
-        self.after(outage, move |world| links.iter().for_each(|(a, b)| world.wire.mend(*a, *b)));
+        self.after(outage, move |world| links.iter().for_each(|(a, b)| world.wire.restore_link(*a, *b)));
     }
 
     fn log(&self, what: impl std::fmt::Display) {

@@ -196,7 +196,7 @@ impl CallHistory {
     }
 
     /// Allows processes to exit by themselves for this reason.
-    pub fn expects(&self, reason: &'static str) {
+    pub fn allow_exit(&self, reason: &'static str) {
         self.inner.lock().expected.push(reason);
     }
 
@@ -208,12 +208,12 @@ impl CallHistory {
         }
     }
 
-    pub fn is_kept(&self, lease: i64) {
+    pub fn record_kept_lease(&self, lease: i64) {
         self.inner.lock().kept.push(lease);
     }
 
     /// Records the state hash of an adapter that has applied everything below `applied`.
-    pub fn state_is(&self, name: &str, applied: Position, hash: u128) {
+    pub fn record_state(&self, name: &str, applied: Position, hash: u128) {
         let (other, before) =
             self.inner.lock().hashes.entry(applied).or_insert_with(|| (name.to_owned(), hash)).clone();
         if before != hash {
@@ -222,7 +222,7 @@ impl CallHistory {
     }
 
     /// Records a registered checkpoint.
-    pub fn is_registered(&self, position: Position, content: u128) {
+    pub fn record_checkpoint(&self, position: Position, content: u128) {
         let before = *self.inner.lock().checkpoints.entry(position).or_insert(content);
         if before != content {
             self.violated(format!("the checkpoint at {position} has the content {content:032x} after {before:032x}"));

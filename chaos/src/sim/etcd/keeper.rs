@@ -37,7 +37,7 @@ async fn keep_at(mut client: Client, number: u64, ttl: i64, interval: Duration, 
         }
         sleep(CALL_TIMEOUT).await;
     };
-    client.history.is_kept(lease);
+    client.history.record_kept_lease(lease);
     client.put(key(FIRST_KEY + number), lease).await;
     while !stop.is_cancelled() {
         sleep(interval.mul_f64(client.rng.random_range(0.2..1.0))).await;

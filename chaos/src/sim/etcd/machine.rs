@@ -62,8 +62,8 @@ pub struct Machine {
 struct State {
     rng: StdRng,
     starts: u32,
-    wanted: bool,
-    order: Option<End>,
+    enabled: bool,
+    end_request: Option<End>,
     /// Outlives a process.
     store: Arc<InMemory>,
     apply_status: Option<SharedApplyStatus>,
@@ -72,7 +72,7 @@ struct State {
 }
 
 /// The parameters of a machine.
-pub struct Parts {
+pub struct MachineOptions {
     pub name: String,
     pub host: Host,
     pub endpoints: Vec<String>,
@@ -86,25 +86,25 @@ pub struct Parts {
 const RESTART: Duration = Duration::from_millis(200);
 
 impl Machine {
-    pub fn new(parts: Parts, wire: &Wire, trace: &Trace, history: &CallHistory) -> Arc<Machine> {
+    pub fn new(options: MachineOptions, wire: &Wire, trace: &Trace, history: &CallHistory) -> Arc<Machine> {
         let state = State {
-            rng: StdRng::seed_from_u64(parts.seed),
+            rng: StdRng::seed_from_u64(options.seed),
             starts: 0,
-            wanted: false,
-            order: None,
+            enabled: false,
+            end_request: None,
             store: Arc::default(),
             apply_status: None,
             exits: Vec::new(),
         };
         let machine = Arc::new(Machine {
-            config: config(&parts),
-            name: parts.name,
-            host: parts.host,
+            config: config(&options),
+            name: options.name,
+            host: options.host,
             wire: wire.clone(),
             trace: trace.clone(),
             history: history.clone(),
-            bug: parts.bug,
-            uploads: parts.uploads,
+            bug: options.bug,
+            uploads: options.uploads,
             state: Mutex::new(state),
             changed: Notify::new(),
         });
@@ -113,14 +113,14 @@ impl Machine {
     }
 
     /// Sets whether the adapter should run. If so, it is restarted whenever it exits.
-    pub fn want(&self, wanted: bool) {
-        self.state.lock().wanted = wanted;
+    pub fn set_enabled(&self, enabled: bool) {
+        self.state.lock().enabled = enabled;
         self.changed.notify_one();
     }
 
     /// Ends the process, if one runs.
     pub fn end(&self, end: End) {
-        self.state.lock().order = Some(end);
+        self.state.lock().end_request = Some(end);
         self.changed.notify_one();
     }
 
@@ -135,8 +135,8 @@ impl Machine {
         Store::memory(store).flush().expect("the ordered map cannot fail");
     }
 
-    pub fn is_wanted(&self) -> bool {
-        self.state.lock().wanted
+    pub fn is_enabled(&self) -> bool {
+        self.state.lock().enabled
     }
 
     pub fn starts(&self) -> u32 {
@@ -154,17 +154,17 @@ impl Machine {
 
     async fn supervise(self: Arc<Self>) {
         loop {
-            let wanted = {
+            let enabled = {
                 let mut state = self.state.lock();
                 // No process is running, so an order to end one can only affect the store.
-                if let Some(end) = state.order.take()
+                if let Some(end) = state.end_request.take()
                     && matches!(end, End::KillEmpty | End::Power)
                 {
                     state.store = Arc::default();
                 }
-                state.wanted
+                state.enabled
             };
-            if wanted {
+            if enabled {
                 self.run_process().await;
             } else {
                 self.changed.notified().await;
@@ -172,9 +172,9 @@ impl Machine {
         }
     }
 
-    async fn ordered(&self) -> End {
+    async fn end_requested(&self) -> End {
         loop {
-            if let Some(end) = self.state.lock().order.take() {
+            if let Some(end) = self.state.lock().end_request.take() {
                 return end;
             }
             self.changed.notified().await;
@@ -191,7 +191,7 @@ impl Machine {
         self.trace.event(format_args!("{} starts (start {starts})", self.name));
         let started = tokio::select! {
             biased;
-            end = self.ordered() => return self.down(end, None).await,
+            end = self.end_requested() => return self.end_process(end, None).await,
             started = self.start(net, seed, starts) => started,
         };
         let mut adapter = match started {
@@ -200,7 +200,7 @@ impl Machine {
             // newer checkpoint.
             Err(error) if matches!(error.downcast_ref(), Some(Fatal::Gap { .. })) => {
                 self.trace.event(format_args!("{} starts again: {error:#}", self.name));
-                self.down(End::Kill, None).await;
+                self.end_process(End::Kill, None).await;
                 return sleep(RESTART).await;
             }
             Err(error) => return self.exited(format!("{error:#}"), None).await,
@@ -209,11 +209,11 @@ impl Machine {
         self.state.lock().apply_status = Some(adapter.apply_status());
         let failed = tokio::select! {
             biased;
-            end = self.ordered() => Err(end),
+            end = self.end_requested() => Err(end),
             failed = adapter.failed() => Ok(failed),
         };
         match failed {
-            Err(end) => self.down(end, Some(adapter)).await,
+            Err(end) => self.end_process(end, Some(adapter)).await,
             Ok(error) => self.failed(error, adapter).await,
         }
     }
@@ -233,7 +233,7 @@ impl Machine {
             }
             _ => return self.exited(reason, Some(adapter)).await,
         }
-        self.down(End::Kill, Some(adapter)).await;
+        self.end_process(End::Kill, Some(adapter)).await;
     }
 
     /// Handles a process that exited by itself.
@@ -241,11 +241,11 @@ impl Machine {
         self.trace.event(format_args!("{} exits: {reason}", self.name));
         self.history.exited(&self.name, &reason);
         self.state.lock().exits.push(reason);
-        self.down(End::Kill, adapter).await;
+        self.end_process(End::Kill, adapter).await;
         sleep(RESTART).await;
     }
 
-    async fn down(&self, end: End, adapter: Option<Adapter>) {
+    async fn end_process(&self, end: End, adapter: Option<Adapter>) {
         self.trace.event(format_args!("{} ends: {end:?}", self.name));
         if end == End::Stop
             && let Some(adapter) = adapter
@@ -309,17 +309,17 @@ impl Machine {
     }
 }
 
-fn config(parts: &Parts) -> Config {
-    let url = format!("http://{}", parts.host.address());
+fn config(options: &MachineOptions) -> Config {
+    let url = format!("http://{}", options.host.address());
     let flags = [
         "etcd-adapter".to_owned(),
-        format!("--name={}", parts.name),
+        format!("--name={}", options.name),
         format!("--listen-client-urls={url}"),
         format!("--advertise-client-urls={url}"),
-        format!("--initial-advertise-peer-urls=http://{}.peer:2380", parts.name),
-        format!("--journal-endpoints={}", parts.endpoints.join(",")),
+        format!("--initial-advertise-peer-urls=http://{}.peer:2380", options.name),
+        format!("--journal-endpoints={}", options.endpoints.join(",")),
         "--journal-allow-plaintext=true".to_owned(),
-        format!("--tail-from={}", if parts.nearest { "nearest" } else { "leader" }),
+        format!("--tail-from={}", if options.nearest { "nearest" } else { "leader" }),
         "--max-request-bytes=131072".to_owned(),
         "--serving-threads=0".to_owned(),
         "--watch-progress-notify-interval=700ms".to_owned(),

@@ -31,7 +31,7 @@ use adapters::Adapters;
 pub use scenarios::Scenario;
 
 /// Runs a simulation with adapters: a scenario, or random faults drawn from the seed.
-pub async fn live(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenario>) -> anyhow::Result<Verdict> {
+pub async fn simulate(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenario>) -> anyhow::Result<Verdict> {
     let mut cluster = TestCluster::begin(world.clone()).await?;
     let mut adapters = Adapters::begin(world.clone(), fork(rng)).await?;
     match scenario {

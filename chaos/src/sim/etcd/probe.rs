@@ -53,21 +53,21 @@ struct EntryChecks {
 struct State {
     began: Instant,
     /// When the process received each entry.
-    shown: BTreeMap<Position, Instant>,
+    received_at: BTreeMap<Position, Instant>,
     /// The producers that this process used, and the times at which it received their entries.
-    own: BTreeSet<Position>,
-    own_shown: Vec<Instant>,
+    own_producers: BTreeSet<Position>,
+    own_received_at: Vec<Instant>,
     ttls: BTreeMap<i64, Duration>,
     /// The newest term from which this process received an entry.
     term: u64,
     /// When this process received the first entry of the latest new leader. The leader at its start does not count.
-    led: Option<Instant>,
+    leader_changed_at: Option<Instant>,
     /// The producer and sequence number of each proposed entry, to recognise entries that are sent again.
     proposed: BTreeSet<(Position, u64)>,
     /// The last number that the planted bug gave to an entry, by producer.
     renumbered: BTreeMap<Position, u64>,
     /// The tail up to which this process has received the journal. `None` until it has received an entry of its own.
-    shown_to: Option<Tail>,
+    received_to: Option<Tail>,
     until_lost: u32,
     /// The content hashes that this process has reported, by the position of the marker.
     contents: BTreeMap<Position, u128>,
@@ -90,15 +90,15 @@ impl JournalProbe {
     ) -> JournalProbe {
         let state = State {
             began: Instant::now(),
-            shown: BTreeMap::new(),
-            own: BTreeSet::new(),
-            own_shown: Vec::new(),
+            received_at: BTreeMap::new(),
+            own_producers: BTreeSet::new(),
+            own_received_at: Vec::new(),
             ttls: BTreeMap::new(),
             term: 0,
-            led: None,
+            leader_changed_at: None,
             proposed: BTreeSet::new(),
             renumbered: BTreeMap::new(),
-            shown_to: None,
+            received_to: None,
             until_lost: 60,
             contents: BTreeMap::new(),
         };
@@ -126,13 +126,13 @@ impl Journal for JournalProbe {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let checks = self.checks.clone();
         let tail = self.journal.tail(from).await?;
-        Ok(tail.map(move |run| run.map(|run| checks.shown(run))).boxed())
+        Ok(tail.map(move |run| run.map(|run| checks.record_run(run))).boxed())
     }
 
     async fn check_tail(&self) -> Result<Tail, Error> {
         if self.bug == Some(PlantedBug::UnaskedTail) {
             // The planted bug: treat the entries that this process has received as the whole journal.
-            let to = self.checks.state.lock().shown_to;
+            let to = self.checks.state.lock().received_to;
             if let Some(tail) = to {
                 // Without a delay the adapter would check again in a busy loop.
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -248,36 +248,38 @@ impl EntryChecks {
             return entry;
         };
         let mut state = self.state.lock();
-        let mut wrong = Vec::new();
+        let mut violations = Vec::new();
         if body.producer != Position::NONE {
-            state.own.insert(body.producer);
+            state.own_producers.insert(body.producer);
         }
         let first = state.proposed.insert((body.producer, body.seq));
         for command in body.commands.iter().filter(|_| first) {
             let Command::Expire { lease, renewed_at } = command else { continue };
             let Some(ttl) = state.ttls.get(lease).copied() else { continue };
-            let since = state.shown.get(renewed_at).copied().unwrap_or(state.began);
+            let since = state.received_at.get(renewed_at).copied().unwrap_or(state.began);
             let now = Instant::now();
             // Renewals may be lost while this process's own entries are not being committed, so that time does not
             // count.
-            let own = || state.own_shown.iter().copied().chain([now]);
-            let gaps = own().zip(own().skip(1)).filter(|(from, to)| *to - *from > CLOCK_GAP_MAX);
+            let times = || state.own_received_at.iter().copied().chain([now]);
+            let gaps = times().zip(times().skip(1)).filter(|(from, to)| *to - *from > CLOCK_GAP_MAX);
             let (mut counted, mut resumed) = (now - since, None);
             for (from, to) in gaps {
                 counted = counted.saturating_sub(to.saturating_duration_since(from.max(since)));
                 resumed = Some(to);
             }
             if counted < ttl {
-                wrong.push(format!(
+                violations.push(format!(
                     "proposed the expiry of lease {lease} {:?} after its renewal, of which {counted:?} count; its TTL is \
                      {ttl:?}",
                     now - since
                 ));
             }
             // An expiry that was proposed just before may still be sent.
-            for (ended, what) in [(resumed, "its entries got in again"), (state.led, "another leader's first entry")] {
+            for (ended, what) in
+                [(resumed, "its entries got in again"), (state.leader_changed_at, "another leader's first entry")]
+            {
                 if let Some(since) = ended.map(|at| now - at).filter(|since| (PROPOSAL_DELAY..GRACE).contains(since)) {
-                    wrong.push(format!("proposed the expiry of lease {lease} {since:?} after {what}"));
+                    violations.push(format!("proposed the expiry of lease {lease} {since:?} after {what}"));
                 }
             }
         }
@@ -294,24 +296,24 @@ impl EntryChecks {
             sent = Entry { urgent: sent.urgent, ..Entry::new(command::encode(&body)) };
         }
         drop(state);
-        wrong.into_iter().for_each(|why| self.history.violated(format!("{}: {why}", self.name)));
+        violations.into_iter().for_each(|why| self.history.violated(format!("{}: {why}", self.name)));
         sent
     }
 
     /// Records a run that the adapter receives.
-    fn shown(&self, mut run: Run) -> Run {
+    fn record_run(&self, mut run: Run) -> Run {
         let now = Instant::now();
         let mut state = self.state.lock();
         if run.term > state.term {
             // The lease clock begins with the process's own first entry, and gives every lease its full TTL then.
-            state.led = (!state.own_shown.is_empty()).then_some(now);
+            state.leader_changed_at = (!state.own_received_at.is_empty()).then_some(now);
             state.term = run.term;
         }
         for entry in &run.entries {
             let Ok(body) = command::decode(entry.payload.clone()) else { continue };
-            state.shown.entry(entry.position).or_insert(now);
-            if state.own.contains(&body.producer) {
-                state.own_shown.push(now);
+            state.received_at.entry(entry.position).or_insert(now);
+            if state.own_producers.contains(&body.producer) {
+                state.own_received_at.push(now);
             }
             for command in &body.commands {
                 if let Command::LeaseGrant { id, ttl } = command {
@@ -319,11 +321,11 @@ impl EntryChecks {
                 }
             }
         }
-        if !state.own_shown.is_empty() {
-            state.shown_to = Some(Tail { start: Position(1), tail: run.to, term: run.term });
+        if !state.own_received_at.is_empty() {
+            state.received_to = Some(Tail { start: Position(1), tail: run.to, term: run.term });
         }
         if self.bug == Some(PlantedBug::ContentUnchecked) {
-            run.entries.iter_mut().for_each(|entry| state.believe_own_content(entry));
+            run.entries.iter_mut().for_each(|entry| state.replace_content_hashes(entry));
         }
         if self.bug == Some(PlantedBug::LostEntry) && self.name.starts_with("a1/") {
             run.entries.retain(|_| {
@@ -337,7 +339,7 @@ impl EntryChecks {
 
 impl State {
     /// Replaces the content hashes of other adapters with this process's own hash.
-    fn believe_own_content(&self, entry: &mut TailEntry) {
+    fn replace_content_hashes(&self, entry: &mut TailEntry) {
         let Ok(mut body) = command::decode(entry.payload.clone()) else { return };
         let mut changed = false;
         for command in &mut body.commands {

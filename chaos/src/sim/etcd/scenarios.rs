@@ -109,7 +109,7 @@ async fn ride_on_resent(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
             last.put(key(1), 0).await;
         });
         sleep(ms(rng.random_range(0..4))).await;
-        wire.mend(link.0, link.1);
+        wire.restore_link(link.0, link.1);
         wire.reset(first, leader);
         while writers.join_next().await.is_some() {}
         reading.await?;
@@ -132,10 +132,10 @@ async fn late_stream(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut S
         });
     }
     sleep(ms(rng.random_range(20..400))).await;
-    old.want(false);
+    old.set_enabled(false);
     old.end(End::Power);
     let new = adapters.add("a1");
-    new.want(true);
+    new.set_enabled(true);
     let endpoint = adapters.endpoint(&new);
     let deadline = Instant::now() + RECOVERY;
     let mut client = adapters.client(150);
@@ -149,7 +149,7 @@ async fn late_stream(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut S
         client.put(key(2), 0).await;
     }
     // The entries of the old adapter arrive now.
-    wire.mend(old.host, leader);
+    wire.restore_link(old.host, leader);
     for _ in 0..5 {
         client.put(key(0), 0).await;
         sleep(ms(rng.random_range(1..100))).await;
@@ -215,25 +215,25 @@ async fn renewal_in_outage(cluster: &TestCluster, adapters: &mut Adapters, rng: 
             0 => {
                 cluster.world.trace.event(format_args!("all nodes without power for {outage:?}"));
                 for node in &cluster.world.nodes[..3] {
-                    node.want(false);
+                    node.set_enabled(false);
                     node.end(crate::sim::node::End::Power, "an outage");
                 }
                 sleep(outage).await;
-                cluster.world.nodes[..3].iter().for_each(|node| node.want(true));
+                cluster.world.nodes[..3].iter().for_each(|node| node.set_enabled(true));
             }
             1 => {
                 cluster.world.trace.event(format_args!("adapters cut off from all nodes for {outage:?}"));
                 let links = || nodes.iter().flat_map(|node| hosts.iter().map(move |adapter| (*adapter, *node)));
                 links().for_each(|(adapter, node)| cluster.world.wire.cut(adapter, node));
                 sleep(outage).await;
-                links().for_each(|(adapter, node)| cluster.world.wire.mend(adapter, node));
+                links().for_each(|(adapter, node)| cluster.world.wire.restore_link(adapter, node));
             }
             _ => {
                 cluster.world.trace.event(format_args!("all links between nodes cut for {outage:?}"));
                 let pairs = || nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
                 pairs().filter(|(a, b)| a != b).for_each(|(a, b)| cluster.world.wire.cut(a, b));
                 sleep(outage).await;
-                pairs().filter(|(a, b)| a != b).for_each(|(a, b)| cluster.world.wire.mend(a, b));
+                pairs().filter(|(a, b)| a != b).for_each(|(a, b)| cluster.world.wire.restore_link(a, b));
             }
         }
     }
@@ -247,15 +247,15 @@ async fn same_name(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<
     sleep(ms(rng.random_range(100..1500))).await;
     let old = adapters.machines[0].clone();
     let starts = old.starts();
-    adapters.history.expects("another adapter runs under the name");
+    adapters.history.allow_exit("another adapter runs under the name");
     let new = adapters.add("a1");
-    new.want(true);
+    new.set_enabled(true);
     let deadline = Instant::now() + RECOVERY;
     while new.exits().is_empty() {
         ensure!(Instant::now() < deadline, "two adapters with the same name keep running");
         sleep(ms(5)).await;
     }
-    new.want(false);
+    new.set_enabled(false);
     adapters.all_answer().await?;
     ensure!(old.starts() == starts, "the older process started again: {:?}", old.exits());
     Ok(())

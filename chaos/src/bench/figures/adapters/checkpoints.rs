@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
 use super::memory::compact;
-use super::scene::{Scene, closed};
+use super::scene::{Scene, closed_loop};
 use crate::bench::load::{self, Outcome, Profile};
 
 pub const NAMES: [&str; 3] = ["checkpoint_p99", "checkpoint_rate", "checkpoint_disk"];
@@ -65,7 +65,7 @@ async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: 
     let uploads = |journal: &Description| journal.checkpoints.iter().any(|it| it.registered.is_none());
     let is_upload = uploads(&journal.describe().await?);
     let stop = Arc::new(AtomicBool::new(false));
-    let load = closed(Profile::Put, CLIENTS, OBJECTS, OBJECT_BYTES, (end - Instant::now()).as_secs() + 1);
+    let load = closed_loop(Profile::Put, CLIENTS, OBJECTS, OBJECT_BYTES, (end - Instant::now()).as_secs() + 1);
     let load = load::LoadPlan { warm_up: Duration::ZERO, stop: Some(stop.clone()), ..load };
     let watch = async {
         let mut compacted = Instant::now();

@@ -7,7 +7,7 @@ use journal_client::Journal;
 use tokio::time::{sleep, timeout};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
-use super::scene::{Scene, closed};
+use super::scene::{Scene, closed_loop};
 use crate::bench::load::{self, Profile};
 use local_cluster::procfs;
 
@@ -98,7 +98,7 @@ async fn prepare(scene: &mut Scene, objects: u64) -> anyhow::Result<(u64, u64)> 
         if tail >= TAIL {
             return Ok((checkpoint.bytes, tail));
         }
-        let load = closed(Profile::Put, 8, 100, 64, 1);
+        let load = closed_loop(Profile::Put, 8, 100, 64, 1);
         scene.load("tail", load::LoadPlan { warm_up: Duration::ZERO, ..load }).await?;
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
 use super::memory::compact;
-use super::scene::{Scene, closed, name, side};
+use super::scene::{Scene, closed_loop, name, side};
 use crate::bench::load::{self, Profile};
 use local_cluster::get;
 
@@ -31,15 +31,15 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
             side(adapters)
         ));
         let scene = Scene::adapters(plan, adapters).await?;
-        let full = scene.load("full", closed(Profile::Put, 256, KEYS, 256, plan.adapter_duration_s)).await?;
+        let full = scene.load("full", closed_loop(Profile::Put, 256, KEYS, 256, plan.adapter_duration_s)).await?;
         let rate = (full.per_second / 2.0) as u64;
         // The measured loads write most or all of the revisions.
         let mut put = full.answers + rate * BEFORE_S;
         while put < REVISIONS {
             let seconds = ((REVISIONS - put) as f64 / full.per_second).ceil() as u64;
-            put += scene.load("fill", closed(Profile::Put, 1000, KEYS, 256, seconds)).await?.answers;
+            put += scene.load("fill", closed_loop(Profile::Put, 1000, KEYS, 256, seconds)).await?.answers;
         }
-        let half = load::LoadPlan { rate: Some(rate), ..closed(Profile::Put, 1000, KEYS, 256, BEFORE_S) };
+        let half = load::LoadPlan { rate: Some(rate), ..closed_loop(Profile::Put, 1000, KEYS, 256, BEFORE_S) };
         let before = scene.load("before", half.clone()).await?;
 
         let stop = Arc::new(AtomicBool::new(false));

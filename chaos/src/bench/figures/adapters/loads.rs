@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Context;
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
-use super::scene::{self, ADAPTERS, Scene, closed};
+use super::scene::{self, ADAPTERS, Scene, closed_loop};
 use crate::bench::load::{Commits, Outcome, Profile};
 use local_cluster::etcd;
 
@@ -200,7 +200,7 @@ async fn run_all(
     lines: &mut Vec<String>,
 ) -> anyhow::Result<()> {
     for load in LOADS.iter().filter(|load| needs(plan, load)) {
-        let mut loaded = closed(load.profile, load.clients, load.keys, 256, plan.adapter_duration_s);
+        let mut loaded = closed_loop(load.profile, load.clients, load.keys, 256, plan.adapter_duration_s);
         if let Some(whole) = load.half_of {
             let whole = outcomes.get(&(side, whole)).and_then(|all| all.last());
             loaded.rate = Some((whole.context("the load with the full rate runs first")?.per_second / 2.0) as u64);

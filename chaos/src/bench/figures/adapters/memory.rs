@@ -29,7 +29,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let into = |side: String| print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes into {side}"));
     into(side(0));
     let theirs = used(plan, Scene::etcd(plan, &program).await?).await?;
-    let shown = |used: &Used| format!("{:.0} MB of files + {:.0} MB PSS", used.files / 1e6, used.process / 1e6);
+    let describe = |used: &Used| format!("{:.0} MB of files + {:.0} MB PSS", used.files / 1e6, used.process / 1e6);
     for adapters in ADAPTERS.into_iter().filter(|adapters| wanted(plan, *adapters, &NAMES)) {
         into(side(adapters));
         let ours = used(plan, Scene::adapters(plan, adapters).await?).await?;
@@ -48,8 +48,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             note: format!(
                 "{}; etcd {}; values of `chaos load`: 32 random bytes, then words and hexadecimal numbers as in an \
                  object of the API, of which `gzip -1` leaves {}",
-                shown(&ours),
-                shown(&theirs),
+                describe(&ours),
+                describe(&theirs),
                 compressed()?
             ),
         });

@@ -13,52 +13,52 @@ mod scene;
 mod snapshot;
 mod tool;
 
-pub use scene::closed;
+pub use scene::closed_loop;
 
 use super::{Plan, Table};
 use scene::{ADAPTERS, side, wanted};
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
     if plan.wants(&ephemeral::NAMES) {
-        let how = ephemeral::measure(plan, table).await;
-        table.ended("an adapter alone", how);
+        let result = ephemeral::measure(plan, table).await;
+        table.record_part("an adapter alone", result);
     }
     if loads::wanted(plan) {
-        let how = loads::measure(plan, table).await;
-        table.ended("loads", how);
+        let result = loads::measure(plan, table).await;
+        table.record_part("loads", result);
     }
     if ADAPTERS.iter().any(|adapters| wanted(plan, *adapters, &tool::NAMES)) {
-        let how = tool::measure(plan, table).await;
-        table.ended("etcd's own benchmark", how);
+        let result = tool::measure(plan, table).await;
+        table.record_part("etcd's own benchmark", result);
     }
     for adapters in ADAPTERS {
         if wanted(plan, adapters, &pages::NAMES) {
-            let how = pages::measure(plan, adapters, table).await;
-            table.ended(&format!("pages, {}", side(adapters)), how);
+            let result = pages::measure(plan, adapters, table).await;
+            table.record_part(&format!("pages, {}", side(adapters)), result);
         }
         if wanted(plan, adapters, &compaction::NAMES) {
-            let how = compaction::measure(plan, adapters, table).await;
-            table.ended(&format!("compaction, {}", side(adapters)), how);
+            let result = compaction::measure(plan, adapters, table).await;
+            table.record_part(&format!("compaction, {}", side(adapters)), result);
         }
         if wanted(plan, adapters, &lists::NAMES) {
-            let how = lists::measure(plan, adapters, table).await;
-            table.ended(&format!("lists, {}", side(adapters)), how);
+            let result = lists::measure(plan, adapters, table).await;
+            table.record_part(&format!("lists, {}", side(adapters)), result);
         }
     }
     if ADAPTERS.iter().any(|adapters| wanted(plan, *adapters, &memory::NAMES)) {
-        let how = memory::measure(plan, table).await;
-        table.ended("memory", how);
+        let result = memory::measure(plan, table).await;
+        table.record_part("memory", result);
     }
     if plan.wants(&cold_start::NAMES) {
-        let how = cold_start::measure(plan, table).await;
-        table.ended("cold starts", how);
+        let result = cold_start::measure(plan, table).await;
+        table.record_part("cold starts", result);
     }
     if plan.wants(&snapshot::NAMES) {
-        let how = snapshot::measure(plan, table).await;
-        table.ended("snapshots", how);
+        let result = snapshot::measure(plan, table).await;
+        table.record_part("snapshots", result);
     }
     if plan.wants(&checkpoints::NAMES) {
-        let how = checkpoints::measure(plan, table).await;
-        table.ended("checkpoints", how);
+        let result = checkpoints::measure(plan, table).await;
+        table.record_part("checkpoints", result);
     }
 }

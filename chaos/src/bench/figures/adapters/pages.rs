@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
-use super::scene::{Scene, closed, name, side};
+use super::scene::{Scene, closed_loop, name, side};
 use crate::bench::load::{Outcome, Profile};
 
 pub const NAMES: [&str; 6] =
@@ -28,7 +28,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
             side(adapters)
         ));
         let scene = Scene::adapters(plan, adapters).await?;
-        let load = |profile, keys| closed(profile, CLIENTS, keys, 256, plan.adapter_duration_s);
+        let load = |profile, keys| closed_loop(profile, CLIENTS, keys, 256, plan.adapter_duration_s);
         let few = cost(&scene.load("few", load(Profile::FirstPage, FEW)).await?, "first page")?;
         let over = |(p50, cpu): (f64, f64)| (p50 / few.0, cpu / few.1);
         first.push(over(cost(&scene.load("first", load(Profile::FirstPage, MANY)).await?, "first page")?));

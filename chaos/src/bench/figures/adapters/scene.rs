@@ -137,7 +137,7 @@ impl Scene {
     /// Writes `objects` objects of `value_bytes` bytes each.
     pub async fn fill(&self, objects: u64, value_bytes: usize) -> anyhow::Result<()> {
         // This profile writes all keys before it reads.
-        self.load("objects", closed(Profile::Get, 256, objects, value_bytes, 1)).await.map(drop)
+        self.load("objects", closed_loop(Profile::Get, 256, objects, value_bytes, 1)).await.map(drop)
     }
 
     /// If the load needs commit times, records when puts are committed by reading the journal at its leader. Returns
@@ -211,7 +211,7 @@ impl Scene {
 }
 
 /// A closed loop on the whole scene. [`Scene::load`] fills in the endpoints and processes.
-pub fn closed(profile: Profile, clients: usize, keys: u64, value_bytes: usize, seconds: u64) -> load::LoadPlan {
+pub fn closed_loop(profile: Profile, clients: usize, keys: u64, value_bytes: usize, seconds: u64) -> load::LoadPlan {
     load::LoadPlan {
         endpoints: Vec::new(),
         profile,

@@ -29,7 +29,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         comparison: Comparison::AtLeast,
         target: 0.5,
         value: Some(ours.speed() / theirs.speed()),
-        note: format!("{}; etcd {}", ours.shown(), theirs.shown()),
+        note: format!("{}; etcd {}", ours.describe(), theirs.describe()),
     });
     Ok(())
 }
@@ -45,7 +45,7 @@ impl Saved {
         self.bytes as f64 / 1e6 / median(self.seconds.clone())
     }
 
-    fn shown(&self) -> String {
+    fn describe(&self) -> String {
         format!("{:.0} MB in {} s, {:.0} MB/s", self.bytes as f64 / 1e6, list(&self.seconds, 1), self.speed())
     }
 }
