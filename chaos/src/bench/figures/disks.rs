@@ -1,5 +1,5 @@
-//! How long clients are affected when a leader's disk hangs or becomes slow, at 1,000 appends per second that
-//! are due whether or not earlier ones were answered.
+//! How long clients are affected when a leader's disk hangs or becomes slow. The load is an open loop of 1,000 appends
+//! per second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub const NAMES: [&str; 2] = ["hung_disk", "slow_disk"];
 const KINDS: [(&str, Duration); 2] =
     [("hangs", Duration::from_secs(600)), ("takes 1.5 s for a sync", Duration::from_millis(1500))];
 const RATE: u64 = 1_000;
-/// How long to observe clients after the fault. Longer than the target for how long they are affected.
+/// How long to observe clients after the fault. It exceeds the target of 15 s, so that a missed target is detected.
 const WATCHED: Duration = Duration::from_secs(20);
 /// Appends that take longer than this count as affected.
 const LONG: Duration = Duration::from_millis(500);
@@ -63,7 +63,7 @@ async fn affected_for(
     disks.slow_down(leader, by)?;
     sleep(WATCHED).await;
     let history = traffic.stop().await;
-    // The node may have exited because of the disk. Its next process has a healthy disk.
+    // Restart the node, because it may have exited on account of its disk. The new process is not slowed down.
     leader.kill9();
     leader.start()?;
     cluster.wait_ready().await?;

@@ -1,5 +1,5 @@
-//! How long appends are interrupted when a leader is killed, and when leadership is transferred, at 1,000
-//! appends per second that are due whether or not earlier ones were answered.
+//! How long appends are interrupted when a leader is killed, and when leadership is transferred. The load is an open
+//! loop of 1,000 appends per second.
 
 use std::sync::Arc;
 use std::time::Duration;

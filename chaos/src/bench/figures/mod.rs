@@ -1,4 +1,5 @@
-//! Figures with a target: measures them, compares them with their targets, and writes a table.
+//! Benchmarks with targets. A figure is one measured value and its target. This module measures the figures and writes
+//! them as a table.
 //!
 //! Every figure states in one line of the table how it was measured. A figure that cannot be measured here
 //! counts as skipped, never as passed.

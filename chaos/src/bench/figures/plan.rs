@@ -19,12 +19,13 @@ pub struct Plan {
     pub only: Vec<String>,
     pub warm_up_s: u64,
     pub duration_s: u64,
-    /// Pairs of runs per comparison. The median is reported.
+    /// How often each comparison is repeated. A repetition is a pair of runs, one for each side. The median is
+    /// reported.
     pub pairs: usize,
     /// Number of leaders to kill, and number of leadership transfers.
     pub kills: usize,
     pub idle_s: u64,
-    /// Replaces `duration_s` for the loads on adapters, because there are many of them.
+    /// The duration of each load on adapters. It is separate from `duration_s`, because there are many such loads.
     pub adapter_duration_s: u64,
     /// Size of the journal for the restart figures.
     pub restart_bytes: u64,
@@ -42,8 +43,8 @@ impl Plan {
         let Plan { pairs, warm_up_s, duration_s, adapter_duration_s, .. } = self;
         let adapter_warm_up_s = ADAPTER_WARM_UP.as_secs();
         format!(
-            "{pairs} pairs, loads of {duration_s} s after {warm_up_s} s, of adapters {adapter_duration_s} s after \
-             {adapter_warm_up_s} s"
+            "{pairs} pairs, loads of {duration_s} s after a warm-up of {warm_up_s} s, on adapters \
+             {adapter_duration_s} s after {adapter_warm_up_s} s"
         )
     }
 

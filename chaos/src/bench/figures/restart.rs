@@ -65,7 +65,9 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     }
     table.push(Figure {
         name: NAMES[1].into(),
-        what: "the same, all nodes at once, to the first acknowledged append, worst".into(),
+        what:
+            "1 GB of journal, page cache dropped: all nodes from process start to the first acknowledged append, worst"
+                .into(),
         unit: "s",
         comparison: Comparison::Below,
         target: 4.0,

@@ -129,7 +129,7 @@ pub fn replace(document: &str, text: &str) -> Option<String> {
     Some(format!("{before}{BEGIN}\n{}\n{END}{after}", text.trim_end()))
 }
 
-/// Formats with three significant digits.
+/// Formats with up to two decimals, and with fewer for values of 10 or more.
 fn number(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 || value == value.trunc() => format!("{value:.0}"),

@@ -64,7 +64,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     };
     push(
         NAMES[0],
-        "1 appender, p50, over p50 of 3 concurrent fdatasyncs + 2 pings",
+        "1 appender, p50, relative to the p50 of 3 concurrent fdatasyncs + 2 pings",
         Comparison::AtMost,
         1.3,
         "x",
@@ -76,10 +76,24 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             Some(if p99 { found.2 } else { found.1 })
         })
     };
-    push(NAMES[1], "256 appenders, appends/s over etcd's puts/s", Comparison::AtLeast, 8.0, "x", ratio(256, false));
-    push(NAMES[2], "256 appenders, p99 over etcd's p99", Comparison::Below, 1.0, "x", ratio(256, true));
-    push(NAMES[3], "1000 appenders, appends/s over etcd's puts/s", Comparison::AtLeast, 8.0, "x", ratio(1000, false));
-    push(NAMES[4], "1000 appenders, p99 over etcd's p99", Comparison::Below, 1.0, "x", ratio(1000, true));
+    push(
+        NAMES[1],
+        "256 appenders, appends/s relative to etcd's puts/s",
+        Comparison::AtLeast,
+        8.0,
+        "x",
+        ratio(256, false),
+    );
+    push(NAMES[2], "256 appenders, p99 relative to etcd's p99", Comparison::Below, 1.0, "x", ratio(256, true));
+    push(
+        NAMES[3],
+        "1000 appenders, appends/s relative to etcd's puts/s",
+        Comparison::AtLeast,
+        8.0,
+        "x",
+        ratio(1000, false),
+    );
+    push(NAMES[4], "1000 appenders, p99 relative to etcd's p99", Comparison::Below, 1.0, "x", ratio(1000, true));
     push(
         NAMES[5],
         "tail reader at a follower, p99 after the acknowledgement, at half of the 256-appender rate",
@@ -98,7 +112,7 @@ async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyh
     let ping = number(&baseline["ping"]["p50_us"])?;
 
     let cluster = Cluster::start(Options { dir: Some(dir.path().join("journal")), ..Options::default() }).await?;
-    // Not named `bench`, because the load program would delete it between its runs.
+    // The journal is not named `bench`, because `journal bench` deletes a journal of that name between its runs.
     let journal = cluster.journal("figures").await?;
     let leader = cluster.leader_of(journal.id()).await?;
     let follower = cluster.others(leader).next().context("three nodes run")?.1.endpoint().to_string();

@@ -1,8 +1,8 @@
 //! One HTTP/2 connection for gRPC calls, optimised for CPU time: the requests of all streams are sent in one write, and
 //! responses are parsed in place. Plaintext only.
 //!
-//! The load client must not dominate the measurement. A call costs a microsecond or two here, and ten with a gRPC
-//! library.
+//! The load client must not dominate the measurement. A call costs one or two microseconds of CPU time with this code,
+//! and ten with a gRPC library.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -18,7 +18,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 /// Flow-control window for received data. Refilled once a quarter is used.
 const WINDOW: u32 = 1 << 30;
-/// How many bytes of a response are kept: enough for its header.
+/// The number of bytes that are kept from the start of a response. They are enough for etcd's response header.
 pub const HEAD_BYTES: usize = 96;
 
 const DATA: u8 = 0;

@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 
 use super::profile::Profile;
 
-/// The commit time of each watched put, by the put's stamp. A task that reads the journal during the load fills this
-/// map.
+/// The commit time of each watched put, keyed by its stamp: the send time that the client wrote into the value. A task
+/// that reads the journal during the load fills this map.
 pub type Commits = Arc<Mutex<HashMap<u64, Instant>>>;
 
-/// The load on one side.
+/// The parameters of one load against one set of servers.
 #[derive(Debug, Clone)]
 pub struct LoadPlan {
     pub endpoints: Vec<String>,

@@ -10,7 +10,7 @@ const HEIGHT: f64 = 260.0;
 const MARGIN: f64 = 56.0;
 const COLOURS: [&str; 2] = ["#1b6ca8", "#c8553d"];
 
-/// Draws one or two sides.
+/// Draws the results of one run, or of two runs to compare. Each run has a label.
 pub fn svg(title: &str, sides: &[(&str, &Outcome)]) -> String {
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{}\" height=\"{}\" font-family=\"sans-serif\" font-size=\"12\">\n\

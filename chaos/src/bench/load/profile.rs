@@ -1,6 +1,7 @@
 //! The operations of the clients: how requests are built, and which answers count as a success.
 //!
-//! No sockets and no clocks, except for the times written into watched values.
+//! This module does no I/O and reads no clock. The caller passes in the timestamps that are written into watched
+//! values.
 
 use std::fmt::Write as _;
 
@@ -19,15 +20,17 @@ pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Keys per page, as kube-apiserver requests them.
 const PAGE: u64 = 500;
-/// In the profile `old-page`, one in this many operations is a put: few enough not to affect the result.
+/// In the profile `old-page`, one in this many operations is a put. Puts are this rare so that they do not affect the
+/// result.
 const PAGES_TO_A_PUT: u32 = 50;
 /// Keys per range in the profile `range`.
 const RANGE_KEYS: u64 = 1000;
 /// Updates of an object between its creation and its deletion.
 const UPDATES: u32 = 8;
-/// Step between consecutive object numbers of one client. Larger than the number of clients.
+/// Step between consecutive object numbers of one client. It is larger than the number of clients, so that no two
+/// clients use the same object.
 const OBJECTS_APART: u64 = 1_000_000;
-/// Size of a node's lease as kubelets write it, the object that is written most often.
+/// Size of the Lease object that a kubelet writes for its node. Kubernetes writes no other object as often.
 const LEASE_BYTES: usize = 579;
 
 /// The operations of a load.
@@ -283,7 +286,7 @@ impl Work {
         while value.len() < bytes {
             value.extend_from_slice(&text[..text.len().min(bytes - value.len())]);
         }
-        // Two versions of an object differ only in a small part.
+        // Randomize only the first bytes, because two versions of a real object also differ only in a small part.
         let fresh = value.len().min(32);
         self.rng.fill(&mut value[..fresh]);
         value
@@ -391,7 +394,7 @@ pub fn stamp_of(value: &[u8]) -> Option<u64> {
     value.first_chunk().map(|stamp| u64::from_le_bytes(*stamp))
 }
 
-/// Text that compresses to a third or a quarter, like objects of the Kubernetes API.
+/// Text that compresses to a third or a quarter of its size, like objects of the Kubernetes API.
 fn text(rng: &mut SmallRng) -> Vec<u8> {
     let words = ["metadata", "namespace", "labels", "app.kubernetes.io/name", "containers", "image", "status", "phase"];
     let mut text = String::new();

@@ -140,7 +140,8 @@ impl Driver {
         let mut free: VecDeque<usize> = (0..self.calls.len()).collect();
         let mut events = Events::with_capacity(1024);
         let mut answered = Vec::new();
-        // When the put of each stamp was answered, to measure the delay of its events.
+        // `stamps` has the timestamp in each client's current put, and `answers` the time at which the put with a given
+        // timestamp was answered. Together they give the delay of watch events.
         let mut stamps = vec![0; self.calls.len()];
         let mut answers: HashMap<u64, Instant> = HashMap::new();
         let mut last_answer = begun;
@@ -168,7 +169,7 @@ impl Driver {
                     },
                 };
                 free.pop_front();
-                // Stamps of operations that are sent together must differ too.
+                // Add the client number, so that operations sent at the same time get different stamps.
                 let stamp = now.duration_since(self.origin).as_nanos() as u64 + client as u64;
                 stamps[client] = stamp;
                 let op = work.next(client, stamp, &mut self.request);
@@ -197,8 +198,8 @@ impl Driver {
                             let after_answer = since(answers.get(&stamp));
                             counters.event_latency(now.saturating_duration_since(sent), after_answer);
                             if let Some(commits) = &plan.commits {
-                                // The reader of the journal may see the entry later than the client sees its
-                                // answer.
+                                // Use the larger delay, because a put is committed before it is answered, even if the
+                                // journal's reader sees the commit later.
                                 counters.event_after_commit(since(commits.lock().get(&stamp)).max(after_answer));
                             }
                         });

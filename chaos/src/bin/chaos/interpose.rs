@@ -3,7 +3,7 @@
 //! Outside a simulation they behave like the C library. Within one they return values of
 //! [`chaos::sim::clock`], so that hash maps and library timers behave the same in every run of a seed. Only
 //! the `chaos` program is linked with this module; no production binary is.
-#![expect(unsafe_code, reason = "symbols of the C library can only be answered with its own signatures")]
+#![expect(unsafe_code, reason = "overriding C library functions needs their raw C signatures")]
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::ptr;

@@ -6,7 +6,11 @@ mod interpose;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(name = "chaos", version, about = "Measures clusters on this machine, and simulates others")]
+#[command(
+    name = "chaos",
+    version,
+    about = "Benchmarks real clusters on this machine, and simulates clusters under faults"
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,

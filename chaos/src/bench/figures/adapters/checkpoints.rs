@@ -23,11 +23,11 @@ const CLIENTS: usize = 256;
 /// Interval between two compactions. Kubernetes compacts every five minutes, but it writes much more slowly than this
 /// benchmark.
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
-/// Interval at which the checkpoints and the disk are checked. An upload takes hundreds of times as long.
+/// Interval at which the checkpoints and the disk usage are sampled. It is hundreds of times shorter than an upload.
 const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 
-/// One load gives all figures: clients write as fast as they can, while checkpoints are written and the journal is
-/// trimmed.
+/// Measures all three figures under one load. Clients write as fast as they can, while checkpoints are written and the
+/// journal is trimmed.
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let minutes = plan.write_minutes;
     print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes, then {minutes} minutes of puts"));
@@ -46,7 +46,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     scene.stop().await
 }
 
-/// The puts from the begin of an upload to its end, or between two uploads.
+/// The puts during one checkpoint upload, or between two uploads.
 struct Phase {
     is_upload: bool,
     puts: Outcome,
@@ -60,7 +60,7 @@ impl fmt::Display for Phase {
     }
 }
 
-/// Puts without a pause until an upload begins or ends, at most until `end`.
+/// Sends puts continuously until an upload begins or ends, or until the time `end`.
 async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: Instant) -> anyhow::Result<Phase> {
     let uploads = |journal: &Description| journal.checkpoints.iter().any(|it| it.registered.is_none());
     let is_upload = uploads(&journal.describe().await?);
@@ -82,7 +82,7 @@ async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: 
             }
         }
     };
-    // The load also ends when the journal cannot be asked.
+    // Stop the load whenever `watch` returns, including when it fails.
     let watch = watch.inspect(|_| stop.store(true, Ordering::Relaxed));
     let (puts, watched) = tokio::join!(scene.load("puts", load), watch);
     watched?;
@@ -93,13 +93,13 @@ async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: 
 fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
     let whole = &phases[..phases.len().saturating_sub(1)];
     let pairs: Vec<_> = whole.windows(2).filter(|pair| pair[1].is_upload).map(|pair| (&pair[0], &pair[1])).collect();
-    ensure!(!pairs.is_empty(), "no checkpoint was written from its begin to its end: raise --write-minutes");
+    ensure!(!pairs.is_empty(), "no checkpoint upload both began and ended during the load: raise --write-minutes");
     let ratios = |of: fn(&Outcome) -> f64| -> Vec<f64> {
         pairs.iter().map(|(before, during)| of(&during.puts) / of(&before.puts)).collect()
     };
     let notes: Vec<_> = pairs.iter().map(|(before, during)| format!("{before} → {during}")).collect();
-    let what = "a million objects of 1 KiB, 256 clients put 1 KiB: while a checkpoint is written, over the time since \
-                the last one";
+    let what = "a million objects of 1 KiB, 256 clients put 1 KiB: while a checkpoint is written, relative to the \
+                time since the last one";
     for (name, figure, comparison, target, ratios) in [
         (NAMES[0], "p99", Comparison::AtMost, 1.2, ratios(|puts| puts.all.p99_us as f64)),
         (NAMES[1], "puts/s", Comparison::AtLeast, 0.85, ratios(|puts| puts.per_second)),
@@ -122,7 +122,7 @@ fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
 struct DiskUse {
     journals: u64,
     checkpoint: u64,
-    /// The entries after a checkpoint, at the time when the next one is registered.
+    /// The bytes of entries that were appended between two checkpoints.
     interval: u64,
     checkpoints: usize,
     newest: Option<Registered>,
@@ -150,7 +150,7 @@ impl DiskUse {
             name: NAMES[2].into(),
             what: format!(
                 "{minutes} minutes of puts of 1 KiB by 256 clients to a million objects: most bytes on a node's disk, \
-                 over three checkpoints and the entries of two intervals"
+                 relative to three checkpoints plus the entries of two intervals"
             )
             .into(),
             unit: "x",

@@ -17,7 +17,7 @@ const OBJECT_BYTES: usize = 1024;
 const SIZES: [u64; 3] = [100_000, 1_000_000, 5_000_000];
 /// Minimum number of journal entries after the checkpoint.
 const TAIL: u64 = 100_000;
-/// Longest wait for the checkpoint. That of 5 million objects takes a few minutes.
+/// Timeout for writing the checkpoint. A checkpoint of 5 million objects takes a few minutes.
 const UPLOAD_MAX: Duration = Duration::from_secs(1800);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
@@ -63,7 +63,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     });
     table.push(Figure {
         name: NAMES[1].into(),
-        what: "the same with 5 million objects, over 5 times the time with one million".into(),
+        what: "cold start with 5 million objects, relative to 5 times the cold start with one million".into(),
         unit: "x",
         comparison: Comparison::AtMost,
         target: 1.2,
@@ -76,7 +76,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 /// Writes the objects, one checkpoint of them, and at least [`TAIL`] entries after it. Returns the bytes of the
 /// checkpoint and the number of these entries.
 ///
-/// No other checkpoint is written, because the next one would wait three times as long as that upload took.
+/// Checkpoints are disabled while the objects are written. An earlier checkpoint would delay the one that is needed
+/// here, because after an upload the adapter pauses for three times the upload's duration.
 async fn prepare(scene: &mut Scene, objects: u64) -> anyhow::Result<(u64, u64)> {
     const NEVER: u64 = 1 << 50;
     scene.checkpoint_after(NEVER).await?;

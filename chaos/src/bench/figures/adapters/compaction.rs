@@ -33,7 +33,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         let scene = Scene::adapters(plan, adapters).await?;
         let full = scene.load("full", closed_loop(Profile::Put, 256, KEYS, 256, plan.adapter_duration_s)).await?;
         let rate = (full.per_second / 2.0) as u64;
-        // The measured loads write most or all of the revisions.
+        // Count the revisions that the loads `full` and `before` write, and add only as many as are still missing.
         let mut put = full.answers + rate * BEFORE_S;
         while put < REVISIONS {
             let seconds = ((REVISIONS - put) as f64 / full.per_second).ceil() as u64;
@@ -65,7 +65,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         name: name(adapters, NAMES[0]).into(),
         what: format!(
             "{}, a million revisions compacted at half of the full load: puts' p99 until the last row is dropped, \
-             over that of the {BEFORE_S} s before",
+             relative to the {BEFORE_S} s before",
             side(adapters)
         )
         .into(),

@@ -11,7 +11,7 @@ use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 
 pub const NAMES: [&str; 2] = ["list_own_kind_p99", "list_other_kind_p99"];
 
-/// The lines in which the driver reports each kind of list.
+/// The prefixes of the result lines that the driver prints. The driver is the client program that sends the lists.
 const PREFIXES: [&str; 2] =
     ["consistent lists right after a write of their kind:", "consistent lists right after a write of another kind:"];
 const COUNT: usize = 400;
@@ -63,7 +63,7 @@ async fn drive(
     let plane = ControlPlane::prepare(programs.clone())?;
     let endpoints = endpoints.into_iter().map(|at| format!("http://{at}")).collect();
     let storage = Storage { endpoints, certificate_files: None };
-    // Long intervals, so that maintenance does not share the processors with the measurement.
+    // Long intervals, so that the API server's periodic tasks use no CPU time during the measurement.
     let intervals = Intervals { compaction: Duration::from_secs(300), comparison: Duration::from_secs(300) };
     let server = plane.api_server(0, &storage, &intervals)?;
     plane.ready(&server).await?;

@@ -1,4 +1,4 @@
-//! The same loads from the same client on adapters and on etcd, alternating, with one adapter and with three.
+//! Runs the same loads, from the same client, against one adapter, three adapters and etcd in turn.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,8 @@ struct Load {
     profile: Profile,
     clients: usize,
     keys: u64,
-    /// For an open loop: half of the rate that this earlier load reached on the same side.
+    /// If set, the load is an open loop. Its rate is half of the rate that the named earlier load reached on the same
+    /// servers.
     half_of: Option<&'static str>,
 }
 
@@ -105,34 +106,34 @@ const TARGETS: [Target; 28] = [
     target_for("put_1", "p50", "1 client, puts: p50", p50, Comparison::AtMost, 0.8),
     target_for("put_256", "rate", "256 clients, puts/s", rate, Comparison::AtLeast, 5.0),
     target_for("put_256", "p99", "256 clients, puts: p99", p99, Comparison::AtMost, 0.5),
-    target_for("put_256", "cpu", "256 clients, servers' processor a put", cpu, Comparison::AtMost, SIXTH),
-    Target { unit: "µs", ..target_for("put_256", "client", "256 clients, the load client's own processor a put", client_cpu, Comparison::AtMost, 3.0) },
+    target_for("put_256", "cpu", "256 clients, server CPU time per put", cpu, Comparison::AtMost, SIXTH),
+    Target { unit: "µs", ..target_for("put_256", "client", "256 clients, the load client's CPU time per put", client_cpu, Comparison::AtMost, 3.0) },
     target_for("put_1000", "rate", "1000 clients, puts/s", rate, Comparison::AtLeast, 5.0),
     target_for("put_1000", "p99", "1000 clients, puts: p99", p99, Comparison::AtMost, 0.5),
-    target_for("put_1000", "cpu", "1000 clients, servers' processor a put", cpu, Comparison::AtMost, SIXTH),
+    target_for("put_1000", "cpu", "1000 clients, server CPU time per put", cpu, Comparison::AtMost, SIXTH),
     target_for("txn_1", "p50", "1 client, Kubernetes' transactions: p50", p50, Comparison::AtMost, 0.8),
     target_for("txn_256", "rate", "256 clients, Kubernetes' transactions/s", rate, Comparison::AtLeast, 5.0),
     target_for("txn_256", "p99", "256 clients, Kubernetes' transactions: p99", p99, Comparison::AtMost, 0.5),
-    target_for("txn_256", "cpu", "256 clients, servers' processor a transaction", cpu, Comparison::AtMost, SIXTH),
-    Target { unit: "µs", ..target_for("txn_256", "client", "256 clients, the load client's own processor a transaction", client_cpu, Comparison::AtMost, 3.0) },
+    target_for("txn_256", "cpu", "256 clients, server CPU time per transaction", cpu, Comparison::AtMost, SIXTH),
+    Target { unit: "µs", ..target_for("txn_256", "client", "256 clients, the load client's CPU time per transaction", client_cpu, Comparison::AtMost, 3.0) },
     target_for("txn_1000", "rate", "1000 clients, Kubernetes' transactions/s", rate, Comparison::AtLeast, 5.0),
     target_for("txn_1000", "p99", "1000 clients, Kubernetes' transactions: p99", p99, Comparison::AtMost, 0.5),
-    target_for("txn_1000", "cpu", "1000 clients, servers' processor a transaction", cpu, Comparison::AtMost, SIXTH),
+    target_for("txn_1000", "cpu", "1000 clients, server CPU time per transaction", cpu, Comparison::AtMost, SIXTH),
     target_for("get_256", "rate", "256 clients, linearizable gets/s", rate, Comparison::AtLeast, 2.0),
-    target_for("get_256", "cpu", "256 clients, servers' processor a linearizable get", cpu, Comparison::AtMost, 0.5),
+    target_for("get_256", "cpu", "256 clients, server CPU time per linearizable get", cpu, Comparison::AtMost, 0.5),
     target_for("get_serializable_256", "rate", "256 clients, serializable gets/s", rate, Comparison::AtLeast, 2.0),
-    target_for("get_serializable_256", "cpu", "256 clients, servers' processor a serializable get", cpu, Comparison::AtMost, 0.5),
+    target_for("get_serializable_256", "cpu", "256 clients, server CPU time per serializable get", cpu, Comparison::AtMost, 0.5),
     target_for("range_1000_keys", "rate", "ranges of 1000 keys a second", rate, Comparison::AtLeast, 2.0),
-    target_for("range_1000_keys", "cpu", "servers' processor a range of 1000 keys", cpu, Comparison::AtMost, 0.5),
-    target_for("nodes_256", "rate", "256 clients, what 100,000 nodes ask for: answers/s", rate, Comparison::AtLeast, 3.0),
-    target_for("nodes_256", "cpu", "256 clients, what 100,000 nodes ask for: servers' processor an answer", cpu, Comparison::AtMost, THIRD),
+    target_for("range_1000_keys", "cpu", "server CPU time per range of 1000 keys", cpu, Comparison::AtMost, 0.5),
+    target_for("nodes_256", "rate", "256 clients, the requests of 100,000 nodes: answers/s", rate, Comparison::AtLeast, 3.0),
+    target_for("nodes_256", "cpu", "256 clients, the requests of 100,000 nodes: server CPU time per answer", cpu, Comparison::AtMost, THIRD),
     target_for("watch_100", "rate", "100 watchers of everything, events/s", event_rate, Comparison::AtLeast, 3.0),
-    target_for("watch_100", "cpu", "100 watchers of everything, servers' processor an event", event_cpu, Comparison::AtMost, THIRD),
-    Target { unit: "ms", ..target_for("watch_100_half", "lag_p99", "100 watchers, half of that rate: an event after its put's answer, p99", event_lag_ms, Comparison::Below, 5.0) },
-    Target { unit: "ms", ..target_for("watch_100_half", "commit_p99", "100 watchers, half of that rate: an event after its put came out of the journal, read at its leader, p99", commit_lag_ms, Comparison::Below, 5.0) },
+    target_for("watch_100", "cpu", "100 watchers of everything, server CPU time per event", event_cpu, Comparison::AtMost, THIRD),
+    Target { unit: "ms", ..target_for("watch_100_half", "lag_p99", "100 watchers, half of the full rate: delay from a put's answer to its event, p99", event_lag_ms, Comparison::Below, 5.0) },
+    Target { unit: "ms", ..target_for("watch_100_half", "commit_p99", "100 watchers, half of the full rate: delay from a put's commit, as read at the journal's leader, to its event, p99", commit_lag_ms, Comparison::Below, 5.0) },
 ];
 
-/// The outcomes of all pairs, by number of adapters (0 for etcd) and load.
+/// The outcomes of all repetitions, by number of adapters (0 for etcd) and load.
 type Outcomes = BTreeMap<(usize, &'static str), Vec<Outcome>>;
 
 /// Whether the plan includes any of these figures.
@@ -156,8 +157,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             run_all(plan, scene, 0, &mut outcomes, &mut lines).await?;
         }
     }
-    let title = "Every load of adapters and of etcd, as `chaos load` reported it; the CPU time of each server in the \
-                 order leader of the journal, its followers, adapters";
+    let title = "Every load on adapters and on etcd, as `chaos load` reported it; CPU times are listed in this \
+                 order: the journal's leader, its followers, adapters";
     table.appendix.push((title.into(), lines));
     for adapters in ADAPTERS {
         for target in TARGETS.iter().filter(|target| plan.wants(&[&name(adapters, target)])) {
@@ -182,7 +183,7 @@ fn figure(adapters: usize, target: &Target, outcomes: &Outcomes) -> Figure {
     };
     Figure {
         name: name(adapters, target).into(),
-        what: format!("{}, {}{}", scene::side(adapters), target.what, if is_ratio { ", over etcd's" } else { "" })
+        what: format!("{}, {}{}", scene::side(adapters), target.what, if is_ratio { ", relative to etcd" } else { "" })
             .into(),
         unit: target.unit,
         comparison: target.comparison,

@@ -1,5 +1,5 @@
-//! Memory use with a million objects: an adapter with all its files, alone or with other adapters, compared with an
-//! etcd member and its database.
+//! Memory use with a million objects. Compares one adapter, including its files on tmpfs, with one etcd member,
+//! including its database. The adapter runs alone or as one of three.
 
 use std::io::Write;
 use std::path::Path;
@@ -36,8 +36,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         table.push(Figure {
             name: name(adapters, NAMES[0]).into(),
             what: format!(
-                "{}, a million objects of 1 KiB, one compaction, idle: tmpfs + PSS of the first, over a member's \
-                 database + PSS",
+                "{}, a million objects of 1 KiB, one compaction, idle: tmpfs + PSS of one adapter, relative to an \
+                 etcd member's database + PSS",
                 side(adapters)
             )
             .into(),
@@ -47,7 +47,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             value: Some((ours.files + ours.process) / (theirs.files + theirs.process)),
             note: format!(
                 "{}; etcd {}; values of `chaos load`: 32 random bytes, then words and hexadecimal numbers as in an \
-                 object of the API, of which `gzip -1` leaves {}",
+                 object of the API; `gzip -1` compresses them to {} of their size",
                 describe(&ours),
                 describe(&theirs),
                 compressed()?

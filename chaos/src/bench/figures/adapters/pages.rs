@@ -1,4 +1,4 @@
-//! Whether the cost of a page grows with the number of keys after it.
+//! Measures whether one page of a paginated list gets more expensive when more keys follow it.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         for (which, of, values) in [(0, "p50", p50s), (1, "CPU time of all servers", cpus)] {
             table.push(Figure {
                 name: name(adapters, NAMES[2 * number + which]).into(),
-                what: format!("{}, {what}, 500 of {MANY} keys: {of}, over a page of {FEW} of {FEW}", side(adapters))
+                what: format!("{}, {what}, 500 of {MANY} keys: {of}, relative to a list of {FEW} keys", side(adapters))
                     .into(),
                 unit: "x",
                 comparison: Comparison::AtMost,

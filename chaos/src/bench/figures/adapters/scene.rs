@@ -1,4 +1,5 @@
-//! The system under load: adapters over three nodes, or three etcd members.
+//! The servers that a benchmark runs against, called a scene: adapters on three journal nodes, or three etcd members.
+//! Each of these setups is one side of a comparison.
 
 use std::future::pending;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,7 @@ pub fn name(adapters: usize, figure: &str) -> String {
     format!("adapter{adapters}_{figure}")
 }
 
-/// The name of a side in reports.
+/// The name in reports of the setup with this many adapters. 0 stands for etcd.
 pub fn side(adapters: usize) -> String {
     match adapters {
         0 => "etcd".into(),
@@ -136,7 +137,7 @@ impl Scene {
 
     /// Writes `objects` objects of `value_bytes` bytes each.
     pub async fn fill(&self, objects: u64, value_bytes: usize) -> anyhow::Result<()> {
-        // This profile writes all keys before it reads.
+        // Run a one-second read load, because a read load first writes all its keys.
         self.load("objects", closed_loop(Profile::Get, 256, objects, value_bytes, 1)).await.map(drop)
     }
 
@@ -170,7 +171,7 @@ impl Scene {
     pub async fn journal_bytes(&self) -> anyhow::Result<u64> {
         let Scene::Adapters { cluster, .. } = self else { bail!("etcd has no journal") };
         let status = cluster.status(0).await?;
-        Ok(status.disk.context("the node does not show its disk")?.journal_bytes)
+        Ok(status.disk.context("the node's status has no disk usage")?.journal_bytes)
     }
 
     /// Restarts the first adapter, so that it writes a checkpoint after this many bytes of entries.

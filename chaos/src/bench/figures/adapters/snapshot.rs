@@ -24,7 +24,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let ours = saved(plan, Scene::adapters(plan, 1).await?, &etcdctl).await?;
     table.push(Figure {
         name: NAMES[0].into(),
-        what: "`etcdctl snapshot save` of a million objects of 1 KiB: MB/s, over those of an etcd member".into(),
+        what: "`etcdctl snapshot save` of a million objects of 1 KiB: MB/s, relative to an etcd member".into(),
         unit: "x",
         comparison: Comparison::AtLeast,
         target: 0.5,

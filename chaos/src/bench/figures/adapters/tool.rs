@@ -1,5 +1,6 @@
-//! Put throughput, measured with etcd's own `benchmark`, a Go program that etcd's users know. It understates the ratio
-//! to etcd, because it runs on the same cores as our servers and needs more CPU time than they do.
+//! Put throughput, measured with etcd's own `benchmark`, a Go program that etcd's users know. The result understates
+//! our advantage over etcd, because the program runs on the same cores as our servers and needs more CPU time than they
+//! do.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,8 +15,8 @@ use local_cluster::etcd;
 pub const NAMES: [&str; 2] = ["tool_put_256_rate", "tool_put_1000_rate"];
 
 const CLIENTS: [usize; 2] = [256, 1000];
-/// Puts per run, for each second of the configured duration. This is about the rate that adapters reach. The run must
-/// be long compared with the startup time of the program.
+/// Converts the configured duration into the number of puts that `benchmark` sends. The value is about the rate that
+/// adapters reach, so that a run lasts much longer than the program's startup.
 const PUTS_PER_SECOND: u64 = 20_000;
 
 /// Puts per second of each pair, by number of adapters (0 for etcd) and clients.
@@ -51,7 +52,7 @@ fn figure(adapters: usize, clients: usize, rates: &Rates) -> Figure {
     let ratios: Vec<f64> = side(adapters).iter().zip(side(0)).map(|(ours, theirs)| ours / theirs).collect();
     Figure {
         name: scene::name(adapters, &format!("tool_put_{clients}_rate")).into(),
-        what: format!("{}, {clients} clients of etcd's own benchmark, puts/s over etcd's", scene::side(adapters))
+        what: format!("{}, {clients} clients of etcd's own benchmark, puts/s relative to etcd", scene::side(adapters))
             .into(),
         unit: "x",
         comparison: Comparison::AtLeast,

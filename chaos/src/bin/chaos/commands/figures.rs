@@ -15,25 +15,25 @@ pub struct Args {
     /// Run only the benchmarks whose names begin with one of these
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     only: Vec<String>,
-    /// Seconds of each load that are not measured
+    /// Seconds of warm-up before each load is measured
     #[arg(long, value_name = "S", default_value_t = 5)]
     warm_up: u64,
     /// Seconds of each load that are measured
     #[arg(long, value_name = "S", default_value_t = 30)]
     duration: u64,
-    /// The same for loads on adapters
+    /// Seconds of each load on adapters that are measured
     #[arg(long, value_name = "S", default_value_t = 10)]
     adapter_duration: u64,
-    /// Pairs of runs per comparison; the median counts
+    /// Pairs of runs per comparison; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3)]
     pairs: usize,
-    /// Number of leaders to kill, and to move
+    /// Number of leaders to kill, and number of leadership transfers
     #[arg(long, value_name = "N", default_value_t = 20)]
     kills: usize,
     /// Seconds to observe an idle cluster
     #[arg(long, value_name = "S", default_value_t = 60)]
     idle: u64,
-    /// Minutes of puts as fast as possible, to see what checkpoints leave on the disks
+    /// Minutes of puts at full speed, to measure disk usage while checkpoints are written
     #[arg(long, value_name = "MIN", default_value_t = 30)]
     write_minutes: u64,
     /// The root of the repository

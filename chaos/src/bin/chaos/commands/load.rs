@@ -10,12 +10,12 @@ pub struct Args {
     /// Endpoints, plaintext; connections are spread over them
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
-    /// Other endpoints, loaded alternately with the first, to report the ratio
+    /// Endpoints to compare with; runs alternate between --endpoints and these, and the ratios are reported
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     against: Vec<String>,
     #[arg(long, value_enum, default_value = "put")]
     profile: Profile,
-    /// Clients that each wait for their answer; with --rate, the limit on operations in flight
+    /// Number of clients, each with one operation in flight; with --rate, the limit on operations in flight
     #[arg(long, value_name = "N", default_value_t = 256)]
     clients: usize,
     /// Connections that the clients share
@@ -32,19 +32,19 @@ pub struct Args {
     keys: u64,
     #[arg(long, value_name = "BYTES", default_value_t = 512)]
     value_bytes: usize,
-    /// Seconds that are not measured
+    /// Seconds of warm-up before the measurement
     #[arg(long, value_name = "S", default_value_t = 2)]
     warm_up: u64,
     /// Seconds that are measured
     #[arg(long, value_name = "S", default_value_t = 10)]
     seconds: u64,
-    /// Runs per side; the medians are compared
+    /// Number of runs against each set of endpoints; the medians are compared
     #[arg(long, value_name = "N", default_value_t = 1)]
     pairs: usize,
     /// Server processes whose CPU time per answer is reported
     #[arg(long, value_name = "PID,...", value_delimiter = ',')]
     server_pids: Vec<u32>,
-    /// The same for the other side
+    /// Like --server-pids, for the servers of --against
     #[arg(long, value_name = "PID,...", value_delimiter = ',')]
     against_pids: Vec<u32>,
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -52,7 +52,7 @@ pub struct Args {
     /// Print all results as JSON
     #[arg(long)]
     json: bool,
-    /// Draw the last run of each side
+    /// Plot the last run against each set of endpoints
     #[arg(long, value_name = "FILE.svg")]
     plot: Option<PathBuf>,
 }

@@ -1,5 +1,5 @@
-//! `chaos sim`: simulates clusters by seed. One seed runs in this process; many seeds run in one process
-//! each.
+//! `chaos sim`: simulates clusters by seed. With `--seed`, the simulation runs in this process. With `--seeds`, each
+//! seed runs in a child process.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,7 +29,7 @@ pub struct Args {
     /// Number of adapters, with clients that use them
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
     adapters: Option<u8>,
-    /// Run this scenario instead of what the seed would choose
+    /// Run this scripted scenario instead of random faults
     #[arg(long, value_name = "NAME", value_parser = scenario)]
     scenario: Option<NamedValue<Scenario>>,
     /// Add this bug, which the simulation must find
