@@ -3,7 +3,7 @@
 //! - committed: the entry is there exactly once, at the position that was answered;
 //! - rejected: it is not there;
 //! - unknown: it is there at most once;
-//! - an append that was answered before another one was called has the lower position;
+//! - if append A was answered before append B was called, A has the lower position;
 //! - entries that one appender appended one after the other are in that order;
 //! - a linearizable tail is above everything acknowledged before the call, and not below a tail that was
 //!   answered before the call;
@@ -37,7 +37,7 @@ pub enum Violation {
         position: Position,
         why: String,
     },
-    /// An append got a lower position than another append that was acknowledged before this one was called.
+    /// Append B got a lower position than append A, although A was acknowledged before B was called.
     RealTimeOrder {
         id: EntryId,
         position: Position,

@@ -164,8 +164,8 @@ async fn append(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: Canc
     history
 }
 
-/// Keeps `in_flight` entries in flight on a stream. When a stream ends, the next one is opened; unanswered
-/// entries are recorded with the outcome that they got, and nothing is sent twice.
+/// Keeps `in_flight` entries in flight on a stream. When the stream fails, its entries in flight are recorded as
+/// rejected or unknown, and a new stream is opened. No entry is sent twice.
 async fn stream(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: CancellationToken) -> History {
     let mut history = History::default();
     let mut number = 0;

@@ -25,6 +25,7 @@ pub enum Kind {
     Isolate,
     /// The adapter's connections to a node are reset.
     Reset,
+    /// All links of the adapter get additional latency.
     Slow,
     /// The adapter that writes the next checkpoint is killed at some step of the upload.
     KillUploader,
@@ -47,16 +48,22 @@ const KINDS: [Kind; 10] = [
 pub struct AdapterProfile {
     pub adapters: usize,
     pub kinds: Vec<Kind>,
+    /// The number of faults to inject.
     pub faults: usize,
+    /// The average time between two faults.
     pub pause: Duration,
+    /// The maximum duration of a fault.
     pub outage: Duration,
     pub clients: u32,
+    /// A client's average pause between two calls.
     pub think_time: Duration,
     pub keys: u64,
     pub watchers: u32,
+    /// The number of clients that each keep one lease alive.
     pub keepers: u32,
-    /// One in `compact_in` calls compacts.
+    /// On average, one in this many client calls is a compaction.
     pub compact_in: u32,
+    /// Whether adapters read the journal from the nearest node instead of the leader.
     pub nearest: bool,
 }
 
@@ -84,7 +91,7 @@ impl AdapterProfile {
         }
     }
 
-    /// Switches to a profile without random faults.
+    /// Removes the random faults and sets a fixed, light load, for a scripted scenario.
     pub fn set_for_scenario(&mut self) {
         self.kinds.clear();
         self.clients = 3;

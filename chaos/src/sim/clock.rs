@@ -1,9 +1,9 @@
 //! Time and randomness for the whole process while it simulates.
 //!
-//! Our own code draws from injected sources and reads tokio's paused clock. Libraries below it do not: `HashMap` keys
-//! come from `getrandom`, `std::time::Instant` from `clock_gettime`. A program may define both functions itself.
-//! `chaos` does (`interpose.rs` next to its `main`) and returns this module's values once [`begin`] was called, so that
-//! one seed decides everything in the process.
+//! Our own code uses injected random generators and tokio's paused clock. The libraries that it depends on do not:
+//! `HashMap` keys come from `getrandom`, `std::time::Instant` from `clock_gettime`. The `chaos` program overrides both
+//! C functions, in `interpose.rs`. After [`begin`], the overrides return this module's values, so that one seed decides
+//! everything in the process.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -17,7 +17,7 @@ pub fn begin(seed: u64) {
     CALIBRATING.store(true, Ordering::Relaxed);
     SIMULATING.store(true, Ordering::Relaxed);
     // Creating the metrics handle calibrates the processor's clock against the system clock, and so waits for the
-    // system clock to advance.
+    // system clock to advance. While `CALIBRATING` is set, each read of the clock therefore advances it.
     journal_server::process::metrics::handle();
     CALIBRATING.store(false, Ordering::Relaxed);
     NOW_MS.store(0, Ordering::Relaxed);

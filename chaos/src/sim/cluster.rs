@@ -1,5 +1,5 @@
-//! A running cluster with a journal and clients that append, read and check its tail. At the end it checks
-//! what the clients saw.
+//! A running cluster with one journal, and clients that append to the journal, read it and query its tail. At the end,
+//! the clients' answers are checked against the nodes' logs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub struct TestCluster {
     traffic: Vec<Traffic>,
     readers: Vec<JoinHandle<Position>>,
     stop_readers: CancellationToken,
-    /// The appends that a scenario made itself.
+    /// The appends that a scenario made through [`TestCluster::append`].
     own: History,
     own_number: u64,
 }
@@ -41,7 +41,7 @@ pub const RECOVERY: Duration = Duration::from_secs(30);
 const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Every append has to be answered within this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The appender number of the scenario itself.
+/// The appender number of the entries that a scenario appends.
 const OWN: u32 = 900_000;
 /// The appender number of appends that only probe whether the cluster works again. Their outcomes are not
 /// recorded.
@@ -89,7 +89,7 @@ impl TestCluster {
         }
     }
 
-    /// Appends one entry of the scenario itself and records the outcome.
+    /// Appends one entry on behalf of a scenario, and records the outcome.
     pub async fn append(&mut self) -> Outcome {
         let id = EntryId { appender: OWN, number: self.own_number };
         self.own_number += 1;
@@ -105,8 +105,8 @@ impl TestCluster {
         own_payload(EntryId { appender: OWN, number: self.own_number.saturating_sub(1) })
     }
 
-    /// Call this after all faults ended: the cluster has to answer again and to finish the member changes
-    /// that it began.
+    /// Waits until the cluster accepts appends again and has finished its member changes. Call this after all faults
+    /// have ended.
     pub async fn recovers(&self) -> anyhow::Result<()> {
         let healed = Instant::now();
         wait_for_append(&self.journals[0], healed + RECOVERY).await?;
@@ -132,7 +132,7 @@ impl TestCluster {
         Ok(verdict)
     }
 
-    /// What an operator can learn about a node with a bad disk from the node's own status.
+    /// The state of a node with a bad disk, judged only by the node's own status, as an operator would judge it.
     fn disk_state(&self, host: Host) -> DiskState {
         let Some(groups) = self.world.node(host).server().and_then(|server| server.groups()) else {
             return DiskState::Unknown;
@@ -208,8 +208,8 @@ async fn wait_for_append(journal: &RemoteJournal, deadline: Instant) -> anyhow::
         let entry = Entry::new(EntryId { appender: PROBE, number }.payload(16));
         match timeout(Duration::from_secs(5), journal.append(entry)).await {
             Ok(Ok(_)) => return Ok(()),
-            Ok(Err(error)) if Instant::now() > deadline => bail!("no append succeeds after all was mended: {error}"),
-            Err(_) if Instant::now() > deadline => bail!("an append is not even answered after all was mended"),
+            Ok(Err(error)) if Instant::now() > deadline => bail!("no append succeeds after all faults ended: {error}"),
+            Err(_) if Instant::now() > deadline => bail!("an append gets no answer after all faults ended"),
             _ => sleep(Duration::from_millis(50)).await,
         }
     }
@@ -271,8 +271,8 @@ async fn compare(
         }
         start = start.max(group.progress().start);
     }
-    // Trimmed entries are known only from what readers received. Entries that still exist have to equal what
-    // readers received.
+    // Merge the logs with the entries that readers received, because only the readers still have the trimmed entries.
+    // An entry that appears in both must be the same in both.
     let mut entries: BTreeMap<Position, Bytes> = world.invariants.entries().into_iter().collect();
     for (at, (_, kind, body)) in &all {
         let position = Position(*at);
@@ -292,7 +292,7 @@ async fn compare(
 pub async fn eventually(what: &str, done: impl Fn() -> bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + RECOVERY;
     while !done() {
-        ensure!(Instant::now() < deadline, "it never came to this: {what}");
+        ensure!(Instant::now() < deadline, "timed out waiting until: {what}");
         sleep(Duration::from_millis(10)).await;
     }
     Ok(())

@@ -68,7 +68,7 @@ impl Faults {
         self.world.profile.outage.mul_f64(self.rng.random_range(0.05..1.0))
     }
 
-    /// Runs `undo` after the outage, or when all faults end.
+    /// Runs `undo` after the duration `outage`, or earlier if all faults end.
     fn after(&mut self, outage: Duration, undo: impl FnOnce(&World) + Send + 'static) {
         let (world, healing) = (self.world.clone(), self.healing.clone());
         self.outages.spawn(async move {
@@ -181,7 +181,7 @@ impl Faults {
                 let host = self.any();
                 let op = if kind == Kind::SyncFails { Op::Sync } else { Op::Write };
                 let skip = self.rng.random_range(0..6);
-                self.log(format_args!("{host}: a {op:?} fails, after {skip}"));
+                self.log(format_args!("{host}: a {op:?} fails after {skip} successful ones"));
                 self.world.node(host).disk().fail(Fault::eio(op, skip));
             }
             Kind::FullDisk => {
@@ -238,8 +238,8 @@ impl Faults {
         self.after(outage, move |world| links.iter().for_each(|(a, b)| world.wire.restore_link(*a, *b)));
     }
 
-    /// Pauses a machine's disk and its traffic in both directions. Its timers keep running, because otherwise they
-    /// would all fire at once.
+    /// Simulates a paused machine by delaying its disk operations and holding back its traffic in both directions.
+    /// Unlike in a real pause, its timers keep running, because paused timers would all fire at once afterwards.
     fn freeze(&mut self, outage: Duration) {
         let host = self.any();
         self.log(format_args!("{host} is paused for {outage:?}"));
@@ -252,7 +252,7 @@ impl Faults {
         });
     }
 
-    /// Flips a bit on a disk. Only one machine of a simulation has a bad disk.
+    /// Kills a node and flips a bit on its disk. All flips of one simulation hit the same machine.
     fn flip(&mut self, outage: Duration) {
         let drawn = Host(1 + self.rng.random_range(0..self.world.profile.nodes) as u8);
         let host = *self.world.bad_disk.lock().get_or_insert(drawn);

@@ -1,9 +1,9 @@
 //! Bit flips on a bad disk.
 //!
-//! Suppose that nothing on a disk proves that the last batch before a kill was synced. Damage in that batch then looks
-//! like a torn write, and recovery cuts it. The node has lost entries that it acknowledged, and depends on the other
-//! nodes for them. Combined with the other faults of a simulation, this could lose every copy, so [`anywhere`] never
-//! damages that batch. A scenario tests the case separately with [`last`].
+//! After a kill, the disk may hold no proof that the last write batch was synced. Damage in that batch then looks like
+//! a torn write, and recovery cuts the batch from the log. The node has lost entries that it acknowledged, and depends
+//! on the other nodes for them. Combined with the other faults of a simulation, this could lose every copy, so
+//! [`anywhere`] never damages that batch. A scenario tests the case separately with [`last`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use journal_server::identity::NodeFile;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// The number of places that are tried before the disk is left unchanged.
+/// The number of random places that [`anywhere`] tries. If none is suitable, no bit is flipped.
 const DRAWS: usize = 16;
 
-/// Flips one bit of the node file, or of some group's files at a place that is proven to have been synced, and returns
-/// the place.
+/// Flips one bit, either in the node file or in a group's log, and returns the file and the offset. In a log, the bit
+/// is always in data that recovery can prove to have been synced.
 pub fn anywhere(disk: &FaultDisk, data_dir: &Path, rng: &mut StdRng) -> Option<(PathBuf, u64)> {
     let groups = disk.files(&data_dir.join("groups"));
     let mut files: Vec<PathBuf> = groups.iter().flat_map(|group| disk.files(group)).collect();
-    // The node file survives the loss of one of its two copies. Damage it only while both are intact, because a start
-    // must restore the first copy before the second is lost.
+    // The node file holds two copies of its content, and the node repairs a damaged copy when it starts. Damage the
+    // file only while both copies are intact, because the node cannot survive the loss of both.
     let node = data_dir.join("node");
     let is_whole = |file: NodeFile| disk.durable_bytes(&node) == Some(file.encode());
     if NodeFile::load(&*disk.fork().mount(), &node).is_ok_and(is_whole) {
@@ -54,8 +54,7 @@ pub fn anywhere(disk: &FaultDisk, data_dir: &Path, rng: &mut StdRng) -> Option<(
     None
 }
 
-/// Flips one bit of the last frame of a group, and returns whether something proves that the frame had been
-/// synced.
+/// Flips one bit in the last frame of a group's log. Returns whether recovery can prove that the frame had been synced.
 pub fn last(disk: &FaultDisk, data_dir: &Path, group: u64, rng: &mut StdRng) -> anyhow::Result<bool> {
     let dir = data_dir.join("groups").join(group.to_string());
     let torn_before = torn(disk, data_dir, std::slice::from_ref(&dir))?;
@@ -90,7 +89,7 @@ fn written(disk: &FaultDisk, path: &Path) -> u64 {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
 }
 
-/// The ids of the disk's node. The caller sets the group.
+/// Reads the cluster id and the node id from the disk. The group id is 0, and the caller must set it.
 fn ids(disk: &FaultDisk, data_dir: &Path) -> anyhow::Result<Ids> {
     let node = NodeFile::load(&*disk.fork().mount(), &data_dir.join("node"))?;
     let cluster = node.cluster.context("the node belongs to no cluster")?.id.0;

@@ -1,8 +1,8 @@
 //! Invariants that are checked while the cluster runs.
 //!
-//! The answers that clients got are checked at the end, by [`crate::check`]. The following can be checked immediately.
-//! Every reader always receives the same entry at a given position. All nodes agree on the term of a committed
-//! position. A term has one leader. A durable vote survives a restart.
+//! The answers that clients got are checked at the end, by [`crate::check`]. This module checks four invariants
+//! immediately: all readers receive the same entry at a given position; all nodes agree on the term of a committed
+//! position; a term has at most one leader; and a durable vote survives a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ struct State {
     violations: Vec<String>,
 }
 
-/// Whether a node that had the vote `old` may have the vote `new` later. A node votes once per term. Within that term,
-/// the vote may change only to record that the candidate won.
+/// Whether a node's vote may change from `old` to `new`. A node votes once per term. Within that term, the vote may
+/// change only to record that a candidate won the election.
 fn may_follow(old: &Vote, new: &Vote) -> bool {
     new.term > old.term || new == old || (new.term == old.term && new.committed && !old.committed)
 }
@@ -69,7 +69,8 @@ impl Invariants {
             let entries: BTreeMap<u64, &TailEntry> =
                 run.entries.iter().map(|entry| (entry.position.0, entry)).collect();
             if let Some(outside) = entries.keys().find(|at| **at < run.from.0 || **at >= run.to.0) {
-                violation = Some(format!("{reader} was shown {outside} in a run of [{}, {})", run.from, run.to));
+                violation =
+                    Some(format!("{reader} received position {outside} in a run of [{}, {})", run.from, run.to));
             }
             for position in run.from.0..run.to.0 {
                 let now = entries.get(&position).map(|entry| (*entry).clone());
@@ -84,7 +85,7 @@ impl Invariants {
                             }
                         };
                         violation = Some(format!(
-                            "{reader} was shown {} at {position}, where {} had been shown",
+                            "{reader} received {} at {position}, but an earlier read returned {}",
                             name(&now),
                             name(before)
                         ));
@@ -143,7 +144,7 @@ impl Invariants {
         let before = *self.0.state.lock().committed.entry((group, at)).or_insert(term);
         if before != term {
             self.violated(format!(
-                "{name}: at {at} of group {group} is term {term}, where term {before} was committed"
+                "{name}: position {at} of group {group} has term {term}, but term {before} was committed there"
             ));
         }
     }
@@ -163,7 +164,7 @@ impl Invariants {
         if let Some(known) = known
             && !vote.is_some_and(|vote| may_follow(&known, &vote))
         {
-            self.violated(format!("{name}: group {group} has the vote {vote:?}, after {known:?} was durable there"));
+            self.violated(format!("{name}: group {group} has the vote {vote:?}, but {known:?} was durable there"));
         }
     }
 }

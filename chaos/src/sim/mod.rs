@@ -1,10 +1,10 @@
 //! Whole clusters in one thread: the real server and the real client on a simulated network, disk and clock, all driven
 //! by one random seed.
 //!
-//! The code that runs is the production code, except behind its injected interfaces: bytes cross `wire` instead of
-//! sockets, files are on the fault-injecting disk of `journal-server`'s crash tests, threads are tasks. One process
-//! runs one seed (`chaos sim --seed N`), because libraries below us ask the process for time and randomness, and get
-//! both from `clock`. `docs/TESTING.md` lists what is checked.
+//! The production code runs unchanged, and only its injected interfaces are replaced. The module `wire` replaces
+//! sockets, the fault-injecting disk of `journal-server`'s crash tests replaces files, and tasks replace threads. One
+//! process runs one seed (`chaos sim --seed N`), because third-party libraries get time and randomness from `clock`,
+//! whose state is global to the process. `docs/TESTING.md` lists what is checked.
 
 mod adapter_profile;
 pub mod clock;

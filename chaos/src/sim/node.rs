@@ -56,7 +56,7 @@ struct State {
     running: Option<Arc<Server>>,
     /// How to end the process when the simulated disk stops in the middle of an operation. Set by `stop_within`.
     stopping: Option<End>,
-    /// Whether the supervisor starts the server again after it ended.
+    /// Whether `supervise` starts a server process whenever none is running.
     enabled: bool,
     /// A clean stop is in progress.
     ending: bool,
@@ -83,7 +83,7 @@ pub struct Machine {
 }
 
 impl SimNode {
-    /// `members` are the names and hosts that form the cluster. A node that is not among them joins later.
+    /// `members` lists the cluster's initial members, by name and host. A node that is not among them joins later.
     pub fn new(seed: u64, machine: Machine, members: &[(String, Host)], wire: &Wire, trace: &Trace) -> Arc<SimNode> {
         let Machine { host, sizes, speed, bug } = machine;
         let name = format!("n{}", host.0);
@@ -160,7 +160,7 @@ impl SimNode {
         self.state.lock().enabled = enabled;
     }
 
-    /// Starts processes and cleans up after ended ones, for ever.
+    /// Runs for ever: starts the server process while the node is enabled, and cleans up when the process ends.
     pub async fn supervise(self: Arc<Self>) {
         loop {
             sleep(Duration::from_millis(2)).await;
@@ -268,7 +268,8 @@ impl SimNode {
         self.disk().heal();
     }
 
-    /// Stops the machine during one of the next disk operations. The process then ends in the way that `end` specifies.
+    /// Lets `steps` more disk operations finish, and stops the machine during the next one. The process then ends in
+    /// the way that `end` specifies.
     pub fn stop_within(&self, steps: u64, end: End) {
         self.state.lock().stopping = Some(end);
         self.disk().stop_after(steps);
@@ -293,7 +294,8 @@ impl SimNode {
         self.state.lock().ending = false;
     }
 
-    /// A power failure during a clean stop: within one of the next disk operations, or right after the stop.
+    /// Begins a clean stop and cuts the power after `steps` disk operations. If the stop needs fewer operations, the
+    /// power is cut right after it.
     pub async fn stop_and_power_off(&self, steps: u64, end: End) {
         let server = {
             let mut state = self.state.lock();
@@ -322,7 +324,7 @@ impl SimNode {
         self.state.lock().ending = false;
     }
 
-    /// Flips a random bit of some group's files. Call only while no process uses the disk.
+    /// Flips a random bit in the node file or in a group's log. Call only while no process uses the disk.
     pub fn flip(&self) {
         let mut rng = StdRng::seed_from_u64(self.state.lock().rng.next_u64());
         if let Some((path, at)) = flip::anywhere(&self.disk(), Path::new(DATA_DIR), &mut rng) {
@@ -347,7 +349,7 @@ impl SimNode {
         Ok(())
     }
 
-    /// The machine has power again, but no process runs there yet.
+    /// Restores the machine's power, without starting a process.
     pub fn power(&self) {
         self.wire.power(self.host);
     }

@@ -94,11 +94,12 @@ impl Operator {
         self.begin(task);
     }
 
-    /// Wipes the machine's disk and replaces its node by a new one on the same machine. Does nothing while
-    /// another change is in progress.
+    /// Wipes the machine's disk and replaces its node with a new node on the same machine. Returns false and does
+    /// nothing if that is unsafe now, for example during another member change.
     pub fn wipe(&self, host: Host) -> bool {
         let members = self.world.members();
-        // Every other voter has to have its data, because the data on this disk is gone for good.
+        // Wipe only a voter of a stable cluster with at least three voters, because afterwards the other voters hold
+        // the only copies of the data.
         if self.is_busy() || members.changing || members.voters().len() < 3 || !members.voters().contains(&host) {
             return false;
         }
@@ -202,14 +203,14 @@ impl Operator {
         loop {
             sleep(Duration::from_millis(100)).await;
             let members = self.world.members();
-            // While the cluster is down, no members are known. That does not mean that the node was removed.
+            // While all nodes are down, the member list is empty. `done` must not mistake that for a finished removal.
             if members.list.is_empty() || members.changing {
                 continue;
             }
             if done().await {
                 return;
             }
-            // The nodes may not know yet of a change that was requested just before.
+            // Wait a second before repeating a request, because the nodes may not have applied the last one yet.
             if requested_at.is_some_and(|at| at.elapsed() < Duration::from_secs(1)) {
                 continue;
             }

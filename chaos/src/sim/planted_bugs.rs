@@ -23,9 +23,9 @@ pub enum PlantedBug {
     FailuresHidden,
     /// An adapter treats the entries that it has received as the whole journal, and never checks the tail.
     UnaskedTail,
-    /// An adapter gives commands new numbers when it sends them again.
+    /// An adapter gives an entry a new sequence number when it resends the entry, which defeats deduplication.
     Renumbered,
-    /// An adapter skips an entry of its tail.
+    /// An adapter skips one entry that it reads from the journal.
     LostEntry,
     /// Adapters assume that all other adapters reported the same content hash as they did.
     ContentUnchecked,
@@ -63,7 +63,7 @@ struct FaultyFs {
 struct FaultyFile {
     bug: PlantedBug,
     segment: bool,
-    /// Syncs still to be skipped on a file that existed before this start.
+    /// For `CacheTrusted`: the number of syncs still to skip. 0 for a file that this process created.
     skipped_syncs: AtomicU8,
     file: Arc<dyn File>,
 }

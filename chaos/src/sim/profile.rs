@@ -1,6 +1,6 @@
-//! The kind of cluster that a seed simulates, drawn once at the start: each seed has some kinds of faults and not
-//! others, and is fast or slow, calm or busy. Many small, different clusters find more bugs than a single cluster that
-//! has every fault at once.
+//! The kind of cluster that a seed simulates, chosen at random when the run starts. Each seed enables only some kinds
+//! of faults, and has its own latencies and load. Many small, different clusters find more bugs than a single cluster
+//! that has every fault at once.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use super::wire::Latency;
 pub enum Kind {
     /// A process is killed. The page cache stays.
     Kill,
-    /// A machine loses power and everything it had not synced.
+    /// A machine loses power, and with it some or all of its unsynced writes.
     Power,
     /// A kill or power failure in the middle of a disk operation: between a write and its sync, or during either.
     StopWithin,
@@ -28,7 +28,7 @@ pub enum Kind {
     PowerInStop,
     /// A process is paused. Its traffic is held back in both directions, and delivered all at once afterwards.
     Freeze,
-    /// One bit on one machine's disk is flipped before its process starts again.
+    /// A process is killed, and one bit on its disk is flipped before it starts again.
     Flip,
     /// Two machines cannot reach each other.
     Cut,
@@ -44,6 +44,7 @@ pub enum Kind {
     WriteFails,
     /// A disk has little or no free space.
     FullDisk,
+    /// A leader transfers its leadership.
     Transfer,
     Trim,
     /// Members are added, removed and replaced.
@@ -82,11 +83,12 @@ const KINDS: [Kind; 22] = [
 pub struct DiskSpeed {
     pub least: Duration,
     pub spread: Duration,
+    /// One in this many operations takes up to `spike` longer. 0 means none.
     pub spike_in: u32,
     pub spike: Duration,
 }
 
-/// Small sizes, so that rings, segments and batches fill up within seconds.
+/// Size limits of a node. They are small, so that the in-memory rings, segments and batches fill up within seconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
     pub segment_bytes: u64,
@@ -95,7 +97,7 @@ pub struct Sizes {
     pub disk_bytes: u64,
 }
 
-/// The capacity of disks that scenarios do not fill.
+/// The default capacity of a disk, in bytes. It is so large that the disk never fills up by itself.
 pub const DISK_BYTES: u64 = 1 << 40;
 
 impl DiskSpeed {
@@ -111,7 +113,7 @@ impl DiskSpeed {
 #[derive(Debug, Clone)]
 pub struct Profile {
     pub nodes: usize,
-    /// Machines that can join, besides those that form the cluster.
+    /// The number of spare machines, which can join the cluster later.
     pub extra_nodes: usize,
     pub kinds: Vec<Kind>,
     /// The average time between two faults.
@@ -143,12 +145,12 @@ impl Profile {
         self.sizes.segment_bytes = self.sizes.segment_bytes.max(1 << 20);
         self.sizes.ring_bytes = self.sizes.ring_bytes.max(1 << 20);
         self.adapters = Some(adapters);
-        // Adapters have no initial state for a journal that begins at a later position.
+        // Begin at position 1, because an adapter would need a checkpoint to start from any later position.
         self.first = 1;
     }
 
-    /// Adjusts the profile so that the bug can be detected. This is needed because few profiles have failing disks, and
-    /// a single failure is repaired from peers.
+    /// Adjusts the profile so that the planted bug can be detected. `FailuresHidden` needs many disk failures, because
+    /// the peers repair a single one, and few random profiles have that many.
     pub fn expose(&mut self, bug: PlantedBug) {
         if bug == PlantedBug::FailuresHidden {
             self.kinds = vec![Kind::WriteFails, Kind::SyncFails, Kind::Power, Kind::PowerOfAll];
@@ -162,7 +164,8 @@ impl Profile {
         if kinds.is_empty() {
             kinds.push(KINDS[rng.random_range(0..KINDS.len())]);
         }
-        // If one disk loses synced data, the other nodes must still have that data, so no second disk may be lost.
+        // A bit flip destroys synced data on one node, which then depends on the copies of the other nodes. So disable
+        // the faults that would remove another copy.
         if kinds.contains(&Kind::Flip) {
             kinds.retain(|kind| !matches!(kind, Kind::Wipe | Kind::Members));
         }

@@ -1,5 +1,5 @@
-//! Tail readers. Each follows the journal from one node, for ever, and passes every entry to the invariant checks.
-//! After an error it resumes at its last position, or at the journal's start if that position was trimmed.
+//! Tail readers. Each follows the journal, at the leader or at a fixed node, and passes every entry to the invariant
+//! checks. After an error it resumes at its last position, or at the journal's start if that position was trimmed.
 
 use std::sync::Arc;
 use std::time::Duration;

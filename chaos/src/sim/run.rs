@@ -45,7 +45,7 @@ pub struct Options {
 const ADAPTERS_SEED_MASK: u64 = 0x6164_6170_7465_7273;
 
 /// Runs the simulation of a seed. In a program that overrides the system's time and random calls (see
-/// [`super::clock`]), this process cannot leave the simulation again.
+/// [`super::clock`]), the process keeps the simulated clock even after this function returns.
 pub fn run(seed: u64, options: Options) -> Outcome {
     clock::begin(seed);
     // Some random state is initialized once per thread, so a new thread is needed for each seed.
@@ -64,7 +64,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         let mut profile = Profile::draw(&mut rng, options.nodes);
         let adapters = options.adapters.or(options.scenario.and_then(Scenario::adapters));
         if let Some(adapters) = adapters {
-            // Use a separate generator, because the nodes must behave the same with and without adapters.
+            // Use a separate generator, so that adding adapters does not change the random choices for the nodes.
             let mut rng = StdRng::seed_from_u64(seed ^ ADAPTERS_SEED_MASK);
             profile.with_adapters(adapter_profile::AdapterProfile::draw(&mut rng, adapters));
         }

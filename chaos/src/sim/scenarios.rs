@@ -29,8 +29,8 @@ use crate::check::history::Outcome;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
-    /// The power of a deposed leader fails while its uncommitted entries are being replaced, during the sync
-    /// that writes the right entries together with the commit position.
+    /// A deposed leader loses power while the new leader overwrites its uncommitted entries. With some seeds, the
+    /// failure hits the sync that writes the new entries together with the commit hint.
     CommitHint,
     /// A voter loses its disk and restarts with its old flags while the only other node with an acknowledged
     /// entry is cut off.
@@ -40,26 +40,27 @@ pub enum Scenario {
     PageCache,
     /// All nodes lose power under load, repeatedly, and have to recover by themselves.
     PowerCutOfAll,
-    /// The leader's sync fails after its followers stored the entry and before it learned that they did.
+    /// The leader's sync of an entry fails. Its followers have stored the entry, but their acknowledgements do not
+    /// reach the leader.
     LeaderSyncFails,
     /// The leader is replaced while one of its two possible successors has a slow disk.
     ReplacedLeader,
     /// The leadership is transferred to a node that has just been cut off.
     SilentSuccessor,
-    /// Reads from a leader's disk fail for longer than they are retried, and then succeed again.
+    /// Reads from the leader's disk fail until the leader stops retrying them. Then the disk works again.
     ReadsFail,
-    /// A follower restarts with less than it acknowledged, because an old backup was restored or an operator
+    /// A follower restarts with fewer entries than it acknowledged, because an old backup was restored or an operator
     /// cut a damaged log by hand.
     OldBackup,
-    /// Like `OldBackup`, and then the leader loses power. Of the remaining two nodes, one was cut off, and the other
-    /// lost entries that it had acknowledged.
+    /// Like `OldBackup`, and then the leader loses power. Neither remaining node may be elected, because one was cut
+    /// off and missed entries, and the other lost entries that it had acknowledged.
     LostVoter,
-    /// The catalogue fences the node that leads.
+    /// The current leader is fenced, as if it had lost acknowledged entries.
     LostLeader,
     /// On all disks a sync takes longer than an election timeout, and the leader loses power.
     SlowDisks,
-    /// A follower is unreachable while the journal is trimmed beyond its end. When it returns it gets a
-    /// snapshot, on a slow disk and over connections that break.
+    /// A follower is unreachable while the journal is trimmed past the end of the follower's log. When the follower
+    /// returns, it gets a snapshot, on a slow disk and over connections that break.
     BehindATrim,
     /// A process is killed right after it acknowledged an entry, and a bit at the end of its log flips.
     LastFlip,
@@ -110,7 +111,7 @@ impl Scenario {
         self.of_adapters().map(|_| 2)
     }
 
-    /// The adapters' part of the scenario.
+    /// The adapter scenario, or `None` if this scenario has no adapters.
     pub fn of_adapters(self) -> Option<etcd::Scenario> {
         match self {
             Scenario::Adapters(scenario) => Some(scenario),
@@ -167,18 +168,20 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
             break;
         }
     }
-    eventually("the others have a leader", || [a, b].iter().any(|host| leads(cluster, *host))).await?;
+    eventually("the other nodes elect a leader", || [a, b].iter().any(|host| leads(cluster, *host))).await?;
     let mut committed = 0;
     while committed < 5 {
         if let Outcome::Committed(_) = cluster.append().await {
             committed += 1;
         }
     }
-    // The old leader rejoins, and its machine stops while its uncommitted entries are being replaced.
+    // Reconnect the old leader. It loses power within its next ten disk operations, which include the replacement of
+    // its uncommitted entries.
     cluster.world.node(leader).stop_within(rng.random_range(0..10), End::Power);
     cut_off(cluster, leader, false);
     sleep(ms(500)).await;
-    // After this second interruption, the old leader must not report its leftover entries as committed.
+    // The old leader restarts by itself, still connected to the other nodes. The invariant checks fail the run if they
+    // see it report one of its stale entries as committed.
     cluster.append().await;
     cluster.world.node(leader).disk().heal();
     cluster.recovers().await
@@ -189,7 +192,7 @@ async fn wiped_voter(cluster: &mut TestCluster) -> anyhow::Result<()> {
     cut_off(cluster, b, true);
     let outcome = cluster.append().await;
     ensure!(matches!(outcome, Outcome::Committed(_)), "two of three nodes refused an entry: {outcome:?}");
-    let before = server_id(cluster, a).context("a does not run")?;
+    let before = server_id(cluster, a).context("node `a` is not running")?;
     // Only the leader still has the entry. Cut it off, and reconnect the node that never had it.
     ensure!(cluster.operator.wipe(a), "the disk cannot be wiped now");
     cut_off(cluster, leader, true);
@@ -198,7 +201,7 @@ async fn wiped_voter(cluster: &mut TestCluster) -> anyhow::Result<()> {
     while Instant::now() < until {
         sleep(ms(20)).await;
         for host in [a, b] {
-            ensure!(!leads(cluster, host), "{host} was elected by a node that lost its entries");
+            ensure!(!leads(cluster, host), "{host} was elected with the vote of a node that lost its entries");
         }
     }
     let now = server_id(cluster, a).context("the wiped node does not run")?;
@@ -215,8 +218,8 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let node = cluster.world.node(a).clone();
     let starts = node.starts();
     node.stop_within(rng.random_range(0..3), End::Kill);
-    // Slow down the disk once the node restarts, so that the new process answers before it can have synced anything
-    // itself.
+    // Slow down the disk once the node restarts. If the new process acknowledges the entry without syncing it first,
+    // the power failure below then comes before any later sync can save the entry.
     let slowed = tokio::spawn({
         let node = node.clone();
         async move {
@@ -299,11 +302,11 @@ async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     // One sync takes more than a second, so the disk counts as slow for ten seconds, and the node reports this to the
     // leader.
     cluster.world.node(slow).set_speed(DiskSpeed { least: ms(600), spread: ms(0), spike_in: 0, spike: ms(0) });
-    ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the two others take no entry");
+    ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the two other nodes refused an entry");
     sleep(ms(2500)).await;
     cluster.world.node(slow).set_speed(cluster.world.profile.disk);
 
-    ensure!(cluster.operator.replace_by_spare(leader), "it cannot be replaced now");
+    ensure!(cluster.operator.replace_by_spare(leader), "the leader cannot be replaced now");
     let serves =
         |host: Host| group(cluster, host).is_some_and(|group| matches!(group.leadership(), Leadership::Leading { .. }));
     eventually("the leader hands over", || !serves(leader)).await?;
@@ -332,22 +335,23 @@ async fn reads_fail(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let [_, _, behind] = roles(cluster)?;
     cut_off(cluster, behind, true);
     for _ in 0..rng.random_range(5..20) {
-        ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "a healthy cluster does not take an entry");
+        ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "a healthy cluster refused an entry");
     }
-    // Restart the two nodes, so that they must read the entries that the third node lacks from disk, not from memory.
+    // Restart the two up-to-date nodes to empty their caches. The leader must then read from its disk to bring the
+    // third node up to date.
     let others: Vec<Host> = cluster.operator.used().into_iter().filter(|host| *host != behind).collect();
     others.iter().for_each(|host| cluster.world.node(*host).end(End::Kill, "a fault"));
     let leader = || others.iter().copied().find(|host| leads(cluster, *host));
-    eventually("one of the two leads", || leader().is_some()).await?;
+    eventually("one of the restarted nodes leads", || leader().is_some()).await?;
     let node = cluster.world.node(leader().context("the leader is gone")?).clone();
     let starts = node.starts();
     node.disk().fail(Fault { times: u64::MAX, ..Fault::eio(Op::Read, 0) });
     cut_off(cluster, behind, false);
     let runs = || group(cluster, node.host).is_some_and(|group| group.status().role != Role::Stopped);
-    eventually("its replica stops", || !runs()).await?;
+    eventually("the leader's replica stops", || !runs()).await?;
     node.disk().heal();
     eventually("the replica runs again", runs).await?;
-    ensure!(node.starts() == starts, "only a new process opened it again");
+    ensure!(node.starts() == starts, "the replica recovered only through a restart of the process");
     cluster.recovers().await
 }
 
@@ -370,7 +374,7 @@ async fn old_backup(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         node.set_enabled(true);
     }
     eventually("the leader fences the node", || !cluster.world.members().fenced.is_empty()).await?;
-    // Replicating to the fenced node would hide the loss, so the other nodes continue without it.
+    // The other nodes must continue without the fenced node, because replicating to it would hide its data loss.
     let last = group(cluster, a).and_then(|group| group.replica().log().last());
     for _ in 0..10 {
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
@@ -406,7 +410,7 @@ async fn lost_voter(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     while Instant::now() < until {
         sleep(ms(20)).await;
         for host in [a, b] {
-            ensure!(!leads(cluster, host), "{host} was elected by a node that lost acknowledged entries");
+            ensure!(!leads(cluster, host), "{host} was elected with the vote of a node that lost acknowledged entries");
         }
     }
     ensure!(cluster.operator.wipe(a), "the node cannot be replaced now");
@@ -424,7 +428,7 @@ async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
         .and_then(|server| server.groups())
         .context("the catalogue's leader does not run")?;
     catalogue.system().command(&Command::Fence { node: lost.0 }).await?;
-    // While the fenced node leads these groups, its replacement cannot be committed in them.
+    // The fenced node must give up its leaderships, because a group that it leads cannot commit its replacement.
     let groups = [cluster.journals[0].id(), JournalId::SYSTEM];
     let led_elsewhere = |group: &JournalId| cluster.world.leader(group.0).is_some_and(|host| host != leader);
     eventually("other nodes lead", || groups.iter().all(led_elsewhere)).await?;
@@ -434,7 +438,7 @@ async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
 
 async fn slow_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, a, b] = roles(cluster)?;
-    // Each sync incurs the delay twice, so it takes 0.8 s.
+    // The simulated disk applies this delay twice per sync, so a sync takes 0.8 s.
     let slow = DiskSpeed { least: ms(400), spread: ms(0), spike_in: 0, spike: ms(0) };
     for host in [leader, a, b] {
         cluster.world.node(host).set_speed(slow);
@@ -493,7 +497,8 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     node.end(End::Kill, "a fault");
     eventually("the process has ended", || node.server().is_none()).await?;
     let proven = node.flip_last(cluster.journals[0].id().0)?;
-    // A later leader never got an acknowledgement from the node, so it sends the missing entries again.
+    // In half of the runs, force a new election. The new leader does not know what the node acknowledged earlier, so it
+    // simply sends the missing entries again.
     let new_leader = rng.random_bool(0.5);
     if new_leader {
         cluster.world.node(leader).end(End::Kill, "a fault");
@@ -505,19 +510,20 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     for _ in 0..rng.random_range(0..5) {
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
     }
-    // Entries that recovery cut are replicated again, unless the leader knows that the node acknowledged them. In that
-    // case the leader fences the node. Entries that are proven to be missing are repaired.
+    // If recovery can prove that the damaged frame was synced, the node repairs the frame from its peers. Otherwise
+    // recovery cuts the frame as a torn write. The leader then either sends the entry again or, if it remembers the
+    // node's acknowledgement, fences the node.
     let fenced = || !cluster.world.members().fenced.is_empty();
     eventually("the node gets the missing entry or is fenced", || has_entry(cluster, a, &entry) || fenced()).await?;
     if fenced() {
-        ensure!(!proven && !new_leader, "a node was fenced that could be repaired");
+        ensure!(!proven && !new_leader, "the node was fenced although it could have been repaired");
         ensure!(cluster.operator.wipe(a), "the node cannot be replaced now");
     }
     cluster.recovers().await
 }
 
 async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    // Use a separate journal, because these nodes can never serve it again.
+    // Use a separate journal, because the unknown entry makes its journal unusable for these nodes.
     let name: JournalName = "later".parse()?;
     let admin = cluster.operator.admin();
     let (later, _) = admin.create(&name, TrimPolicy::Free, 0).await?;
@@ -531,12 +537,13 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let frozen = |host: Host| on(host).is_some_and(|group| group.replica().frozen().is_some());
     eventually("all state machines are frozen", || cluster.operator.used().into_iter().all(frozen)).await?;
 
-    // Every leader transfers its leadership away. Raft keeps running although the state machine has stopped, so each
-    // new leader commits its first entry.
+    // A leader whose state machine has stopped transfers its leadership, so the leadership moves from node to node.
+    // This works because Raft keeps running, and each new leader still commits its first entry.
     for host in cluster.operator.used() {
         eventually("every node leads once", || leader() == Some(host)).await?;
     }
-    // The next process resumes applying at that entry, so that a newer release could apply it and all later entries.
+    // After a restart, the node must resume at the unknown entry instead of skipping it, so that a newer release could
+    // apply that entry and all later ones.
     let node = cluster.world.node(cluster.operator.used()[0]).clone();
     let starts = node.starts();
     node.end(End::Kill, "a fault");
@@ -551,7 +558,10 @@ async fn upgrade(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let nodes = cluster.operator.used();
     let level = |host: Host| Some(cluster.world.node(host).server()?.groups()?.with_catalogue(|it| it.level));
     for host in &nodes {
-        ensure!(nodes.iter().filter_map(|host| level(*host)).all(|level| level == LEVEL), "it rose before {host}");
+        ensure!(
+            nodes.iter().filter_map(|host| level(*host)).all(|level| level == LEVEL),
+            "the feature level rose before {host} was upgraded"
+        );
         let node = cluster.world.node(*host);
         let starts = node.starts();
         node.upgrade();
@@ -575,7 +585,7 @@ fn has_entry(cluster: &TestCluster, host: Host, payload: &[u8]) -> bool {
     entries.iter().any(|entry| entry.body == payload)
 }
 
-/// The leader of the journal and the two others.
+/// The journal's leader, followed by its two followers.
 fn roles(cluster: &TestCluster) -> anyhow::Result<[Host; 3]> {
     let leader = cluster.world.leader(cluster.journals[0].id().0).context("the journal has no leader")?;
     let others: Vec<Host> = cluster.operator.used().into_iter().filter(|host| *host != leader).collect();

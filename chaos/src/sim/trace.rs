@@ -1,7 +1,7 @@
-//! Everything that happens in a simulation, in order, as one hash and, on request, as text.
+//! The trace of a simulation: all events in order, folded into one hash and optionally printed.
 //!
-//! Two runs of a seed have to agree in the hash down to the last delivered byte. The hash therefore covers everything
-//! that could reveal nondeterminism, and nothing that is allowed to differ.
+//! Two runs of the same seed must produce the same hash. The hash covers everything that could reveal nondeterminism,
+//! including every delivered byte. It leaves out anything that may differ between runs.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub enum Detail {
     Nothing,
     /// Faults, starts and ends of processes, answers.
     Events,
-    /// Also delivered bytes and disk times.
+    /// Also delivered bytes, new connections and the positions of readers.
     Everything,
 }
 
@@ -92,7 +92,8 @@ impl Trace {
         }
     }
 
-    /// Adds a number that must be the same in every run to the hash, without printing a line.
+    /// Adds a number to the hash. The number must be the same in every run, and is printed only at
+    /// [`Detail::Everything`].
     pub fn number(&self, what: &'static str, number: u64) {
         let now = self.now_ms();
         clock::advance_to(now);

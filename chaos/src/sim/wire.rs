@@ -1,9 +1,9 @@
 //! The simulated network: hosts, links between them, and faults of links.
 //!
-//! Connections behave like TCP where it matters. Bytes arrive in order, but may arrive late or never. Bytes that a cut
-//! link holds back arrive when the link is restored, unless one side has closed the connection meanwhile. If a process
-//! is killed, its machine resets its connections; a machine without power sends nothing at all. Every message gets its
-//! own random latency, so messages on different connections can be reordered.
+//! Connections behave like TCP where it matters. Bytes arrive in order, but may arrive late or never. A cut link holds
+//! bytes back and delivers them when the link is restored, unless one side has closed the connection meanwhile. If a
+//! process is killed, its machine resets its connections; a machine without power sends nothing at all. Every message
+//! gets its own random latency, so messages on different connections can be reordered.
 //!
 //! [`Wire`] owns all of this state; [`super::pipe`] has the two ends of a connection.
 
@@ -168,8 +168,8 @@ impl Wire {
         let listener = switch.listeners.remove(&host);
         match end {
             EndOf::Process => switch.reset_if(|pipe| pipe.from.0 == host || pipe.to.0 == host),
-            // Wake the dead process's connection ends, so that they notice. The peers' ends are woken too, but see no
-            // change.
+            // Wake the dead process's tasks that wait on a connection, so that they get an error. The peers' tasks are
+            // woken too, but they see no change and keep waiting.
             EndOf::Power => switch.wake_if(|pipe| pipe.from.0 == host || pipe.to.0 == host),
         }
         drop(switch);
@@ -312,7 +312,8 @@ impl Switch {
             pipe.last_arrival = pipe.last_arrival.max(at);
             wake(&mut pipe.reader);
         }
-        // Writers that did not know that the reader has closed learn it now.
+        // Wake the writers of the opposite direction, because the restored link may now tell them that their reader has
+        // closed the connection.
         for pipe in self.pipes.values_mut().filter(|pipe| pipe.from.0 == to && pipe.to.0 == from) {
             wake(&mut pipe.writer);
         }
@@ -364,8 +365,8 @@ fn refused(why: &str) -> io::Error {
 }
 
 impl HostNet {
-    /// Connects after one round trip: either both ends exist, or the other machine refuses because no process
-    /// listens.
+    /// Opens a connection, which takes one round trip. Waits while the other machine is unreachable, and fails if no
+    /// process listens there.
     async fn open(&self, address: &str) -> io::Result<End> {
         let to = Host::of(address).ok_or_else(|| refused("no such address"))?;
         loop {

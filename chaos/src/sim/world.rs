@@ -36,7 +36,7 @@ pub const CLIENTS: [Host; 2] = [Host(101), Host(102)];
 const OPERATOR: Host = Host(100);
 
 impl World {
-    /// Builds the machines and starts those that form the cluster.
+    /// Builds the machines and starts the periodic invariant checks. No server runs until its node is enabled.
     pub fn new(rng: &mut StdRng, profile: Profile, bug: Option<PlantedBug>, trace: Trace) -> Arc<World> {
         let wire = Wire::new(rng.next_u64(), profile.latency, trace.clone());
         let hosts: Vec<Host> = (1..=profile.nodes + profile.extra_nodes).map(|number| Host(number as u8)).collect();
@@ -59,8 +59,8 @@ impl World {
         world
     }
 
-    /// The endpoints that clients are given: the nodes that formed the cluster. One of them is always a
-    /// member, because at least three nodes vote and only two can join.
+    /// The endpoints that clients are given: the addresses of the initial members. At least one of these machines is
+    /// always a member, because the cluster has at least three voters and there are only two spare machines.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes[..self.profile.nodes].iter().map(|node| node.host.address()).collect()
     }
@@ -76,7 +76,7 @@ impl World {
         self.client(OPERATOR).admin()
     }
 
-    /// Opens the journal, creates it if needed, and waits for the cluster to come up.
+    /// Opens the journal, and creates it if needed. Retries for up to `max_wait` while the cluster starts.
     pub async fn journal(&self, cluster: &Cluster, max_wait: Duration) -> anyhow::Result<Arc<RemoteJournal>> {
         let deadline = Instant::now() + max_wait;
         let first = Position(self.profile.first);
@@ -109,8 +109,7 @@ impl World {
         best.map(|(_, host)| host)
     }
 
-    /// The members according to the node that has applied most of the catalogue: their hosts, whether they
-    /// vote, and whether a member change is in progress.
+    /// The cluster's members, according to the node with the newest catalogue.
     pub fn members(&self) -> Members {
         let mut best: Option<(u64, Members)> = None;
         for node in &self.nodes {
@@ -149,7 +148,7 @@ impl World {
                 for group in groups.all() {
                     self.invariants.check_group(&node.name, &group);
                     let (id, log) = (groups.shared().node(), group.replica().log());
-                    // The first check of a process sees the vote that recovery found, or a newer one.
+                    // Check the vote once after each start. It is the vote that recovery found, or a newer one.
                     if seen.insert((node.host, group.id()), starts) != Some(starts) {
                         self.invariants.check_vote(&node.name, id, group.id(), log.vote());
                     }

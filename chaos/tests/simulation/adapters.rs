@@ -65,7 +65,7 @@ fn a_dead_uploader_is_replaced() {
 }
 
 #[test]
-fn of_two_uploaders_one_leaves_nothing() {
+fn concurrent_uploads_leave_no_stray_files() {
     run_scenario("two-uploaders", 4);
 }
 
@@ -80,7 +80,7 @@ fn disks_that_fill_up_during_an_upload_recover() {
 }
 
 #[test]
-fn a_node_that_remains_after_a_trim_has_everything() {
+fn one_surviving_node_can_restore_the_state_after_a_trim() {
     run_scenario("lost-majority", 4);
 }
 
@@ -89,15 +89,15 @@ fn cold_starts_succeed_while_the_journal_is_trimmed() {
     run_scenario("cold-starts", 2);
 }
 
-/// Checks that the simulation finds faulty adapters, each by the expected violation.
+/// Plants bugs in adapters, and checks that the simulation reports the expected violation for each.
 #[test]
 fn planted_bugs_of_adapters_are_found() {
     let drawn = ["--adapters", "2"];
     for (bug, world, worlds, expected_texts) in [
-        ("unasked-tail", drawn, 6, &["was shown before", "had been compacted to"][..]),
+        ("unasked-tail", drawn, 6, &["before the call", "was read after a compaction"][..]),
         ("renumbered", ["--scenario", "ride-on-resent"], 8, &["took effect at"]),
-        ("lost-entry", drawn, 4, &["another state", "has the state"]),
-        ("content-unchecked", ["--scenario", "diverged-uploader"], 3, &["has another content than the journal"]),
+        ("lost-entry", drawn, 4, &["differs from the reference", "state hashes differ", "another state"]),
+        ("content-unchecked", ["--scenario", "diverged-uploader"], 3, &["differs from the journal"]),
     ] {
         let worlds = format!("0..{worlds}");
         let args = ["--seeds", &worlds, "--bug", bug, "--timeout", "60"];
@@ -106,7 +106,7 @@ fn planted_bugs_of_adapters_are_found() {
         assert!(!output.status.success(), "{bug} was not found in {worlds}");
         assert!(
             expected_texts.iter().any(|expected| output_text.contains(expected)),
-            "{bug} was found by another violation:\n{output_text}"
+            "{bug} caused a different violation than expected:\n{output_text}"
         );
         let found = output_text.lines().filter(|line| line.starts_with("failed: ")).count();
         println!("{bug}: found in {found} of {worlds}");

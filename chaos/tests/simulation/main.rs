@@ -1,5 +1,6 @@
-//! Tests of the simulation: it is deterministic, it finds planted bugs, and it finds no violation in
-//! dangerous interleavings and in random worlds.
+//! Tests of the simulation. They check that it is deterministic, that it finds planted bugs, and that it finds no
+//! violation in scripted scenarios or in random worlds. A world is the cluster, load and faults that one seed
+//! generates.
 //!
 //! Every seed runs in a process of its own, `chaos sim`. SIM_SEEDS is the number of random worlds, SIM_FIRST
 //! the first seed.
@@ -61,21 +62,25 @@ fn random_worlds_have_no_violation() {
     assert!(output.status.success(), "{output_text}");
 }
 
-/// Checks that the simulation finds disks that lie, each by the expected violation.
+/// Plants disks that falsely report success, and checks that the simulation reports the expected violation for each.
 #[test]
 fn planted_bugs_are_found() {
     for (bug, worlds, expected_texts) in [
-        ("nothing-synced", 24, &["after all was mended", "BROKEN"][..]),
+        ("nothing-synced", 24, &["no append succeeds", "an append gets no answer", "BROKEN"][..]),
         ("segments-not-synced", 24, &["was durable there", "was committed"]),
-        ("names-not-synced", 24, &["after all was mended"]),
-        ("failures-hidden", 100, &["damaged", "does not reach the tail", "after all was mended", "BROKEN"]),
+        ("names-not-synced", 24, &["no append succeeds", "an append gets no answer"]),
+        (
+            "failures-hidden",
+            100,
+            &["damaged", "does not reach the tail", "no append succeeds", "an append gets no answer", "BROKEN"],
+        ),
     ] {
         let output = sim(&["--seeds", &format!("0..{worlds}"), "--bug", bug, "--timeout", "30"]);
         let output_text = text(&output);
         assert!(!output.status.success(), "{bug} was not found in {worlds} worlds");
         assert!(
             expected_texts.iter().any(|expected| output_text.contains(expected)),
-            "{bug} was found by another violation:\n{output_text}"
+            "{bug} caused a different violation than expected:\n{output_text}"
         );
         let found = output_text.lines().filter(|line| line.starts_with("failed: ")).count();
         println!("{bug}: found in {found} of {worlds} worlds");
@@ -88,5 +93,5 @@ fn a_start_without_a_sync_is_found() {
     let output = sim(&["--scenario", "page-cache", "--seeds", "0..60", "--bug", "cache-trusted", "--timeout", "30"]);
     let output_text = text(&output);
     assert!(!output.status.success(), "{output_text}");
-    assert!(output_text.contains("BROKEN") || output_text.contains("it never came to this"), "{output_text}");
+    assert!(output_text.contains("BROKEN") || output_text.contains("timed out waiting until"), "{output_text}");
 }

@@ -30,14 +30,15 @@ use crate::sim::world::{World, fork};
 
 /// The first host number of the adapters' machines.
 const FIRST_HOST: u8 = 31;
-/// The host of their clients.
+/// The host of the adapters' clients.
 const CLIENT_HOST: Host = Host(111);
-/// The first client number of the probes that check whether an adapter works again.
+/// The first client number for the clients that check whether an adapter works again.
 const PROBE: u32 = 800;
+/// The first client number for keepers, the clients that each keep one lease alive.
 const FIRST_KEEPER: u32 = 700;
-/// Leases that are not renewed end within this time. It includes their TTL.
+/// A lease that is not renewed must expire within this time, which includes its TTL.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often the state of each adapter is recorded.
+/// The interval at which the adapters' states are recorded, and at which waiting loops poll.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Adapters {
@@ -128,7 +129,7 @@ impl Adapters {
         Ok(adapters)
     }
 
-    /// Adds a machine on which no adapter runs yet, and which the clients do not know.
+    /// Adds a machine. Its adapter is not started, and its address is not added to the clients' endpoints.
     pub fn add(&mut self, name: &str) -> Arc<Machine> {
         let host = Host(FIRST_HOST + self.machines.len() as u8);
         let (history, uploads) = (&self.history, &self.uploads);
@@ -205,8 +206,7 @@ impl Adapters {
         Ok(())
     }
 
-    /// Call this after all faults ended: waits for the clients to finish, checks everything, and returns a
-    /// summary as text.
+    /// Waits for the clients to finish, runs all checks, and returns a summary. Call this after all faults have ended.
     pub async fn end(&mut self) -> anyhow::Result<String> {
         let finished = self.finish().await;
         self.stop_reading.cancel();
@@ -222,13 +222,15 @@ impl Adapters {
             Ok(hashes) => {
                 for (name, revision, hash) in hashes {
                     if hash != reference.hash_kv(revision) {
-                        self.history.violated(format!("{name} has another history up to revision {revision}"));
+                        self.history.violated(format!(
+                            "{name} returns a different HashKV than the reference at revision {revision}"
+                        ));
                     }
                 }
                 Ok(check(&reference, &self.history))
             }
             Err(error) => {
-                // Some outcomes are unknown, but commands that were applied twice can still be detected.
+                // The history is incomplete, so check only for writes that were applied twice.
                 check_duplicates(&reference, &self.history);
                 Err(error)
             }
@@ -279,7 +281,7 @@ impl Adapters {
             let response = channel.lease_leases(proto::etcd::LeaseLeasesRequest {});
             if let Ok(Ok(leases)) = timeout(Duration::from_secs(5), response).await {
                 let left: Vec<i64> = leases.into_inner().leases.iter().map(|lease| lease.id).collect();
-                // A keeper may have been granted its lease just now.
+                // Read the keepers' leases again in each round, because a keeper may have just been granted one.
                 let kept = self.history.kept();
                 if left.iter().all(|lease| kept.contains(lease)) {
                     return Ok(());
@@ -334,9 +336,9 @@ fn machine(
     host: Host,
     rng: &mut StdRng,
 ) -> Arc<Machine> {
-    // Some adapters also get the addresses of spare machines, where no node answers yet. Their tail stream then
-    // reconnects late, so commands that were unanswered on an append stream are sent again before the tail delivers
-    // them.
+    // Half of the adapters also get the addresses of spare machines, where no node runs yet. Trying these addresses
+    // delays the reconnection of the adapter's tail stream. The adapter then resends unanswered commands before it can
+    // see that they were committed, which tests deduplication.
     let endpoints = if rng.random_bool(0.5) {
         world.nodes.iter().map(|node| node.host.address()).collect()
     } else {

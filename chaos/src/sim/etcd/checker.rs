@@ -1,16 +1,16 @@
 //! Checks the answers that clients got against the contents of the journal.
 //!
-//! - An acknowledged write has exactly one effect, at the answered revision. A refused one has none. Any
-//!   other has at most one.
-//! - Everything that was answered before a call began is visible in its answer: revisions never go backward,
-//!   on any adapter. A write takes effect after everything that was answered before its call. Together with
-//!   one state for each revision this is strict serializability.
+//! - An acknowledged write has exactly one effect, at the revision in its answer. A refused write has no effect. A
+//!   write with an unknown outcome has at most one.
+//! - Everything that was answered before a call began is visible in its answer: revisions never go backward, on any
+//!   adapter. A write takes effect after everything that was answered before its call. Because each revision has
+//!   exactly one state, these two rules amount to strict serializability.
 //! - A read returns what existed at the revision that it names.
-//! - A watcher receives every change from its start on, in order, in whole revisions, and once. A progress
-//!   notification never precedes the changes that it covers. A cancellation because of a compaction names a
-//!   compaction beyond the watcher's position.
-//! - All adapters have the same state at the same position, and each registered checkpoint has the content that the
-//!   journal yields there.
+//! - A watcher receives every change from its start revision on, exactly once, in order, and in whole revisions. A
+//!   progress notification never precedes the changes that it covers. A watch is cancelled as compacted only if a
+//!   compaction really removed revisions that the watcher had not received.
+//! - All adapters have the same state at the same position, and each registered checkpoint has the same content as a
+//!   replay of the journal up to its position.
 //! - A lease that is kept alive does not end.
 
 use std::collections::BTreeMap;
@@ -31,20 +31,22 @@ pub fn check(reference: &Reference, history: &CallHistory) -> String {
     let hashes = history.hashes();
     for (applied, (name, hash)) in &hashes {
         if reference.hash_at(*applied).is_some_and(|expected| expected != *hash) {
-            checker.violated(format!("at {applied} {name} had another state than the reference"));
+            checker.violated(format!("the state of {name} at {applied} differs from the reference"));
         }
     }
     for (applied, hash) in &reference.reports {
         if reference.hash_at(*applied).is_some_and(|expected| expected != *hash) {
-            checker.violated(format!("a status report has another state at {applied} than the reference"));
+            checker.violated(format!("the state in a status report at {applied} differs from the reference"));
         }
     }
     let checkpoints = history.checkpoints();
     for (position, content) in &checkpoints {
         match reference.contents.get(position) {
             Some(expected) if expected == content => {}
-            Some(_) => checker.violated(format!("the checkpoint at {position} has another content than the journal")),
-            None => checker.violated(format!("a checkpoint is registered at {position}, where no entry is")),
+            Some(_) => checker.violated(format!("the checkpoint at {position} differs from the journal")),
+            None => {
+                checker.violated(format!("a checkpoint is registered at {position}, but no entry has that position"))
+            }
         }
     }
     for lease in history.kept() {
@@ -160,6 +162,9 @@ impl Checker<'_> {
         }
     }
 
+    /// Checks one call against the answers that clients had received before the call began. `floor` is the highest
+    /// revision in those answers, `compacted` the highest acknowledged compaction, and `own_floor` the highest revision
+    /// that the called adapter process had returned.
     fn check_floor(&self, call: &Call, floor: i64, compacted: i64, own_floor: i64) {
         if let Operation::Write(tag) = call.operation
             && let Some([effect]) = self.reference.effects.get(&tag).map(|effects| &effects[..])
@@ -167,14 +172,16 @@ impl Checker<'_> {
             && effect.reply.revision <= floor
         {
             let revision = effect.reply.revision;
-            self.violated(format!("write {tag} took effect at revision {revision}; {floor} was shown before the call"));
+            self.violated(format!(
+                "write {tag} took effect at revision {revision}; a client saw {floor} before the call"
+            ));
         }
         let serializable = matches!(call.operation, Operation::Read { serializable: true, .. });
         if let Some(revision) = call.outcome.revision() {
             let least = if serializable { own_floor } else { floor };
             if revision < least {
                 self.violated(format!(
-                    "{:?} was answered at revision {revision}; {least} was shown before",
+                    "{:?} was answered at revision {revision}; a client saw {least} before the call",
                     call.operation
                 ));
             }
@@ -183,7 +190,7 @@ impl Checker<'_> {
             (Operation::Read { revision, serializable: false, .. }, Outcome::Found { .. })
                 if *revision > 0 && *revision < compacted =>
             {
-                self.violated(format!("revision {revision} was read; {compacted} had been compacted to"));
+                self.violated(format!("revision {revision} was read after a compaction to {compacted}"));
             }
             (Operation::Read { revision, .. }, Outcome::Refused { text }) => {
                 let is_compacted = self.reference.compactions.iter().any(|compacted| compacted > revision);
@@ -193,7 +200,10 @@ impl Checker<'_> {
                     _ => false,
                 };
                 if !correct {
-                    self.violated(format!("{:?} was refused: {text}; {floor} had been shown", call.operation));
+                    self.violated(format!(
+                        "{:?} was refused: {text}; a client had seen revision {floor}",
+                        call.operation
+                    ));
                 }
             }
             (Operation::Compact { revision }, Outcome::Done { .. })

@@ -1,4 +1,5 @@
-//! Scenarios of checkpoints: the uploading adapter is killed, is replaced or has diverged, or disks and nodes fail.
+//! Scenarios that test checkpoints. In some, the adapter that uploads a checkpoint is killed, is replaced or has
+//! diverged. In others, disks or nodes fail.
 //!
 //! Each scenario runs until the journal has been trimmed up to newer checkpoints. Then an adapter starts without a
 //! store. The checks at the end of every simulation compare each registered checkpoint with the journal, and all
@@ -43,17 +44,17 @@ const VALUE_BYTES: usize = 90_000;
 const VALUES: u64 = 4;
 /// Pause between two writes.
 const WRITE_EVERY: Duration = ms(400);
-/// Old versions that remain readable when a scenario compacts.
+/// The number of old revisions that remain readable when a scenario compacts.
 const VERSIONS_KEPT: i64 = 2;
 /// Timeout for the journal to be trimmed up to a new checkpoint. If an adapter is killed during an upload, another
-/// adapter takes over after a minute.
+/// adapter takes over only after the upload has been idle for a while.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(300);
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// An adapter is killed while it writes a checkpoint, at each step.
+/// An adapter is killed while it writes a checkpoint. The seed chooses the step of the upload.
 pub async fn dead_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
     if rng.random_bool(0.5) {
@@ -97,13 +98,14 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
         let unfinished = unfinished(adapters);
         drop(first);
         sleep(ms(rng.random_range(0..4000))).await;
-        ensure!(self::unfinished(adapters) == unfinished, "the adapter that was replaced ended its successor's upload");
+        ensure!(self::unfinished(adapters) == unfinished, "the replaced adapter aborted its successor's upload");
     }
     write_until_trimmed(adapters, &mut writer).await?;
     cold_start(adapters).await
 }
 
-/// An adapter has lost an old version of a key, which no state hash covers, and then writes a checkpoint.
+/// An adapter loses an old version of a key, and then writes a checkpoint. The state hash does not cover old versions,
+/// so only the checkpoint's content hash can reveal the loss.
 pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     adapters.history.allow_exit("other adapters have another state");
     if rng.random_bool(0.7) {
@@ -117,14 +119,14 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
     }
     let diverged = adapters.machines[0].clone();
     let tail = adapters.journal.check_tail().await?.tail;
-    eventually("it has applied the write", || {
+    eventually("the first adapter has applied the writes", || {
         diverged.apply_status().is_some_and(|apply_status| apply_status.lock().applied >= tail)
     })
     .await?;
     diverged.flush();
     diverged.set_enabled(false);
     diverged.end(End::Kill);
-    eventually("it has ended", || diverged.apply_status().is_none()).await?;
+    eventually("the first adapter has stopped", || diverged.apply_status().is_none()).await?;
     diverged.lose(At::start_of(revision));
     // In most seeds the diverged adapter writes the next checkpoint, and the other adapters write only later ones.
     let names: Vec<String> = adapters.machines[1..].iter().map(|machine| machine.name.clone()).collect();
@@ -168,7 +170,7 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
     ensure!(matches!(compacted, Outcome::Done { .. }), "a compaction is refused: {compacted:?}");
     let machine = writer_of(adapters, &held);
     match rng.random_range(0..3) {
-        // The upload continues, because its pieces are admitted.
+        // The upload continues, because the nodes still admit checkpoint pieces when they refuse ordinary entries.
         0 => drop(held),
         1 => {
             machine.set_enabled(false);
@@ -193,7 +195,7 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
     }
     write_until_trimmed(adapters, &mut writer).await?;
     let left: u64 = nodes.iter().map(|node| node.disk().used_bytes()).sum();
-    ensure!(left < used, "no space came back: {left} bytes are used, after {used}");
+    ensure!(left < used, "no space was freed: {left} bytes are used now, {used} before");
     cold_start(adapters).await
 }
 
@@ -225,7 +227,7 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
         survivor.end(node::End::PowerAll, "a fault");
         eventually("the remaining node starts again", || survivor.starts() > starts).await?;
     }
-    eventually("it has opened the journal", || {
+    eventually("the remaining node has opened the journal", || {
         survivor.server().and_then(|it| it.groups()?.get(journal).ok()).is_some()
     })
     .await?;
@@ -234,7 +236,7 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
     let state = restored(&groups, journal).with_context(|| format!("{} cannot replace the others", survivor.name))?;
     adapters.history.record_state(&survivor.name, state.applied(), state.hash());
 
-    // No adapter has kept its store.
+    // Delete every adapter's store, so that all adapters must start from a checkpoint.
     for machine in &adapters.machines {
         machine.end(End::KillEmpty);
     }
@@ -335,7 +337,7 @@ async fn write_until_trimmed(adapters: &Adapters, writer: &mut Client) -> anyhow
         write(writer).await;
         sleep(WRITE_EVERY).await;
     }
-    eventually("the nodes have deleted all other journals", || !has_leftover_files(&adapters.world)).await
+    eventually("the nodes have deleted the files of old checkpoints", || !has_leftover_files(&adapters.world)).await
 }
 
 /// Where the adapters' journal begins.

@@ -33,7 +33,7 @@ pub struct Endpoint {
 impl Endpoint {
     pub fn new(net: &HostNet, machine: &Arc<Machine>) -> Endpoint {
         let net = Arc::new(net.clone());
-        // Like etcd, an adapter closes connections that ping much more often.
+        // Ping only every 5 s, because an adapter, like etcd, closes connections that ping too often.
         let options = ChannelOptions { keep_alive_interval: Duration::from_secs(5), ..ChannelOptions::default() };
         let channel = channel(&machine.host.address(), net, &options);
         Endpoint { machine: machine.clone(), channel: channel.expect("simulated addresses are valid") }
@@ -364,7 +364,7 @@ fn range_op(key: &Bytes) -> RequestOp {
     RequestOp { request: Some(Op::RequestRange(RangeRequest { key: key.clone(), ..Default::default() })) }
 }
 
-/// The outcome of a call that failed: refused if it certainly had no effect.
+/// Classifies a failed call: `Refused` if it certainly had no effect, otherwise `Unknown`.
 fn refused_or_unknown(status: &Status) -> Outcome {
     let text = format!("{:?}: {}", status.code(), status.message());
     let certain = match status.code() {

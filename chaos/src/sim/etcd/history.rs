@@ -114,7 +114,8 @@ pub struct Call {
     /// When the call began and ended, as numbers in the global order of events.
     pub called: u64,
     pub answered: u64,
-    /// The adapter that was called and its start number, if it did not restart during the call.
+    /// The adapter process that was called, as (host number, number of starts). `None` if the adapter restarted during
+    /// the call.
     pub process: Option<(usize, u32)>,
     pub operation: Operation,
     pub outcome: Outcome,
@@ -126,8 +127,8 @@ pub enum Note {
     /// The watcher requested events from this revision on. 0 means from the current revision.
     Began(i64),
     Created(i64),
-    /// The events of one response: whether the key was deleted, and its version. A deleted key has only a
-    /// revision.
+    /// The events of one response, each as (is a deletion, key-value). For a deletion, only the key and the revision
+    /// are set.
     Events(Vec<(bool, KeyValue)>),
     Progress(i64),
     /// The requested revisions were compacted up to this one.
@@ -161,7 +162,7 @@ struct Inner {
     kept: Vec<i64>,
     /// The newest revision in any answer.
     newest: i64,
-    /// Reasons for which processes may exit by themselves.
+    /// The exit reasons that the scenario allows. Any other exit of an adapter is a violation.
     expected: Vec<&'static str>,
 }
 
@@ -217,7 +218,7 @@ impl CallHistory {
         let (other, before) =
             self.inner.lock().hashes.entry(applied).or_insert_with(|| (name.to_owned(), hash)).clone();
         if before != hash {
-            self.violated(format!("at {applied} {name} has the state {hash:032x}, but {other} had {before:032x}"));
+            self.violated(format!("state hashes differ at {applied}: {name} has {hash:032x}, {other} {before:032x}"));
         }
     }
 
@@ -225,7 +226,7 @@ impl CallHistory {
     pub fn record_checkpoint(&self, position: Position, content: u128) {
         let before = *self.inner.lock().checkpoints.entry(position).or_insert(content);
         if before != content {
-            self.violated(format!("the checkpoint at {position} has the content {content:032x} after {before:032x}"));
+            self.violated(format!("content hash at {position} changed from {before:032x} to {content:032x}"));
         }
     }
 

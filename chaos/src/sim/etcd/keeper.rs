@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::client::{Client, key};
 use super::history::Outcome;
 
-/// The TTL of a keeper's lease in seconds. It is longer than it takes to try every adapter once or twice.
+/// The TTL of a keeper's lease in seconds. It leaves enough time to try every adapter once or twice.
 const TTL: i64 = 15;
 /// Timeout after which a keeper tries another adapter.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -22,7 +22,7 @@ pub async fn keep(client: Client, number: u64, stop: CancellationToken) {
     keep_at(client, number, TTL, INTERVAL, stop).await;
 }
 
-/// Keeps a short lease alive with much shorter pauses, because there is little time to spare.
+/// Like `keep`, but for a lease with a short TTL, which it renews eight times as often.
 pub async fn keep_eagerly(client: Client, number: u64, ttl: i64, stop: CancellationToken) {
     keep_at(client, number, ttl, INTERVAL / 8, stop).await;
 }

@@ -64,7 +64,7 @@ struct State {
     starts: u32,
     enabled: bool,
     end_request: Option<End>,
-    /// Outlives a process.
+    /// The adapter's store. It is kept here so that it survives a restart of the process.
     store: Arc<InMemory>,
     apply_status: Option<SharedApplyStatus>,
     /// Why processes exited by themselves.
@@ -156,7 +156,7 @@ impl Machine {
         loop {
             let enabled = {
                 let mut state = self.state.lock();
-                // No process is running, so an order to end one can only affect the store.
+                // No process is running, so a request to end the process can only affect the store.
                 if let Some(end) = state.end_request.take()
                     && matches!(end, End::KillEmpty | End::Power)
                 {
@@ -196,8 +196,8 @@ impl Machine {
         };
         let mut adapter = match started {
             Ok(adapter) => adapter,
-            // The journal was trimmed beyond this start's checkpoint while it did not answer. The next start loads a
-            // newer checkpoint.
+            // While the adapter was starting, the journal was trimmed past the checkpoint that the adapter loaded. The
+            // next start loads a newer checkpoint.
             Err(error) if matches!(error.downcast_ref(), Some(Fatal::Gap { .. })) => {
                 self.trace.event(format_args!("{} starts again: {error:#}", self.name));
                 self.end_process(End::Kill, None).await;
@@ -218,12 +218,12 @@ impl Machine {
         }
     }
 
-    /// Handles a failure of the adapter. If only its store has diverged or is too old, the real program restarts with a
-    /// new store. After any other failure it exits.
+    /// Handles a failure of the adapter. If the adapter's store has diverged or is too old, the real program restarts
+    /// with a new store. After any other failure, the program exits.
     async fn failed(&self, error: anyhow::Error, adapter: Adapter) {
         let reason = format!("{error:#}");
         match error.downcast_ref() {
-            Some(Fatal::Gap { .. }) => self.trace.event(format_args!("{} begins anew: {reason}", self.name)),
+            Some(Fatal::Gap { .. }) => self.trace.event(format_args!("{} restarts after a gap: {reason}", self.name)),
             Some(Fatal::Diverged { .. }) => {
                 self.trace.event(format_args!("{} drops its store: {reason}", self.name));
                 self.history.exited(&self.name, &reason);
@@ -260,7 +260,7 @@ impl Machine {
         }
     }
 
-    /// From now on nothing that the old process sends arrives, and nothing that it writes is read.
+    /// Disconnects the old process from the network and from the store, so that its remaining tasks have no effect.
     fn cut_off(&self, end: End) {
         self.wire.end(self.host, if end == End::Power { EndOf::Power } else { EndOf::Process });
         let mut state = self.state.lock();

@@ -1,9 +1,10 @@
-//! Adapters in the simulation: real ones next to real nodes, with clients that talk gRPC to them.
+//! Adapters in the simulation. The production adapter code runs against the simulated nodes, and clients call it over
+//! gRPC.
 //!
-//! The differences to production are in [`etcd_adapter::replica::env`]: connections cross the simulated
-//! network, the store is an ordered map that outlives its process as tmpfs does, and nothing has a thread of
-//! its own. All answers to clients are recorded ([`history`]) and checked at the end against a state machine
-//! that applies the journal once more from its beginning ([`reference`], [`checker`]).
+//! The differences from production are injected through [`etcd_adapter::replica::env`]: connections cross the simulated
+//! network, the store is an ordered map that outlives its process as tmpfs does, and tasks replace threads. All answers
+//! to clients are recorded ([`history`]) and checked at the end against a state machine that replays the journal from
+//! its beginning ([`reference`], [`checker`]).
 
 mod adapters;
 mod checker;

@@ -1,8 +1,8 @@
 //! A probe between an adapter and its journal. It checks what the adapter proposes against what the adapter has
 //! received, and can inject bugs.
 //!
-//! Only the probe knows when its adapter process received a renewal and when it proposed an expiry. The probe also
-//! reports the steps in which the adapter writes a checkpoint.
+//! Lease expiry is checked here, because only the probe sees both when its adapter process received a renewal and when
+//! that process proposed the expiry. The probe also reports the steps in which the adapter writes a checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,30 +54,34 @@ struct State {
     began: Instant,
     /// When the process received each entry.
     received_at: BTreeMap<Position, Instant>,
-    /// The producers that this process used, and the times at which it received their entries.
+    /// The producer ids under which this process has sent entries.
     own_producers: BTreeSet<Position>,
+    /// The times at which this process received its own entries back from the journal.
     own_received_at: Vec<Instant>,
     ttls: BTreeMap<i64, Duration>,
     /// The newest term from which this process received an entry.
     term: u64,
-    /// When this process received the first entry of the latest new leader. The leader at its start does not count.
+    /// When this process first received an entry after the journal's latest leader change. `None` if the leader has not
+    /// changed since the process received its own first entry.
     leader_changed_at: Option<Instant>,
     /// The producer and sequence number of each proposed entry, to recognise entries that are sent again.
     proposed: BTreeSet<(Position, u64)>,
-    /// The last number that the planted bug gave to an entry, by producer.
+    /// For `PlantedBug::Renumbered`: the last sequence number given to an entry, by producer.
     renumbered: BTreeMap<Position, u64>,
     /// The tail up to which this process has received the journal. `None` until it has received an entry of its own.
     received_to: Option<Tail>,
+    /// For `PlantedBug::LostEntry`: counts down the received entries. The entry that brings it to 0 is dropped.
     until_lost: u32,
     /// The content hashes that this process has reported, by the position of the marker.
     contents: BTreeMap<Position, u128>,
 }
 
-/// Proposals of the adapter itself are sent within this time.
+/// The longest time between an adapter's decision to expire a lease and the sending of that proposal.
 const PROPOSAL_DELAY: Duration = Duration::from_secs(2);
-/// The longest gap between two entries of this process that may count towards a TTL. The lease clock stops when the
-/// process's last applied entry is two seconds old, and checks this ten times a second. The clock proposes the expiry
-/// of leases that ran out before that entry, so a proposal may be delayed for as long as the clock may be stopped.
+/// If this process receives none of its own entries for longer than this, that gap must not count towards a lease's
+/// TTL. The adapter's lease clock stops when the process's last applied entry is two seconds old, and checks for this
+/// ten times a second. The rest of the value is a margin. A stopped clock still proposes the expiry of leases that ran
+/// out before that entry, so a proposal can be delayed by the whole time for which the clock is stopped.
 const CLOCK_GAP_MAX: Duration = Duration::from_millis(2600);
 
 impl JournalProbe {
@@ -269,15 +273,17 @@ impl EntryChecks {
             }
             if counted < ttl {
                 violations.push(format!(
-                    "proposed the expiry of lease {lease} {:?} after its renewal, of which {counted:?} count; its TTL is \
-                     {ttl:?}",
+                    "proposed the expiry of lease {lease} {:?} after its renewal, of which {counted:?} count; its \
+                     TTL is {ttl:?}",
                     now - since
                 ));
             }
-            // An expiry that was proposed just before may still be sent.
-            for (ended, what) in
-                [(resumed, "its entries got in again"), (state.leader_changed_at, "another leader's first entry")]
-            {
+            // After an outage or a leader change, no lease may expire for the time `GRACE`. The first `PROPOSAL_DELAY`
+            // of that time is exempt, because the adapter may still send an expiry that it decided on earlier.
+            for (ended, what) in [
+                (resumed, "its entries were committed again"),
+                (state.leader_changed_at, "another leader's first entry"),
+            ] {
                 if let Some(since) = ended.map(|at| now - at).filter(|since| (PROPOSAL_DELAY..GRACE).contains(since)) {
                     violations.push(format!("proposed the expiry of lease {lease} {since:?} after {what}"));
                 }

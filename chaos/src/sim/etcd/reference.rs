@@ -1,5 +1,5 @@
-//! The reference state machine: it applies the journal once more without any fault, and knows the state after
-//! every entry, every version of every key, and the effect of every write.
+//! The reference state machine: it replays the journal without any fault, and records the state after every entry,
+//! every version of every key, and the effect of every write.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub struct Reference {
     pub state: State,
     rows: BTreeMap<At, Row>,
     by_key: BTreeMap<Bytes, Vec<At>>,
-    /// The hash of the state, by the first position at which it applies.
+    /// The state hash after each entry, keyed by the position that follows the entry.
     hashes: BTreeMap<Position, u128>,
     pub effects: BTreeMap<Tag, Vec<Effect>>,
     /// The revisions of all compactions.
@@ -37,7 +37,7 @@ pub struct Reference {
     pub skipped: usize,
     /// The state hashes that adapters reported.
     pub reports: Vec<(Position, u128)>,
-    /// The content hash after the markers of checkpoints.
+    /// The content hash at each checkpoint's marker entry, by position.
     pub contents: BTreeMap<Position, u128>,
 }
 
@@ -121,8 +121,8 @@ impl Reference {
         Ok(())
     }
 
-    /// The hash of the state when everything below `applied` was applied. `None` beyond the last known entry:
-    /// adapters keep writing, and may have applied more since the journal was read.
+    /// The hash of the state when everything below `applied` was applied. Returns `None` if `applied` is beyond the
+    /// last replayed entry. That can happen because adapters keep writing after the journal was read.
     pub fn hash_at(&self, applied: Position) -> Option<u128> {
         let (end, _) = self.hashes.last_key_value()?;
         let (_, hash) = self.hashes.range(..=applied).next_back()?;

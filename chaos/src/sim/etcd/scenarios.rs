@@ -19,13 +19,13 @@ use crate::sim::wire::Host;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
-    /// An adapter's append stream breaks while an entry is in flight. While the entry is sent again, another adapter
-    /// accepts a write, and a read arrives that must return that write.
+    /// An adapter's append stream breaks while an entry is in flight. While the adapter resends the entry, a second
+    /// adapter accepts a write. A read at the first adapter must then return that write.
     RideOnResent,
-    /// An adapter ends with entries in flight, another machine takes its name, and then the entries arrive.
+    /// An adapter loses power with entries in flight, and an adapter on another machine takes its name. Then the old
+    /// entries reach the journal.
     LateStream,
-    /// A client reads page after page at one revision and a watcher follows old revisions while another
-    /// client compacts.
+    /// One client compacts while others read paginated lists at a fixed revision, and watchers follow old revisions.
     CompactionUnderPage,
     /// The journal is unavailable for longer than a lease's TTL while the lease's owner keeps trying to renew
     /// it.
@@ -193,7 +193,7 @@ async fn compaction_under_page(adapters: &mut Adapters, rng: &mut StdRng) -> any
     timeout(RECOVERY, async { while readers.join_next().await.is_some() {} })
         .await
         .context("a reader does not finish")?;
-    // Long enough that the compacted revisions are removed from the store.
+    // Wait until the compacted revisions have been removed from the store.
     sleep(Duration::from_secs(15)).await;
     writer.put(key(0), 0).await;
     writer.list(0, false).await;

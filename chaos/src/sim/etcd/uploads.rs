@@ -1,7 +1,7 @@
 //! Pauses the upload of a checkpoint at a chosen step, so that a scenario can inject a fault exactly there.
 //!
-//! The probe below each adapter ([`super::probe`]) reports every step. Only the calls that write the checkpoint wait.
-//! The rest of the adapter keeps running, unless the scenario kills it.
+//! The probe between each adapter and its journal ([`super::probe`]) reports every step. Only the calls that write the
+//! checkpoint wait. The rest of the adapter keeps running, unless the scenario kills it.
 
 use std::sync::Arc;
 
@@ -13,13 +13,13 @@ use tokio::sync::oneshot;
 pub enum Step {
     /// The adapter has decided that a checkpoint is due, but has not sent the request to begin it yet.
     Begin,
-    /// The checkpoint is begun, and the adapter has no answer yet.
+    /// The journal has created the checkpoint, but the adapter has not received the answer yet.
     Begun,
     /// The piece with this number is not sent yet. The first one has number 0.
     Piece(u32),
     /// All pieces are written, and the adapter has no answer to the last one yet.
     Written,
-    /// The adapters have confirmed the checkpoint, and it is not registered yet.
+    /// The adapters have confirmed the checkpoint's content hash, but the checkpoint is not registered yet.
     Register,
     /// The checkpoint is registered, and the adapter has no answer yet.
     Registered,

@@ -28,7 +28,7 @@ pub struct Watcher {
     pub from: i64,
 }
 
-/// A stream without a response for this time is closed. Progress notifications come more often.
+/// The watcher closes a stream that has been silent for this long. Progress notifications come at shorter intervals.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 impl Watcher {
@@ -74,7 +74,7 @@ impl Watcher {
         let Ok(Ok(stream)) = timeout(SILENCE_MAX, opened).await else { return };
         let mut stream = stream.into_inner();
         watched.notes.push(Note::Began(*next));
-        // From time to time the watcher closes a stream without a reason.
+        // Close the stream after a random number of responses, to test that a watch can be resumed.
         let mut left = self.rng.random_range(5..200);
         let mut part: Vec<_> = Vec::new();
         while left > 0 && !done(*next) {
@@ -124,7 +124,8 @@ impl Watcher {
             let deleted = event.r#type() == EventType::Delete;
             part.push((deleted, event.kv.unwrap_or_default()));
         }
-        // Fragments may be repeated in full after a reconnect, so only the last one advances the position.
+        // Only the last fragment of a response advances the position, because after a reconnect all fragments are sent
+        // again.
         if !response.fragment {
             if let Some((_, last)) = part.last() {
                 *next = last.mod_revision + 1;
