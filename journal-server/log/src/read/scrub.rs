@@ -74,7 +74,7 @@ impl Scrubber {
     }
 
     /// Frees the read buffer until the next pass.
-    pub fn rests(&mut self) {
+    pub fn free_buffer(&mut self) {
         self.reading = None;
     }
 

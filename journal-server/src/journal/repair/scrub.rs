@@ -27,7 +27,7 @@ pub async fn scrub(shared: Arc<Shared>, log: Log, stop: CancellationToken) {
             let begun = Instant::now();
             scrubber = pass(&shared.scrub, shared.offload(), log.name(), scrubber).await;
             let rest = shared.scrub.every.saturating_sub(begun.elapsed()).max(REST_MIN);
-            scrubber.rests();
+            scrubber.free_buffer();
             tokio::time::sleep(rest).await;
         }
     })
