@@ -54,7 +54,7 @@ async fn record(journal: &RemoteJournal, text: &str) -> anyhow::Result<()> {
             // The record may be in the journal, or appear later. Its id makes sending it again harmless.
             Err(AppendError::Unknown(why)) => eprintln!("attempt {attempt}: unknown: {why}"),
             // The record is not in the journal. The reason determines whether to retry.
-            Err(AppendError::Rejected(refusal)) if refusal.reason.passes() => {
+            Err(AppendError::Rejected(refusal)) if refusal.reason.is_transient() => {
                 eprintln!("attempt {attempt}: {refusal}");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }

@@ -59,7 +59,7 @@ async fn put(journal: &RemoteJournal, count: usize) -> anyhow::Result<()> {
                     let job = jobs.pop_front().context("more answers than jobs")?;
                     println!("{job} at {position}");
                 }
-                Err(AppendError::Rejected(why)) if !why.reason.passes() => return Err(why.into()),
+                Err(AppendError::Rejected(why)) if !why.reason.is_transient() => return Err(why.into()),
                 // This job and all after it are appended again.
                 Err(error) => {
                     eprintln!("{error}");

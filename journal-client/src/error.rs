@@ -49,7 +49,7 @@ pub enum Reason {
 
 impl Reason {
     /// Whether the same request may succeed a little later, perhaps on another node.
-    pub fn passes(self) -> bool {
+    pub fn is_transient(self) -> bool {
         matches!(
             self,
             Reason::NotLeader

@@ -46,7 +46,7 @@ impl Cluster {
         loop {
             match client.journal_or_create(&name, TrimPolicy::Free, 0).await {
                 // Retry after a temporary refusal, for example because the catalogue does not know all members yet.
-                Err(Error::Refused(refusal)) if refusal.reason.passes() && Instant::now() < deadline => {
+                Err(Error::Refused(refusal)) if refusal.reason.is_transient() && Instant::now() < deadline => {
                     sleep(Duration::from_millis(50)).await;
                 }
                 journal => return journal.with_context(|| format!("cannot open the journal {name}")),

@@ -43,7 +43,7 @@ pub(super) async fn first_to_describe(
                 errors.push(format!("{address}: {refusal}"));
                 absent.push(refusal);
             }
-            Err(Error::Refused(refusal)) if !refusal.reason.passes() => {
+            Err(Error::Refused(refusal)) if !refusal.reason.is_transient() => {
                 return Err(Error::Refused(refusal));
             }
             Err(error) => errors.push(format!("{address}: {error}")),

@@ -349,7 +349,7 @@ impl Source {
 /// Whether every node would answer the same, now and later.
 fn is_final(error: &Error) -> bool {
     match error {
-        Error::Refused(refusal) => !refusal.reason.passes(),
+        Error::Refused(refusal) => !refusal.reason.is_transient(),
         Error::Unavailable(_) | Error::Unconfirmed(_) => false,
         Error::Protocol(_) | Error::Shorter { .. } => true,
     }

@@ -176,7 +176,7 @@ async fn an_unsent_entry_is_rejected_at_the_leader_timeout() {
     let journal = world.journal_with(with_leader_timeout(Duration::from_millis(300)));
     let begun = Instant::now();
     let outcome = journal.append(entry("late")).await;
-    assert!(matches!(&outcome, Err(AppendError::Rejected(why)) if why.reason.passes()), "{outcome:?}");
+    assert!(matches!(&outcome, Err(AppendError::Rejected(why)) if why.reason.is_transient()), "{outcome:?}");
     let took = begun.elapsed();
     assert!(took >= Duration::from_millis(300) && took < Duration::from_secs(2), "{took:?}");
     world.elect(Some(0));

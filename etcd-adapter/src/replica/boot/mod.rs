@@ -90,7 +90,7 @@ pub async fn open_journal(
                 progress.enter(Step::Finding);
                 return Ok((Arc::new(journal), description));
             }
-            Err(journal_client::Error::Refused(refusal)) if !refusal.reason.passes() => {
+            Err(journal_client::Error::Refused(refusal)) if !refusal.reason.is_transient() => {
                 bail!("the journal `{}` cannot be opened: {refusal}", source.name);
             }
             Err(error) => {

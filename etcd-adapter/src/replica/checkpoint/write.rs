@@ -189,7 +189,7 @@ impl Writer {
             let Err(error) = self.journal.finish_checkpoint(id, checkpoint).await else { return Ok(()) };
             let is_transient = match &error {
                 Error::Unavailable(_) | Error::Unconfirmed(_) => true,
-                Error::Refused(refusal) => refusal.reason.passes(),
+                Error::Refused(refusal) => refusal.reason.is_transient(),
                 Error::Protocol(_) | Error::Shorter { .. } => false,
             };
             if !is_transient || began.elapsed() > REGISTER_MAX {

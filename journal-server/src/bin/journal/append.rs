@@ -177,7 +177,7 @@ impl Sender {
             let Some(failure) = failure else { continue };
             self.stream = None;
             let may_retry = match &failure {
-                AppendError::Rejected(refusal) => refusal.reason.passes(),
+                AppendError::Rejected(refusal) => refusal.reason.is_transient(),
                 AppendError::Unknown(_) => self.resend,
             };
             if !may_retry || self.retry_for.is_some_and(|retry_for| begun.elapsed() >= retry_for) {
