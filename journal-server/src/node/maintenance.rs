@@ -68,7 +68,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
             groups.hand_over(|id| node.peer_disks.lock().is_better(id, health)).await;
             transfer_requested = false;
         }
-        disk.set_peers_well(node.peer_disks.lock().may_exit());
+        disk.set_peers_healthy(node.peer_disks.lock().may_exit());
         disk.set_journal_bytes(groups.all().iter().map(|group| group.replica().log().disk_bytes()).sum());
         disk.keep_free_for(groups.checkpoint_sizes().into_values());
         node.removal.on_report(&node.answer(NodeId(groups.shared().node()), &groups));

@@ -182,7 +182,7 @@ impl Disk {
     }
 
     /// Sets whether a healthy majority remains without this node. A node whose disk hangs exits only in that case.
-    pub fn set_peers_well(&self, healthy: bool) {
+    pub fn set_peers_healthy(&self, healthy: bool) {
         self.0.peers_healthy.store(healthy, Ordering::Relaxed);
     }
 
