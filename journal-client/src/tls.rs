@@ -231,13 +231,13 @@ pub struct CertificateStatus {
 }
 
 /// A client or server that presents a certificate to its peers.
-pub trait ShowsCertificate: Send + Sync {
+pub trait PresentsCertificate: Send + Sync {
     /// Reloads the files if they have changed, and returns the certificate's status. `None` if there is no certificate.
     /// Does file I/O.
     fn certificate(&self) -> Option<CertificateStatus>;
 }
 
-impl<T: Send + Sync, P: CertificateSource> ShowsCertificate for Reloading<T, P> {
+impl<T: Send + Sync, P: CertificateSource> PresentsCertificate for Reloading<T, P> {
     fn certificate(&self) -> Option<CertificateStatus> {
         self.current();
         let current = self.current.lock();

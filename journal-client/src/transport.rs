@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
 pub use crate::channel::Channel;
-use crate::tls::{CertificateStatus, Reloading, ShowsCertificate, Tls, TlsError};
+use crate::tls::{CertificateStatus, PresentsCertificate, Reloading, Tls, TlsError};
 
 /// TCP user timeout: a connection whose peer acknowledges nothing for this long is closed.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -64,7 +64,7 @@ impl TcpConnector {
     }
 }
 
-impl ShowsCertificate for TcpConnector {
+impl PresentsCertificate for TcpConnector {
     fn certificate(&self) -> Option<CertificateStatus> {
         match &self.security {
             Security::Tls(config) => config.certificate(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::tls::{Identity as Certificate, Reloading, ShowsCertificate, Tls};
+use journal_client::tls::{Identity as Certificate, PresentsCertificate, Reloading, Tls};
 use proto::Trouble;
 
 use crate::api::rules::Rules;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::tls::{CertificateStatus, ShowsCertificate};
+use journal_client::tls::{CertificateStatus, PresentsCertificate};
 use parking_lot::Mutex;
 
 /// Interval at which changed certificate files are reloaded. The same as on a journal node.
@@ -16,12 +16,12 @@ pub struct Certificates(Mutex<Vec<Certificate>>);
 struct Certificate {
     /// The flag that names its file.
     flag: &'static str,
-    shown: Arc<dyn ShowsCertificate>,
+    shown: Arc<dyn PresentsCertificate>,
     status: Option<CertificateStatus>,
 }
 
 impl Certificates {
-    pub fn add(&self, flag: &'static str, shown: Arc<dyn ShowsCertificate>) {
+    pub fn add(&self, flag: &'static str, shown: Arc<dyn PresentsCertificate>) {
         let status = shown.certificate();
         self.0.lock().push(Certificate { flag, shown, status });
     }

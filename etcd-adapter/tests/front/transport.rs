@@ -9,7 +9,7 @@ use etcd_adapter::adapter::Adapter;
 use etcd_adapter::front::connection::{Stream, admitted, certificates};
 use hyper_util::rt::TokioIo;
 use journal_client::Tls;
-use journal_client::tls::{Clients, FrontTls, Identity, ShowsCertificate, TlsOptions};
+use journal_client::tls::{Clients, FrontTls, Identity, PresentsCertificate, TlsOptions};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::watch_client::WatchClient;
