@@ -69,9 +69,9 @@ impl Replica {
     /// Like `apply`, in steps of `keys` keys. Checks between the steps that the data visible to readers does not
     /// change, and that a lease is visible either with all its keys or not at all.
     pub fn apply_in_steps(&mut self, position: Position, body: &EntryBody, keys: usize) -> Applied {
-        let shown = self.state.read().revision();
-        self.state.write().show(shown);
-        let before = self.live(shown);
+        let published = self.state.read().revision();
+        self.state.write().set_published(published);
+        let before = self.live(published);
         let values = Staged { store: &self.store, batch: &self.batch };
         let mut entry = Application::begin(position, body);
         loop {
@@ -81,7 +81,7 @@ impl Replica {
                 Step::Decide => entry.decide(&self.state.read(), &values).unwrap(),
                 Step::Advance => assert!(!self.state.read().is_whole()),
             }
-            assert_eq!(self.live(shown), before, "readers see a partly applied entry");
+            assert_eq!(self.live(published), before, "readers see a partly applied entry");
             self.check_leases();
         }
         self.check_leases();

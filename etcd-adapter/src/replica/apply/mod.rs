@@ -405,7 +405,7 @@ impl Applier {
         let (published, hash) = {
             let mut state = self.state.write();
             state.advance(applied);
-            state.show(self.view.revision());
+            state.set_published(self.view.revision());
             let (published, hash) = (Published::of(&state), state.hash());
             if let Some((entry, checksum)) = origin {
                 let origin = Origin { journal: self.journal, entry, checksum, dispute: self.history.dispute() };

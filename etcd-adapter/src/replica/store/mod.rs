@@ -305,7 +305,7 @@ impl Values for Staged<'_> {
         places.iter().map(value).collect()
     }
 
-    fn show(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
+    fn for_each_value(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
         let mut written = Vec::new();
         for at in places {
             match self.staged(*at) {
@@ -313,7 +313,7 @@ impl Values for Staged<'_> {
                 None => written.push(*at),
             }
         }
-        self.store.show(&written, visitor)
+        self.store.for_each_value(&written, visitor)
     }
 }
 
@@ -329,7 +329,7 @@ impl Values for Store {
         Ok(values)
     }
 
-    fn show(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
+    fn for_each_value(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
         self.visit(places, &mut |_, row| visitor(row.value)).map_err(lost(places))
     }
 }

@@ -85,7 +85,7 @@ impl State {
     }
 
     /// Sets the newest revision that readers may see, so that the index keeps the counts that they need.
-    pub fn show(&mut self, revision: Revision) {
+    pub fn set_published(&mut self, revision: Revision) {
         self.index.set_published(revision);
     }
 

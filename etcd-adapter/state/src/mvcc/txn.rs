@@ -241,7 +241,7 @@ impl<'a> Draft<'a> {
                 }
             }
             if !stored.is_empty() {
-                self.values.show(&stored, &mut |value| comparison.compare_value(value))?;
+                self.values.for_each_value(&stored, &mut |value| comparison.compare_value(value))?;
             }
             if last || comparison.has_failed() {
                 return Ok(comparison.holds());

@@ -118,7 +118,7 @@ pub trait Values {
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost>;
 
     /// Calls `visitor` with the same values, in any order and without keeping them.
-    fn show(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
+    fn for_each_value(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
         self.values(places)?.iter().for_each(|value| visitor(value));
         Ok(())
     }
