@@ -338,7 +338,7 @@ impl Opening {
             health: self.health.clone(),
             repairs: self.repairs.clone(),
             scrub: Pace::new(config.scrub.bytes_per_second, config.scrub.every),
-            look: Notify::new(),
+            recheck_groups: Notify::new(),
             level: AtomicU32::new(1),
         });
         {

@@ -525,6 +525,6 @@ async fn report_stop(shared: Arc<Shared>, replica: Arc<Replica>, stop: Cancellat
     let mut changes = replica.watch_status();
     let stopped = async { while replica.status().role != Role::Stopped && changes.changed().await {} };
     if stop.run_until_cancelled(stopped).await.is_some() {
-        shared.look.notify_one();
+        shared.recheck_groups.notify_one();
     }
 }

@@ -53,7 +53,7 @@ pub struct Shared {
     pub repairs: Arc<Repairs>,
     pub scrub: Pace,
     /// Notified when the groups that run here should be compared with the catalogue again.
-    pub look: Notify,
+    pub recheck_groups: Notify,
     /// The feature level in force, as this node's catalogue has it: it may lag behind, and never runs ahead.
     pub level: AtomicU32,
 }

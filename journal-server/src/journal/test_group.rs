@@ -66,7 +66,7 @@ pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Memb
         health: Health::default(),
         repairs: Arc::default(),
         scrub: Pace::new(0, Duration::ZERO),
-        look: Notify::new(),
+        recheck_groups: Notify::new(),
         level: AtomicU32::new(1),
     });
     (shared, voters)

@@ -384,7 +384,7 @@ impl Groups {
             groups.closed.write().remove(&id);
             groups.with_files.lock().insert(id);
             groups.openings.lock().remove(&id);
-            groups.shared.look.notify_one();
+            groups.shared.recheck_groups.notify_one();
         });
     }
 
@@ -587,7 +587,7 @@ async fn follow(groups: Arc<Groups>) {
             biased;
             () = stop.cancelled() => return,
             () = next_change(&mut state) => {}
-            () = groups.shared.look.notified() => {}
+            () = groups.shared.recheck_groups.notified() => {}
             () = tokio::time::sleep(again) => {}
         }
     }

@@ -73,7 +73,7 @@ impl HoleFiller {
             }
         }
         self.recovered.store(true, Ordering::Release);
-        self.shared.look.notify_one();
+        self.shared.recheck_groups.notify_one();
     }
 
     /// Fills holes until there are none. Returns true if the group stopped meanwhile, because that took too long.
