@@ -51,7 +51,7 @@ impl MaintenanceService {
             let mut hash = HashKv::new(revision, compacted);
             let mut from = At::default();
             loop {
-                let rows = view.noted(
+                let rows = view.record_failure(
                     view.store().scan(from, At::end_of(revision), HASH_ROWS, HASH_BYTES).map_err(ReadError::from),
                 )?;
                 let Some(last) = rows.last().map(|row| row.at) else { break };

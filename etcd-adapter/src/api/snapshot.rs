@@ -136,7 +136,7 @@ fn status_of(shared: &Shared, closed: Closed) -> Status {
             "etcdserver: the snapshot was closed, because this member needs its space: save it faster, or from another member",
         ),
         Closed::Stopped => status::STOPPED.into(),
-        Closed::Store(error) => match shared.view.noted::<()>(Err(ReadError::Store(error))) {
+        Closed::Store(error) => match shared.view.record_failure::<()>(Err(ReadError::Store(error))) {
             Err(error) => error.into(),
             Ok(()) => status::STOPPED.into(),
         },

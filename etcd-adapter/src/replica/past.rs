@@ -23,7 +23,7 @@ impl View {
     pub fn history(&self, from: At, upto: Revision, bytes_max: usize) -> Result<History, ReadError> {
         let scan = |from, upto, rows_max| {
             let rows = self.store().scan(from, At::start_of(upto + 1), rows_max, bytes_max);
-            self.noted(rows.map_err(ReadError::from))
+            self.record_failure(rows.map_err(ReadError::from))
         };
         let after = |row: &Row| At { sub: row.at.sub + 1, ..row.at };
         let mut rows = scan(from, upto, HISTORY_ROWS)?;

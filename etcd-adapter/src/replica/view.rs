@@ -265,7 +265,7 @@ impl View {
     }
 
     /// Records the error if the store failed, for [`View::broken`].
-    pub fn noted<T>(&self, read: Result<T, ReadError>) -> Result<T, ReadError> {
+    pub fn record_failure<T>(&self, read: Result<T, ReadError>) -> Result<T, ReadError> {
         if let Err(error @ (ReadError::Store(_) | ReadError::Lost(_))) = &read {
             self.0.broken.lock().get_or_insert_with(|| error.to_string());
         }
@@ -284,7 +284,7 @@ impl View {
                 // the new one.
                 Err(ReadError::Refused(Refusal::Compacted)) if request.revision <= 0 && published < self.revision() => {
                 }
-                answer => return self.noted(answer),
+                answer => return self.record_failure(answer),
             }
         }
     }
@@ -328,7 +328,7 @@ impl View {
         if At::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
             Err(ReadError::Late)
         } else {
-            self.noted(read)
+            self.record_failure(read)
         }
     }
 

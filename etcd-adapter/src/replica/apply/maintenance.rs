@@ -83,7 +83,7 @@ impl Applier {
                 let began = Instant::now();
                 let flushed = store.flush().and_then(|()| store.flushed());
                 metrics.flush.observe(began.elapsed());
-                if let Ok(flushed) = view.noted(flushed.map_err(ReadError::from)) {
+                if let Ok(flushed) = view.record_failure(flushed.map_err(ReadError::from)) {
                     apply_status.lock().flushed = flushed.map_or(Position::NONE.next(), |flushed| flushed.applied);
                 }
                 flushing.store(false, Ordering::Release);
@@ -160,7 +160,7 @@ async fn sweep(view: View, floor: i64, since: Instant, flushing: Arc<AtomicBool>
             Some(Ok(true)) => sleep(began.elapsed().clamp(REST_MIN, REST_MAX)).await,
             Some(Ok(false)) if view.store().swept() >= floor => return metrics.compacted(since.elapsed()),
             Some(Err(error)) => {
-                let _ = view.noted::<()>(Err(error.into()));
+                let _ = view.record_failure::<()>(Err(error.into()));
                 return;
             }
             // The next compaction begins a sweep again.

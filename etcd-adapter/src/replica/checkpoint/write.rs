@@ -93,7 +93,7 @@ impl Writer {
             tracing::info!(%id, "checkpoint given up, another one follows: {why}");
             if let GivenUp::Snapshot(Closed::Store(error)) = why {
                 // Ends the process, as every error of the store does.
-                let _ = self.view.noted::<()>(Err(ReadError::Store(error)));
+                let _ = self.view.record_failure::<()>(Err(ReadError::Store(error)));
             }
         }
     }
