@@ -33,7 +33,7 @@ impl Shared {
     /// because the URLs go into a report to the supervisor, which must not wait for apply.
     pub fn others(&self) -> Option<Vec<String>> {
         let own = self.member_id.get().copied();
-        self.view.glance(|state| {
+        self.view.try_with_state(|state| {
             let others = state.members().filter(|member| Some(member.id) != own && member.producer.is_some());
             others.flat_map(|member| member.peer_urls.iter().cloned()).collect()
         })

@@ -250,7 +250,7 @@ impl View {
     }
 
     /// Like [`View::with_state`], but returns `None` instead of waiting for the lock.
-    pub fn glance<T>(&self, inspect: impl FnOnce(&State) -> T) -> Option<T> {
+    pub fn try_with_state<T>(&self, inspect: impl FnOnce(&State) -> T) -> Option<T> {
         self.0.state.try_read().map(|state| inspect(&state))
     }
 
