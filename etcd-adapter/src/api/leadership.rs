@@ -29,7 +29,7 @@ impl Shared {
     /// The error for clients that need a leader: `elsewhere` if other adapters serve the clients now, `NO_LEADER`
     /// otherwise.
     pub(super) fn no_leader(&self) -> Status {
-        if self.proposer.is_away() { status::elsewhere() } else { status::NO_LEADER.into() }
+        if self.proposer.is_failed_over() { status::elsewhere() } else { status::NO_LEADER.into() }
     }
 
     /// Returns once the journal has had no leader for several checks in a row. Streams that require a leader end then.
@@ -42,7 +42,7 @@ impl Shared {
         while failed_checks < LEADERLESS_CHECKS {
             checks.tick().await;
             // During a failover, do not end the streams here, because the drain ends them, spread over time.
-            failed_checks = if self.has_leader() || self.proposer.is_away() { 0 } else { failed_checks + 1 };
+            failed_checks = if self.has_leader() || self.proposer.is_failed_over() { 0 } else { failed_checks + 1 };
         }
     }
 }

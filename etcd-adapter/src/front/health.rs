@@ -66,7 +66,7 @@ impl Health {
                     (Trouble::DISAGREES, disagrees.is_some() || has_alarm(AlarmKind::Corrupt)),
                     (Trouble::NO_SPACE, is_full),
                     (Trouble::QUOTA, quota.is_some_and(|quota| shared.view.logical_bytes() > quota / 10 * 8)),
-                    (Trouble::FAILED_OVER, shared.proposer.is_away()),
+                    (Trouble::FAILED_OVER, shared.proposer.is_failed_over()),
                     (Trouble::NO_STANDBY, has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0)),
                 ]);
             }

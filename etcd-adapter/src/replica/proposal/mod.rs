@@ -323,7 +323,7 @@ impl Proposer {
         }
     }
 
-    pub fn is_away(&self) -> bool {
+    pub fn is_failed_over(&self) -> bool {
         self.shared.inbox.lock().failed_over
     }
 
