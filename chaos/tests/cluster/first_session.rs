@@ -133,6 +133,10 @@ async fn the_commands_of_the_tool_match_their_help() {
     let measured = tool.stdout(&[&["bench", "--json", "--only", "closed"][..], &load].concat());
     let measured: Value = serde_json::from_str(&measured).unwrap();
     assert!(measured["loads"][0]["server_cpu_us"].is_number(), "the servers were not found: {measured}");
+    tool.stdout(&["create", "kept"]);
+    tool.stdout(&["append", "kept", "an entry"]);
+    assert_eq!(tool.code(&[&["bench", "--journal", "kept", "--only", "closed"][..], &load].concat()), 1);
+    assert!(tool.stdout(&["tail", "kept"]).contains("an entry"), "the benchmark deleted an existing journal's entry");
 
     cluster.stop().await;
     assert_eq!(tool.code(&["--timeout", "1", "list"]), 3);

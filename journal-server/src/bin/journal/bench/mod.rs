@@ -38,8 +38,7 @@ Examples:
   journal bench --only closed --appenders 256 --sizes 256 --duration 30
   journal bench --rates 1000,20000 --server-pids 4711,4712,4713")]
 pub struct Args {
-    /// Journal to write to. A missing journal is created, and deleted at the end. An existing journal is trimmed
-    /// completely after each load
+    /// Name of the temporary journal, which is created and then deleted. It must not exist
     #[arg(long, default_value = "bench")]
     journal: JournalName,
     /// Concurrent appenders of the closed loops
@@ -104,10 +103,10 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     if wants(Part::Ping) {
         printer.ping(times.duration).await?;
     }
+    let (closed, open) = (wants(Part::Closed), wants(Part::Open));
     let mut temporary = None;
-    if wants(Part::Closed) || wants(Part::Open) {
-        temporary =
-            drive_journal(connection, &args, times, &mut printer, wants(Part::Closed), wants(Part::Open)).await?;
+    if closed || open {
+        temporary = Some(drive_journal(connection, &args, times, &mut printer, closed, open).await?);
     }
     if args.json {
         println!("{}", serde_json::to_string_pretty(&printer.report)?);
@@ -139,10 +138,16 @@ async fn drive_journal(
     printer: &mut Printer,
     closed: bool,
     open: bool,
-) -> anyhow::Result<Option<TemporaryJournal>> {
+) -> anyhow::Result<TemporaryJournal> {
     let admin = connection.admin()?;
     let created = admin.create(&args.journal, TrimPolicy::Free, 0).await;
     let (journal, new) = created.with_context(|| format!("cannot create the journal {}", args.journal))?;
+    anyhow::ensure!(
+        new,
+        "the journal {0} exists, and the benchmark would delete its entries: choose another name with --journal, or \
+         run `journal delete {0}` if an interrupted benchmark left it",
+        args.journal
+    );
     // Each cluster handle has its own connections, and each stream needs one.
     let clusters = (0..args.streams.max(1)).map(|_| connection.cluster()).collect::<Result<Vec<_>, _>>()?;
     let for_trims = clusters[0].journal_with_id(journal.id);
@@ -180,7 +185,7 @@ async fn drive_journal(
             trim(&for_trims).await;
         }
     }
-    Ok(new.then(|| TemporaryJournal { admin, name: args.journal.clone() }))
+    Ok(TemporaryJournal { admin, name: args.journal.clone() })
 }
 
 /// The process ids of the nodes. Empty unless all of them are visible on this machine, because the CPU time of only
