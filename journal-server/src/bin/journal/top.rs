@@ -140,7 +140,7 @@ fn picture(view: &View, history: &History) -> Vec<String> {
         "SPACE",
         ">SYNC p50",
         ">p99 ms",
-        "p99, LAST MINUTE",
+        "p99, RECENTLY",
     ]);
     for node in &view.nodes {
         let state = match (node.answers, node.ready) {
@@ -163,8 +163,7 @@ fn picture(view: &View, history: &History) -> Vec<String> {
     }
     lines.extend(nodes.lines());
     lines.push(String::new());
-    let mut journals =
-        Table::new(&["JOURNAL", "LEADER", ">TERM", ">TAIL", ">LAG", ">DISK", ">PER SECOND", "LAST MINUTE"]);
+    let mut journals = Table::new(&["JOURNAL", "LEADER", ">TERM", ">TAIL", ">LAG", ">DISK", ">PER SECOND", "RECENTLY"]);
     for journal in &view.journals {
         let rate = history.rates.get(&journal.id).and_then(|rates| rates.back()).copied().unwrap_or(0.0);
         journals.row(vec![
