@@ -189,8 +189,8 @@ impl Restarts {
             }
         }
         self.at_one_place += 1;
-        let pause = self.pause;
         let most = if self.at_one_place > 1 { PAUSE_AT_ONE_PLACE_MAX } else { PAUSE_MAX };
+        let pause = self.pause.min(most);
         self.pause = (pause * 2).min(most);
         pause
     }
@@ -392,5 +392,13 @@ mod tests {
         let longest = (0..20).map(|_| restarts.died(Position(9), Duration::ZERO)).max();
         assert_eq!(longest, Some(PAUSE_AT_ONE_PLACE_MAX));
         assert_eq!((restarts.died(Position(10), Duration::from_secs(90)), restarts.at_one_place), (PAUSE_MIN, 1));
+    }
+
+    #[test]
+    fn progress_ends_the_long_backoff() {
+        let mut restarts = Restarts::new(Position(5));
+        let longest = (0..20).map(|_| restarts.died(Position(5), Duration::ZERO)).max();
+        assert_eq!(longest, Some(PAUSE_AT_ONE_PLACE_MAX));
+        assert_eq!(restarts.died(Position(6), Duration::ZERO), PAUSE_MAX);
     }
 }
