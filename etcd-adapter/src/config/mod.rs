@@ -476,7 +476,7 @@ fn build_compaction(g: &mut GivenValues) -> AutoCompaction {
         Some(false) => values::number(text).map(AutoCompaction::Revisions),
         // A bare number means hours.
         _ => match text.parse::<u64>() {
-            Ok(hours) => Ok(AutoCompaction::Periodic(Duration::from_secs(3600 * hours))),
+            Ok(hours) => Ok(AutoCompaction::Periodic(Duration::from_secs(hours.saturating_mul(3600)))),
             Err(_) => values::duration(text).map(AutoCompaction::Periodic),
         },
     });
