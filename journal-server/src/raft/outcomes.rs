@@ -48,7 +48,6 @@ struct Slots {
     pending: VecDeque<Slot>,
     /// Bytes of the entries in `pending`.
     bytes: usize,
-    ended: bool,
     /// When the front of the queue was last settled.
     settled: Option<Instant>,
 }
@@ -108,7 +107,6 @@ impl AppendOutcomes {
     /// Settles all entries that are still open, because the stream ends now.
     pub fn settle_open(&self, outcome: &Settled) {
         let mut slots = self.slots.lock();
-        slots.ended = true;
         for slot in &mut slots.pending {
             if matches!(slot.outcome, Outcome::Open(_)) {
                 slot.outcome = Outcome::Settled(outcome.clone());
