@@ -208,7 +208,7 @@ impl Work {
             Profile::Nodes => match self.rng.random_range(0..100) {
                 0..58 => self.lease(client, request),
                 58..90 => self.object(client, self.value_bytes, request),
-                _ => self.get(self.clients[client].object, false, request),
+                _ => self.get(self.clients[client].object % self.keys, false, request),
             },
         };
         self.clients[client].doing = Some(kind);
