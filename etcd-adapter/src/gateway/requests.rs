@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::{Body, Frame, SizeHint};
 use proto::schema::Method;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::from_json;
 use crate::api::calls;
@@ -54,8 +54,9 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
 /// The request body of a gRPC call, translated from a JSON body.
 ///
 /// For a client-streaming method, the body may contain several objects. Each is passed on once it is complete. After an
-/// invalid object, the call continues without further requests, as in etcd. Other methods use the first object and
-/// ignore the rest; an empty body is an empty request.
+/// invalid object, the call continues without further requests, as in etcd. An object that is too large, or for which
+/// there is no memory, fails the call, so that the client does not wait for its response. Other methods use the first
+/// object and ignore the rest; an empty body is an empty request.
 pub struct Requests<B> {
     body: B,
     method: &'static Method,
@@ -173,7 +174,7 @@ where
             };
             this.end();
             match refused {
-                Some(status) if this.method.streams_requests => {
+                Some(status) if this.method.streams_requests && status.code() == Code::InvalidArgument => {
                     tracing::debug!("a client's request is ignored: {}", status.message());
                 }
                 refused => return Poll::Ready(refused.map(Err)),
@@ -278,7 +279,7 @@ mod tests {
         ];
         assert_eq!(metadata(&headers(&given)).unwrap(), headers(&expected));
         for wrong in [("grpc-timeout", "soon"), ("grpc-metadata-x-bin", "?")] {
-            assert_eq!(metadata(&headers(&[wrong])).unwrap_err().code(), tonic::Code::InvalidArgument);
+            assert_eq!(metadata(&headers(&[wrong])).unwrap_err().code(), Code::InvalidArgument);
         }
     }
 }

@@ -145,6 +145,15 @@ async fn gw_3_requests_above_the_limit_are_refused() {
 }
 
 #[tokio::test]
+async fn gw_4_a_stream_fails_if_one_of_its_requests_is_refused() {
+    let world = World::new().await;
+    let body = json!({ "create_request": { "key": STANDARD.encode(vec![b'x'; 8_000_000]) } }).to_string();
+    let mut client = Client::of(&world).await;
+    let (status, answer) = timeout(Duration::from_secs(20), client.ask("/v3/watch", &body)).await.expect("an answer");
+    assert!(status == 429 && answer.to_string().contains("received message larger than max"), "{status} {answer}");
+}
+
+#[tokio::test]
 async fn gw_1_json_is_served_over_http2_as_well() {
     let world = World::new().await;
     let socket = TcpStream::connect(&world.adapter.addresses[0]).await.unwrap();
