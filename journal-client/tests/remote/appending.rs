@@ -304,7 +304,7 @@ async fn concurrent_appends_share_messages() {
 }
 
 #[tokio::test]
-async fn messages_and_unanswered_bytes_are_bounded() {
+async fn messages_are_bounded() {
     let world = World::new(1);
     world.script(0, |script| script.inflight_bytes_max = Some(1 << 20));
     let journal = world.journal();
@@ -317,11 +317,21 @@ async fn messages_and_unanswered_bytes_are_bounded() {
     let large = Entry::new(vec![b'y'; 2 << 20]);
     journal.append(large).await.unwrap();
     assert_eq!(read(&world.counts(0).largest_message), 2 << 20);
+}
 
-    // The node keeps reading but delays its answers, so the client must limit the bytes in flight.
-    world.on_append(0, (0..200).map(|_| OnAppend::Delay(Duration::from_millis(1))));
-    join_all((0..100).map(|_| journal.append(Entry::new(payload.clone())))).await;
-    assert!(read(&world.counts(0).most_unanswered) <= 2 << 20);
+#[tokio::test]
+async fn bytes_in_flight_stay_within_the_limit_of_the_node() {
+    let world = World::new(1);
+    world.script(0, |script| script.inflight_bytes_max = Some(1 << 20));
+    world.on_append(0, (0..100).map(|_| OnAppend::Ignore));
+    let appender = world.journal().appender().await.unwrap();
+    let _tickets = appender.append((0..100).map(|_| Entry::new(vec![b'x'; 30_000])).collect()).await;
+    let in_flight = || read(&world.counts(0).most_unanswered);
+    while in_flight() < 900_000 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(in_flight() <= 1 << 20, "{} bytes in flight", in_flight());
 }
 
 #[tokio::test]

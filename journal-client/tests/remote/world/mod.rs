@@ -111,6 +111,8 @@ pub enum OnAppend {
     TakeAndReplyUnknown,
     /// Never answers, and commits nothing.
     Hang,
+    /// Never answers these entries, and reads the next message.
+    Ignore,
     /// Handles the entries after this delay.
     Delay(Duration),
     /// Answers for more entries than it got.

@@ -158,6 +158,7 @@ impl Session {
         match step {
             None => {}
             Some(OnAppend::Delay(delay)) => tokio::time::sleep(delay).await,
+            Some(OnAppend::Ignore) => return Ok(()),
             Some(OnAppend::Cut) => return Err(self.cut()),
             Some(OnAppend::Hang) => std::future::pending::<()>().await,
             Some(OnAppend::TakeAndCut) => {
