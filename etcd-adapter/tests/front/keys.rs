@@ -186,7 +186,17 @@ async fn a_txn_that_only_reads_never_reaches_the_journal() {
     let read = RequestOp {
         request: Some(request_op::Request::RequestRange(RangeRequest { key: bytes("k"), ..Default::default() })),
     };
-    let response = world.kv.txn(TxnRequest { success: vec![read], ..Default::default() }).await.unwrap().into_inner();
+    let txn = TxnRequest { success: vec![read], ..Default::default() };
+    let mut maintenance = maintenance_client::MaintenanceClient::new(world.channel.clone());
+    let mut applied = async || maintenance.status(StatusRequest {}).await.unwrap().into_inner().raft_applied_index;
+    let before = applied().await;
+    for _ in 0..200 {
+        world.kv.txn(txn.clone()).await.unwrap();
+    }
+    // The adapter's status reports are entries, too.
+    let entries = applied().await - before;
+    assert!(entries < 100, "200 Txns that only read added {entries} entries");
+    let response = world.kv.txn(txn).await.unwrap().into_inner();
     assert!(response.succeeded);
     assert_eq!(response.header.unwrap().revision, revision);
     match response.responses[0].response.clone().unwrap() {
