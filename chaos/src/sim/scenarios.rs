@@ -179,12 +179,20 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
     // its uncommitted entries.
     cluster.world.node(leader).stop_within(rng.random_range(0..10), End::Power);
     cut_off(cluster, leader, false);
-    sleep(ms(500)).await;
-    // The old leader restarts by itself, still connected to the other nodes. The invariant checks fail the run if they
-    // see it report one of its stale entries as committed.
-    cluster.append().await;
-    cluster.world.node(leader).disk().heal();
-    cluster.recovers().await
+    let node = cluster.world.node(leader).clone();
+    let (starts, until) = (node.starts(), Instant::now() + ms(2000));
+    while node.server().is_some() && node.starts() == starts {
+        if Instant::now() > until {
+            node.end(End::Power, "it needed fewer disk operations");
+        }
+        sleep(ms(1)).await;
+    }
+    // The old leader restarts in isolation, so that no other node corrects its log. The invariant checks fail the run
+    // if it reports one of its stale entries as committed.
+    cut_off(cluster, leader, true);
+    eventually("the old leader restarts", || node.starts() > starts && node.server().is_some()).await?;
+    sleep(ms(1000)).await;
+    heal(cluster).await
 }
 
 async fn wiped_voter(cluster: &mut TestCluster) -> anyhow::Result<()> {
