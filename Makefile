@@ -24,9 +24,11 @@ ARGS ?=
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-run: prepare ## build, start three nodes and an adapter on this machine, stop them with Ctrl-C
+run: ## build, start three nodes and an adapter on this machine, stop them with Ctrl-C
+	@.ci/prepare quick
 	@echo "==> building journal-server, journal, etcd-adapter and local-cluster (the first time takes some minutes)"
-	@$(CARGO) build --profile quick --locked --bin journal-server --bin journal --bin etcd-adapter --bin local-cluster
+	@$(CARGO) build --profile quick --config .cargo/quick.toml --locked \
+		--bin journal-server --bin journal --bin etcd-adapter --bin local-cluster
 	@echo "==> starting a cluster of three nodes, and an adapter on port 2379; its data stays in $(DIR)"
 	@exec "$(TARGET)/quick/local-cluster" --adapters 1 --dir "$(DIR)" $(ARGS)
 
