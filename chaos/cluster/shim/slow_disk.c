@@ -9,7 +9,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* 0, or -1 if the sync is to fail. */
+/* Sleeps for the delay in the control file and returns 0, or returns -1 if the sync must fail. */
 static int do_as_told(void) {
     const char *dir = getenv("SLOW_DISK_DIR");
     char path[4096], text[32] = {0};

@@ -17,17 +17,17 @@ use crate::procfs;
 #[derive(Debug, Clone)]
 pub struct AdapterOptions {
     pub name: String,
-    /// Contains `log`, and `data/` unless `store` is set.
+    /// The adapter's directory. It contains the file `log`, and also `data/` unless `store` is set.
     pub home: PathBuf,
     pub store: Option<PathBuf>,
-    /// The port for clients. The next port is for other adapters, and the one after it for health and metrics, as in
-    /// kubeadm's layout.
+    /// The port for clients. As in kubeadm's layout, this port + 1 is for other adapters, and this port + 2 is for
+    /// health and metrics.
     pub client_port: u16,
     /// Addresses of journal nodes. If empty, the adapter keeps its journal in memory (`--ephemeral`).
     pub journal: Vec<String>,
-    /// `None`: the etcd-adapter next to this program.
+    /// The adapter's binary. If `None`, the `etcd-adapter` in this program's directory is used.
     pub program: Option<PathBuf>,
-    /// Added after the flags that every adapter gets.
+    /// Additional flags, which follow the flags that every adapter gets.
     pub flags: Vec<String>,
 }
 
@@ -42,11 +42,12 @@ pub struct Adapter {
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The directory for adapters' stores. Stores need not survive a restart of the machine and are never synced.
 const MEMORY_DIR: &str = "/dev/shm";
-/// Minimum free space in bytes. A container's /dev/shm often has only 64 MiB, which is too small for a store.
+/// The free bytes that `MEMORY_DIR` must have to be used. A container's /dev/shm often has only 64 MiB, which is too
+/// small for a store.
 const MEMORY_MIN: u64 = 1 << 30;
 
-/// Creates a temporary directory in memory for adapters' stores, or returns `None` if there is not enough
-/// space. It is removed when dropped.
+/// Creates a temporary directory in memory for adapters' stores, or returns `None` if there is not enough space. The
+/// directory is removed when it is dropped.
 pub fn place_in_memory() -> Option<tempfile::TempDir> {
     let space = rustix::fs::statvfs(MEMORY_DIR).ok()?;
     if space.f_bavail * space.f_frsize < MEMORY_MIN {
@@ -87,17 +88,17 @@ impl Adapter {
         self.options.store.clone().unwrap_or_else(|| self.options.home.join("data"))
     }
 
-    /// The process that was started: the supervisor, if there is one.
+    /// The pid of the process that `start` spawned. If the adapter runs with a supervisor, this is the supervisor.
     pub fn pid(&self) -> Option<u32> {
         self.process.pid()
     }
 
-    /// The adapter process, if a supervisor started one.
+    /// The pid of the adapter process, if a supervisor has started one.
     pub fn child(&self) -> Option<u32> {
         self.pid().and_then(|pid| procfs::children(pid).first().copied())
     }
 
-    /// All processes that serve its clients.
+    /// The pids of the spawned process and of its children.
     pub fn pids(&self) -> Vec<u32> {
         let with_children = |pid| std::iter::once(pid).chain(procfs::children(pid));
         self.pid().into_iter().flat_map(with_children).collect()
@@ -133,7 +134,7 @@ impl Adapter {
         self.process.start(self.name(), command, &self.log())
     }
 
-    /// Waits until it is ready.
+    /// Waits until the adapter's `/readyz` succeeds.
     pub async fn wait_ready(&self, max_wait: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + max_wait;
         loop {
@@ -165,7 +166,7 @@ impl Adapter {
         self.process.wait_end(max_wait).await
     }
 
-    /// Kills it without warning, as a crash would.
+    /// Kills the adapter with SIGKILL, to simulate a crash.
     pub fn kill9(&self) {
         self.process.kill9();
     }
@@ -174,7 +175,7 @@ impl Adapter {
         self.process.send(signal);
     }
 
-    /// Asks it to stop, and kills it after `grace`. Returns whether it had to be killed.
+    /// Sends SIGTERM, and kills the adapter if it still runs after `grace`. Returns whether it had to be killed.
     pub async fn stop(&self, grace: Duration) -> bool {
         self.send(Signal::Continue);
         self.send(Signal::Terminate);

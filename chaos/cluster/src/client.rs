@@ -23,7 +23,7 @@ impl Cluster {
         self.client_with_certificate(files, settings)
     }
 
-    /// A client with these certificates, or without any.
+    /// A client that uses TLS with these certificate files, or plaintext if `files` is `None`.
     pub fn client_with_certificate(
         &self,
         files: Option<CertificateFiles>,
@@ -60,7 +60,7 @@ impl Cluster {
         Ok(self.client()?.admin().status(&address).await?)
     }
 
-    /// The number of the node that leads a journal, which is the node that reports itself as leader in the newest term.
+    /// The number of the node that leads a journal. If several nodes report that they lead, the newest term decides.
     /// Waits up to `ready_timeout` for a leader.
     pub async fn leader_of(&self, journal: JournalId) -> anyhow::Result<usize> {
         let admin = self.client()?.admin();
@@ -81,7 +81,7 @@ impl Cluster {
         }
     }
 
-    /// The certificates of this cluster, if it uses TLS.
+    /// The certificate files of the node or client `name`, if the cluster uses TLS.
     pub fn certificate_files(&self, name: &str) -> Option<CertificateFiles> {
         self.tls_dir().map(|dir| tls::certificate_files(&dir, name))
     }
@@ -91,7 +91,8 @@ impl Cluster {
         tls::forge(&self.tls_dir().context("the cluster does not use TLS")?, name)
     }
 
-    /// Begins to replace all certificates, on disk only.
+    /// Begins a rotation of the authority and all certificates. The rotation changes only files, and signals no
+    /// process.
     pub fn renew_certificates(&self) -> anyhow::Result<Renewal> {
         let names: Vec<_> = self.nodes().iter().map(Node::name).collect();
         Renewal::begin(&self.tls_dir().context("the cluster does not use TLS")?, &names)

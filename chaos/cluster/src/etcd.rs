@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Ports, Process, Signal, get};
 
-/// Running members. Dropping this kills them.
+/// A running etcd cluster. Dropping it kills its members.
 pub struct Etcd {
     members: Vec<Process>,
     ports: Ports,
@@ -108,8 +108,8 @@ impl Etcd {
     }
 }
 
-/// The etcd binary, which is built if it does not exist yet. `None` if it cannot be built here; the build
-/// script prints why.
+/// Returns the path of the etcd binary, and builds the binary first if necessary. Returns `None` if it cannot be built
+/// on this machine; the build script then prints the reason.
 pub fn program(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     built(&repository.join("chaos/peers/etcd/build"))
 }

@@ -15,7 +15,7 @@ pub struct Page {
     pub body: String,
 }
 
-/// Limit on the size of a page in bytes. Pages are lists of reasons and metrics, and never large.
+/// Limit on the size of a page in bytes. Health and metrics pages are far smaller.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
 /// Fetches `path`, with `max_wait` as the timeout.

@@ -1,4 +1,5 @@
-//! The file in a cluster's directory that records its nodes and ports between two runs.
+//! The file `cluster.json`, which records a cluster's nodes and ports, so that the cluster can restart from its
+//! directory.
 
 use std::net::SocketAddr;
 use std::os::linux::net::SocketAddrExt;
@@ -31,7 +32,7 @@ pub struct NodeLayout {
     pub name: String,
     pub port: u16,
     pub metrics_port: u16,
-    /// Whether it is an initial member. The others are started with `--join`.
+    /// Whether the node is an initial member. All other nodes are started with `--join`.
     pub is_initial: bool,
 }
 
@@ -76,7 +77,7 @@ impl ClusterLayout {
         std::fs::write(&path, text + "\n").with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// The flags of node `number`, except its directory.
+    /// The flags of node `number`, except `--data-dir`.
     pub fn flags_of(&self, number: usize) -> Vec<String> {
         let node = &self.nodes[number];
         let mut flags = vec![
@@ -97,7 +98,8 @@ impl ClusterLayout {
     }
 }
 
-/// The exclusive right to run the cluster of a directory. Released when this process ends.
+/// A lock on a cluster's directory, so that only one process runs the cluster. It is an abstract Unix socket, which the
+/// kernel releases when this process ends.
 #[derive(Debug)]
 pub struct Lock(#[allow(dead_code)] UnixListener);
 

@@ -1,10 +1,10 @@
 //! A cluster of real journal-server processes on this machine.
 //!
-//! This module owns their directories, ports, logs and processes; no process outlives it. If a directory was
-//! given, its content is kept, and the same cluster can start again from there on the same ports.
+//! A [`Cluster`] owns the directories, ports, logs and processes of its nodes, and kills the processes when it is
+//! dropped. If the caller chose the directory, its content is kept, and the same cluster can restart from it on the
+//! same ports.
 //!
-//! It does not speak Raft, and does not touch the files of a running node, unless a test explicitly asks for
-//! it.
+//! This crate sends no Raft messages. It touches the files of a running node only if a test explicitly asks for that.
 
 mod adapter;
 mod client;
@@ -42,25 +42,25 @@ use crate::proxy::Proxy;
 /// The configuration of a cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Number of initial members. `None`: the number that the directory records, or else three.
+    /// Number of initial members. The default is the number recorded in `dir`, or three for a new cluster.
     pub nodes: Option<usize>,
     /// Number of additional nodes that can be added later. They get their names and ports at once, but do not run until
     /// they are started.
     pub extra_nodes: usize,
-    /// Where the files are. `None`: in a temporary directory, which is removed at the end.
+    /// The cluster's directory. The default is a temporary directory, which is removed when the cluster is dropped.
     pub dir: Option<PathBuf>,
-    /// The first port. `None`: the one that the directory records, else a free one.
+    /// The first port. The default is the port recorded in `dir`, or a free port for a new cluster.
     pub base_port: Option<u16>,
-    /// `None`: the journal-server next to this program.
+    /// The nodes' binary. The default is the `journal-server` in this program's directory.
     pub server: Option<PathBuf>,
-    /// Whether nodes connect to each other through proxies, so that links between them can fail without
-    /// affecting clients, which connect directly.
+    /// Whether nodes connect to each other through proxies, so that a test can inject network faults between them.
+    /// Clients always connect directly, so the faults do not affect their connections.
     pub links: bool,
     /// Whether all nodes and clients use TLS, with an authority and certificates made for this cluster.
     pub tls: bool,
     /// Names of additional clients that get certificates.
     pub people: Vec<String>,
-    /// For every node, added after the flags that the cluster sets.
+    /// Additional flags for every node, which follow the flags that the cluster sets.
     pub flags: Vec<String>,
     pub environment: BTreeMap<String, String>,
     /// How long to wait for the cluster to become ready.
@@ -89,7 +89,7 @@ impl Default for Options {
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Node>,
-    /// By (caller, callee).
+    /// The proxies, keyed by the numbers of the node that dials and the node that listens.
     links: BTreeMap<(usize, usize), Proxy>,
     dir: PathBuf,
     tls: bool,
@@ -100,7 +100,7 @@ pub struct Cluster {
     _temporary: Option<tempfile::TempDir>,
 }
 
-/// Part of the readiness reason of a node that runs after its removal.
+/// Text that `/readyz` contains if the node was removed from the cluster.
 const REMOVED: &str = "was removed from the cluster";
 
 /// The certificates' directory, within the cluster's directory.
@@ -194,7 +194,8 @@ impl Cluster {
         &self.dir
     }
 
-    /// Port `which` of adapter `number`, which has three of them.
+    /// A port for adapter `number`. `which` is 0 for clients, 1 for other adapters, and 2 for metrics. Ports 3 and 4
+    /// are spare.
     pub fn adapter_port(&self, number: usize, which: u16) -> u16 {
         self._ports.of(number, 5 + which)
     }
@@ -206,7 +207,7 @@ impl Cluster {
 
     /// The link that node `from` uses to call node `to`.
     ///
-    /// Panics without [`Options::links`], and if `from` and `to` are the same node.
+    /// Panics if [`Options::links`] is not set, or if `from` and `to` are the same node.
     pub fn link(&self, from: usize, to: usize) -> &Proxy {
         self.links.get(&(from, to)).expect("links exist between different nodes of a cluster with Options::links")
     }

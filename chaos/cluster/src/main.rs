@@ -127,8 +127,8 @@ async fn run(args: Args) -> anyhow::Result<()> {
         dead = watch => Some(dead),
     };
     if let Some((name, log_end)) = died {
-        // The others keep running, because a cluster of three works without one node, and that may be what
-        // the user wants to try.
+        // The other processes keep running, because the user may have killed this one to see how the cluster tolerates
+        // a failure.
         eprintln!("{name} ended; {log_end}\nthe others keep running; Ctrl-C stops them");
         tokio::select! {
             biased;
@@ -154,7 +154,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         _ = interrupt.recv() => return Ok(()),
         killed = stopping => killed,
     };
-    ensure!(killed.is_empty(), "did not stop in time and were killed: {}", killed.join(", "));
+    ensure!(killed.is_empty(), "killed after the stop timeout: {}", killed.join(", "));
     eprintln!("stopped; the data is in {}", cluster.dir().display());
     Ok(())
 }
@@ -257,7 +257,7 @@ fn print_text(cluster: &Cluster, adapters: &[Adapter]) {
         println!("    etcdctl member list -w table");
         println!("    curl http://{}/readyz?verbose", adapters[0].endpoint());
         println!();
-        println!("  and the journal below:");
+        println!("  and on the journal that the adapters use:");
     }
     println!("    export JOURNAL_ENDPOINTS={}", cluster.endpoints().join(","));
     println!("    {journal} status");

@@ -14,11 +14,11 @@ use super::layout::NodeLayout;
 use super::local;
 use super::process::{ProcessSlot, Signal, log_end, remove_variables};
 
-/// A node of a [`Cluster`](super::Cluster). Any task may start, stop or disturb it at any time.
+/// A node of a [`Cluster`](super::Cluster). Any task may start, stop, pause or kill it at any time.
 #[derive(Debug)]
 pub struct Node {
     node: NodeLayout,
-    /// Contains `data/` and `log`.
+    /// The node's directory, which contains `data/` and the file `log`.
     home: PathBuf,
     server: PathBuf,
     flags: Vec<String>,
@@ -60,7 +60,7 @@ impl Node {
         self.node.is_initial
     }
 
-    /// The address for clients and, without links, for other nodes.
+    /// The address that clients dial. Other nodes dial it too, unless the cluster has proxies (`Options::links`).
     pub fn endpoint(&self) -> SocketAddr {
         self.node.address()
     }
@@ -79,12 +79,12 @@ impl Node {
         self.home.join("log")
     }
 
-    /// Its process, while there is one.
+    /// The pid of the last process that was started, or `None` after `kill9`.
     pub fn pid(&self) -> Option<u32> {
         self.process.pid()
     }
 
-    /// Adds flags, from the next start on. Replaces those of an earlier call.
+    /// Sets additional flags, which take effect at the next start. They replace the flags of an earlier call.
     pub fn set_flags<S: Into<String>>(&self, flags: impl IntoIterator<Item = S>) {
         self.more.lock().flags = flags.into_iter().map(Into::into).collect();
     }
@@ -120,12 +120,12 @@ impl Node {
         self.process.wait_end(max_wait).await
     }
 
-    /// Kills it as a crash would: nothing is flushed, and no other node is notified.
+    /// Kills the node with SIGKILL, to simulate a crash: nothing is flushed, and no other node is notified.
     pub fn kill9(&self) {
         self.process.kill9();
     }
 
-    /// Asks it to stop cleanly.
+    /// Sends SIGTERM, which asks the node to stop cleanly.
     pub fn terminate(&self) {
         self.process.send(Signal::Terminate);
     }
@@ -148,12 +148,12 @@ impl Node {
         }
     }
 
-    /// A page of its health and metrics listener.
+    /// Fetches a page from the node's health and metrics listener.
     pub async fn page(&self, path: &str) -> std::io::Result<Page> {
         http::get(self.metrics_endpoint(), path, TIMEOUT).await
     }
 
-    /// Whether it is ready. The error is the reason that it reports.
+    /// Returns `Ok` if the node is ready, and otherwise the reason why it is not.
     pub async fn ready(&self) -> Result<(), String> {
         match self.page("/readyz").await {
             Ok(page) if page.status == 200 => Ok(()),

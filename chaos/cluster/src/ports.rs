@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 
-/// Ports per node. Its listeners use the first few.
+/// Ports per node. The node listens on the first two, and the last five are for an adapter.
 pub const PER_NODE: u16 = 10;
 /// Nodes per block of ports.
 pub const NODES_MAX: u16 = 10;
@@ -54,7 +54,7 @@ impl Ports {
         self.first
     }
 
-    /// Port `which` of node `node`, both counted from 0.
+    /// Returns the port with index `which` among the ports of node `node`. Both are counted from 0.
     pub fn of(&self, node: usize, which: u16) -> u16 {
         assert!(node < NODES_MAX as usize, "a cluster has at most {NODES_MAX} nodes");
         assert!(which < PER_NODE, "a node has {PER_NODE} ports");

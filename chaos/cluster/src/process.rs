@@ -1,8 +1,8 @@
 //! Child processes. Each runs in its own process group, is killed when its parent dies, and is never left as a zombie.
 //! Processes that a child starts belong to its group, and are killed with it.
 //!
-//! The kernel ties a child's death to the *thread* that created it, and threads of an async runtime come and go. So all
-//! children are created by one thread that lives as long as this process.
+//! With `PR_SET_PDEATHSIG`, the kernel kills a child when the *thread* that created it exits, and threads of an async
+//! runtime may exit at any time. So all children are created by one thread that lives as long as this process.
 
 use std::fs::File;
 use std::io;
@@ -63,7 +63,7 @@ impl Drop for Process {
     }
 }
 
-/// The process of a node or an adapter, from one start to the next. Any task may use it at any time.
+/// Holds the current process of a node or an adapter; each start replaces it. Any task may use the slot at any time.
 #[derive(Debug, Default)]
 pub(super) struct ProcessSlot(Mutex<Option<Process>>);
 
@@ -166,8 +166,8 @@ mod sys {
     use std::os::unix::process::CommandExt;
 
     pub fn spawn_tied(command: &mut Command) -> io::Result<Child> {
-        // A group of its own, so that Ctrl-C at the terminal reaches only the parent, which then stops its
-        // children cleanly.
+        // The child gets its own process group, so that Ctrl-C at the terminal reaches only the parent, which then
+        // stops its children cleanly.
         command.process_group(0);
         let parent = std::process::id();
         // SAFETY: only async-signal-safe calls are allowed between fork and exec. prctl, getppid and creating an error

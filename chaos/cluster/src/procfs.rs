@@ -2,8 +2,8 @@
 
 use std::fs;
 
-/// CPU time of the current threads of a process in seconds, with nanosecond resolution. (The kernel's figure
-/// for the whole process counts timer ticks, and so overstates threads that wake with the tick.)
+/// CPU time of the current threads of a process in seconds, with nanosecond resolution. The kernel's figure for the
+/// whole process is not used, because it is sampled at timer ticks, and so overstates threads that wake at each tick.
 pub fn cpu_seconds(pid: u32) -> Option<f64> {
     let mut nanoseconds = 0u64;
     for task in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
@@ -18,7 +18,7 @@ pub fn cpu_seconds(pid: u32) -> Option<f64> {
 pub fn children(pid: u32) -> Vec<u32> {
     let parent = |pid: u32| -> Option<u32> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The fields after the name, which may contain any character.
+        // Skip to the last `)`, because the process name before it may contain any character.
         let (_, rest) = stat.rsplit_once(')')?;
         let mut fields = rest.split_ascii_whitespace();
         (fields.next()? != "Z").then(|| fields.next()?.parse().ok())?

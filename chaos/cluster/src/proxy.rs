@@ -1,6 +1,6 @@
-//! A TCP proxy for one direction of dialling (caller to callee), with network faults.
+//! A TCP proxy that injects network faults. One proxy carries the connections that one node opens to one other node.
 //!
-//! A fault applies to bytes in flight, per direction:
+//! There are three faults. The first two can be set separately for each direction of the traffic:
 //!
 //! - *held*: nothing gets through and nothing is lost, as on a link that drops packets. When it heals, TCP
 //!   delivers what was sent meanwhile, if the receiver still listens;

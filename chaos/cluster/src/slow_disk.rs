@@ -1,5 +1,5 @@
-//! Disks that are slow, hang or fail on demand: a small library, preloaded into each node, intercepts its
-//! syncs.
+//! Makes disks slow, hang or fail on demand. A small library is preloaded into each node, and intercepts the node's
+//! `fsync` and `fdatasync` calls.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
 
-/// Files: certificate, key, and the authority to trust.
+/// The paths of a certificate, its key, and the certificate of the authority to trust.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
     pub ca: PathBuf,
@@ -33,8 +33,8 @@ pub fn issue(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a certificate with the name of a node or client, issued by an unknown authority. The certificate's owner
-/// trusts `dir`'s authority, but no other node trusts the certificate.
+/// Creates a certificate with the name of a node or client, issued by an unknown authority. The returned `ca` is the
+/// real authority in `dir`, so a process with these files trusts the nodes, but the nodes do not trust it.
 pub fn forge(dir: &Path, name: &str) -> anyhow::Result<CertificateFiles> {
     let mut forged = certificate_files(dir, &format!("forged-{name}"));
     forged.ca = dir.join("ca.pem");
@@ -52,7 +52,7 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Creates the new authority, and keeps a copy of the client's certificate: [`Renewal::outdated`].
+    /// Creates the new authority, and saves a copy of the client's current certificate for [`Renewal::outdated`].
     pub fn begin(dir: &Path, nodes: &[&str]) -> anyhow::Result<Renewal> {
         let old = std::fs::read_to_string(dir.join("ca.pem"))?;
         let new = Authority::new("the next authority")?;
@@ -79,7 +79,7 @@ impl Renewal {
         put(&self.dir.join("ca.pem"), &self.new.pem)
     }
 
-    /// The client's old certificate. Its owner trusts both authorities.
+    /// The client's old certificate, with a `ca` file that contains both authorities.
     pub fn outdated(&self) -> CertificateFiles {
         outdated(&self.dir)
     }

@@ -1,4 +1,4 @@
-//! Any bytes as what a client says to an adapter over HTTP/2.
+//! Fuzzes the adapter's HTTP/2 server: the input is the bytes that a client sends on one connection.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

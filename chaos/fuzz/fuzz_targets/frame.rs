@@ -1,4 +1,4 @@
-//! Any bytes as a frame, a header, an index: whatever lies on a disk, one piece of it.
+//! Fuzzes the decoders of the log's disk format: the input is decoded as a frame, as a header, and as an index.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

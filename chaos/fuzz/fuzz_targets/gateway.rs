@@ -1,4 +1,4 @@
-//! Any bytes as a request of a client of the JSON gateway.
+//! Fuzzes the JSON gateway: the input is a client's request.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -1,4 +1,4 @@
-//! Any bytes as a log: the files of a group, opened, read, verified, dumped.
+//! Fuzzes log recovery: the input is the segment files of a log, which is then opened, read, verified and dumped.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

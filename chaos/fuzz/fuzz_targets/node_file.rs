@@ -1,4 +1,4 @@
-//! Any bytes as the node file.
+//! Fuzzes the decoder of the node file, which holds a node's identity.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -1,4 +1,4 @@
-//! Any bytes as control entries and versions of the replicated state.
+//! Fuzzes the decoders of the replicated state: the input is decoded as a control entry, and as a version of the state.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -1,4 +1,4 @@
-//! Any bytes as every message of clients and peers, and what is checked of them.
+//! Fuzzes the network protocols: the input is decoded as every type of client and peer message, and then validated.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -1,6 +1,6 @@
-// Package main drives an adapter with etcd's own Go client, and with the packages that are built on it:
-// mutexes, elections and software transactional memory, ordering, namespaces, leasing and mirrors. Each
-// check can fail, and prints the reason.
+// Package main drives an adapter with etcd's own Go client, and with the packages that are built on it: mutexes,
+// elections and software transactional memory, ordering, namespaces, leasing and mirrors. A check that fails prints the
+// reason.
 package main
 
 import (
@@ -32,10 +32,10 @@ var checks = []check{
 	{"a mutex has one owner at a time", mutex},
 	{"a mutex passes to the next client when its owner's session ends", mutexOfDead},
 	{"TryLock of a held mutex fails at once", tryMutex},
-	{"an election has one leader, and observers see each", election},
+	{"an election has one leader at a time, and observers see each leader", election},
 	{"transfers with transactional memory lose nothing", stm},
 	{"a read is never older than one before it", order},
-	{"a namespace hides its prefix, and everything else", spaces},
+	{"a namespace hides its prefix, and all keys outside it", spaces},
 	{"cached keys are never stale", leases},
 	{"a mirror has all keys, and follows every change", mirrors},
 	{"a watch delivers every change once, in order", watches},
@@ -211,7 +211,7 @@ func election(ctx context.Context, fresh func() *clientv3.Client) error {
 			return err
 		}
 		if leading.Add(1) != 1 {
-			return fmt.Errorf("two lead")
+			return fmt.Errorf("two candidates lead at the same time")
 		}
 		mu.Lock()
 		led = append(led, name)
@@ -291,7 +291,7 @@ func stm(ctx context.Context, fresh func() *clientv3.Client) error {
 }
 
 func order(ctx context.Context, fresh func() *clientv3.Client) error {
-	violated := func(clientv3.Op, clientv3.OpResponse, int64) error { return fmt.Errorf("a read went back") }
+	violated := func(clientv3.Op, clientv3.OpResponse, int64) error { return fmt.Errorf("a read returned an older revision than an earlier read") }
 	ordered := fresh()
 	ordered.KV = ordering.NewKV(ordered.KV, violated)
 	writer := fresh()
@@ -345,7 +345,7 @@ func spaces(ctx context.Context, fresh func() *clientv3.Client) error {
 	}
 	left, err := spaced.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
 	if err != nil || len(left.Keys) != 1 || string(left.Keys[0]) != "a" {
-		return fmt.Errorf("the lease has %v (%v)", left, err)
+		return fmt.Errorf("TimeToLive of the lease returns %v (%v)", left, err)
 	}
 	if _, err := spaced.Revoke(ctx, lease.ID); err != nil {
 		return err

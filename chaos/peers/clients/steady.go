@@ -19,7 +19,8 @@ const (
 	steadyTimeout = 30 * time.Second
 )
 
-// report holds the results of a steady run. The program that injects the faults knows which calls may have failed.
+// report holds the results of a steady run. Failed calls are only counted, because only the test that injects the
+// faults knows how many failures are acceptable.
 type report struct {
 	Reads        int      `json:"reads"`
 	FailedReads  int      `json:"failed_reads"`
@@ -148,7 +149,8 @@ func steadyWrites(ctx context.Context, client *clientv3.Client, report *report, 
 	return acknowledged
 }
 
-// steadyWatch returns the revision of each value that the watch delivered, up to the revision that stop receives.
+// steadyWatch watches until it has seen the revision that is sent on the channel stop. It returns the revision of each
+// value that the watch delivered.
 func steadyWatch(ctx context.Context, client *clientv3.Client, report *report, from int64, stop chan int64) map[string]int64 {
 	seen, last, end := map[string]int64{}, from-1, int64(0)
 	events := client.Watch(clientv3.WithRequireLeader(ctx), "steady/", clientv3.WithPrefix(), clientv3.WithRev(from))

@@ -52,7 +52,7 @@ public final class Clients {
         }
     }
 
-    /** Large answers and many calls at once, because OkHttp has a flow control of its own. */
+    /** Reads large responses with many concurrent calls, because OkHttp implements HTTP/2 flow control itself. */
     private static void okhttp(String endpoint) throws Exception {
         ManagedChannel channel = OkHttpChannelBuilder.forTarget(endpoint).usePlaintext().maxInboundMessageSize(64 << 20).build();
         KVGrpc.KVBlockingStub kv = KVGrpc.newBlockingStub(channel).withDeadlineAfter(60, SECONDS);
@@ -73,7 +73,7 @@ public final class Clients {
 
     private static void check(String claim, boolean holds) {
         if (!holds) {
-            throw new AssertionError("not so: " + claim);
+            throw new AssertionError("check failed: " + claim);
         }
         System.out.println("ok: " + claim);
     }

@@ -1,4 +1,4 @@
-<!-- Only names the libraries of Clients.java, which ./build compiles. -->
+<!-- Only lists the dependencies of Clients.java. The script ./build compiles it. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>journal</groupId>

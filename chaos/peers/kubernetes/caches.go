@@ -17,9 +17,9 @@ import (
 	meta "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// caches waits until each server has compared each of these watch caches with the storage once more, and checks that
-// there was no difference. If a server is configured to panic at a difference, the check fails too, because the server
-// no longer answers.
+// caches waits until each server has compared the watch caches of the main resources with the storage once more, and
+// checks that no comparison found a difference. If a server is configured to panic at a difference, the check fails
+// too, because the server no longer answers.
 func caches(flags *flag.FlagSet) func(context.Context, []*server) error {
 	return func(ctx context.Context, servers []*server) error {
 		resources := []string{"configmaps", "secrets", "namespaces", "services", "leases", "customresourcedefinitions", "nodes", "pods"}
@@ -94,11 +94,11 @@ func (s *server) comparisons(ctx context.Context) (map[string]outcome, error) {
 	return found, lines.Err()
 }
 
-// compacted waits until the server's own compaction has passed a version, and a list at this version is
-// refused as expired. A list of the newest version must still work.
+// compacted writes an object, and waits until the API server has compacted its resource version, so that a list at that
+// version is refused as expired. A list of the newest version must still work.
 func compacted(flags *flag.FlagSet) func(context.Context, []*server) error {
 	timeout := flags.Duration("timeout", 2*time.Minute, "how long to wait for a compaction: at least three times its interval")
-	namespace := flags.String("namespace", "compacted", "where")
+	namespace := flags.String("namespace", "compacted", "the namespace to create and use")
 	return func(ctx context.Context, servers []*server) error {
 		s := servers[0]
 		if err := s.namespace(ctx, *namespace); err != nil {

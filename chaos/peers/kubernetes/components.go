@@ -1,7 +1,7 @@
 //go:build components
 
-// The programs that `build` builds beside this one. They are imported so that go.sum has the checksums of
-// their dependencies.
+// This file imports the Kubernetes programs that the script `build` compiles, so that go.sum has the checksums of their
+// dependencies.
 package main
 
 import (

@@ -42,7 +42,7 @@ func follow(flags *flag.FlagSet) func(context.Context, []*server) error {
 				copied[object.Namespace+"/"+object.Name] = object.ResourceVersion
 			}
 			if !maps.Equal(listed, copied) {
-				return fmt.Errorf("the copy has %d config maps, and the server lists %d, or other versions", len(copied), len(listed))
+				return fmt.Errorf("the copy (%d config maps) differs from the server's list (%d) in names or versions", len(copied), len(listed))
 			}
 			fmt.Printf("the copy has the %d config maps that the server lists\n", len(copied))
 			return nil

@@ -50,7 +50,7 @@ func someEvent(namespace, name string) *core.Event {
 	}
 }
 
-// events writes events, and waits until they expire: the servers have a short --event-ttl.
+// events writes events, and waits until they expire. The wait is short, because the servers have a short --event-ttl.
 func events(ctx context.Context, s *server, namespace string) error {
 	client := s.core.CoreV1().Events(namespace)
 	list, err := client.List(ctx, meta.ListOptions{})
@@ -81,7 +81,7 @@ func events(ctx context.Context, s *server, namespace string) error {
 		return err
 	}
 	if len(newer.Items) != all {
-		return fmt.Errorf("by the newer name: %d events, not %d", len(newer.Items), all)
+		return fmt.Errorf("in the API group events.k8s.io: %d events, not %d", len(newer.Items), all)
 	}
 	// The events expire, and the watch delivers the deletions.
 	added, expired := 0, 0
@@ -184,7 +184,7 @@ func defined(ctx context.Context, s *server, namespace string) error {
 		}
 	}
 	if _, err := things.Create(ctx, thing("wrong", -1), meta.CreateOptions{}); !apierrors.IsInvalid(err) {
-		return fmt.Errorf("its schema does not allow a negative size: %v", err)
+		return fmt.Errorf("a negative size was not refused as invalid: %v", err)
 	}
 	_, err = things.Patch(ctx, "t00", types.MergePatchType, []byte(`{"status":{"seen":true}}`), meta.PatchOptions{}, "status")
 	if err != nil {
@@ -201,7 +201,7 @@ func defined(ctx context.Context, s *server, namespace string) error {
 	seen, _, _ := unstructured.NestedBool(read.Object, "status", "seen")
 	size, _, _ := unstructured.NestedInt64(read.Object, "spec", "size")
 	if !seen || size != 7 {
-		return fmt.Errorf("after two patches it is %v", read.Object)
+		return fmt.Errorf("after two patches the object is %v", read.Object)
 	}
 	var names []string
 	options := meta.ListOptions{Limit: 5}
@@ -218,7 +218,7 @@ func defined(ctx context.Context, s *server, namespace string) error {
 		}
 	}
 	if len(names) != all || !slices.IsSorted(names) {
-		return fmt.Errorf("pages of %v", names)
+		return fmt.Errorf("the pages are incomplete or not sorted: %v", names)
 	}
 	for delivered := 0; delivered < all-1+2; delivered++ {
 		select {
@@ -240,7 +240,7 @@ func defined(ctx context.Context, s *server, namespace string) error {
 			return fmt.Errorf("the definition is still there: %v", err)
 		}
 		if _, err := things.List(ctx, meta.ListOptions{}); !apierrors.IsNotFound(err) {
-			return fmt.Errorf("they can still be listed: %v", err)
+			return fmt.Errorf("the custom resources can still be listed: %v", err)
 		}
 		return nil
 	})
@@ -278,7 +278,7 @@ func define(ctx context.Context, s *server) error {
 				return nil
 			}
 		}
-		return errors.New("it is not established")
+		return errors.New("the definition is not established")
 	})
 }
 
@@ -313,7 +313,7 @@ func rules(ctx context.Context, s *server, namespace string) error {
 		return err
 	}
 	if _, err := maps.Create(ctx, configMap("a", "1"), meta.CreateOptions{}); !apierrors.IsForbidden(err) {
-		return fmt.Errorf("created with the permission to list: %v", err)
+		return fmt.Errorf("a user who may only list was not forbidden to create: %v", err)
 	}
 	return nil
 }

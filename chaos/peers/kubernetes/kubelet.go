@@ -87,7 +87,7 @@ func (m *machine) sync(ctx context.Context) {
 		}
 		if err != nil || len(pod.Spec.Containers) == 0 {
 			// The file may be incomplete, because kubeadm is writing it.
-			fmt.Println(file, "is no pod:", err)
+			fmt.Println(file, "is not a valid pod manifest:", err)
 			continue
 		}
 		sum := fmt.Sprintf("%x", sha256.Sum256(text))
@@ -130,7 +130,7 @@ func start(ctx context.Context, pod *core.Pod) *staticPod {
 	return &staticPod{pod, func() { cancel(); <-ended }}
 }
 
-// report registers the node, and makes the API server's pods of this machine equal to the running ones.
+// report registers the node, and updates this machine's pods in the API server to match the pods that run.
 func (m *machine) report(ctx context.Context) error {
 	if m.server == nil {
 		if err := m.connect(ctx); err != nil || m.server == nil {

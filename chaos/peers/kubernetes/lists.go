@@ -11,13 +11,13 @@ import (
 )
 
 // lists measures consistent lists right after a write. The API server answers them from its watch cache, as soon as the
-// cache is known to be as new as the storage. The cache learns this from the events of its own kind. After a write of
-// another kind, the cache must request the progress of its watch, and wait for the response.
+// cache is known to be as new as the storage. After a write to the listed resource, the watch event of that write
+// proves this. After a write to another resource, the cache must wait for a progress notification on its watch.
 func lists(flags *flag.FlagSet) func(context.Context, []*server) error {
 	count := flags.Int("count", 300, "number of lists after writes of each kind")
 	others := flags.Int("objects", 50, "number of other objects in the namespace")
 	limit := flags.Duration("p99", 0, "fail if a 99th percentile is above this")
-	namespace := flags.String("namespace", "lists", "where")
+	namespace := flags.String("namespace", "lists", "the namespace to create and use")
 	return func(ctx context.Context, servers []*server) error {
 		s := servers[0]
 		if err := s.namespace(ctx, *namespace); err != nil {

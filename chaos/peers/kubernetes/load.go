@@ -16,12 +16,12 @@ import (
 	"k8s.io/apimachinery/pkg/watch"
 )
 
-// A loader writes through several servers at once, while faults are injected beneath them.
-// It records the acknowledged writes, and compares every server with them:
+// A loader writes through several servers at once, while a test injects faults into their storage. It records the
+// acknowledged writes, and compares every server with them:
 //
-//   - every server has each acknowledged write, and each unknown one at most once;
+//   - every server has each acknowledged write, and a write with an unknown outcome took effect at most once;
 //   - a read that begins after an acknowledgement shows the write, on every server;
-//   - each watch delivers every acknowledged change, at the version that was answered, in order, also
+//   - each watch delivers every acknowledged change, in order and at the version that the write returned, even
 //     after its connection broke;
 //   - no two workers increment the counter to the same number.
 type loader struct {
@@ -36,7 +36,7 @@ type loader struct {
 	permanent map[string]bool
 	// Objects whose deletion was acknowledged.
 	deleted map[string]bool
-	// The worker whose increment of the counter to this number was acknowledged.
+	// For each acknowledged value of the shared counter, the worker that wrote it.
 	increments                 map[int]string
 	unknown, conflicts, checks int
 	unknownIncrements          int
@@ -46,8 +46,8 @@ type loader struct {
 
 func load(flags *flag.FlagSet) func(context.Context, []*server) error {
 	duration := flags.Duration("for", 30*time.Second, "how long to write")
-	writers := flags.Int("writers", 4, "of each kind, for each server")
-	namespace := flags.String("namespace", "load", "where")
+	writers := flags.Int("writers", 4, "number of writers of each kind, per server")
+	namespace := flags.String("namespace", "load", "the namespace to create and use")
 	allReads := flags.Bool("all-reads", false, "fail if any read fails")
 	return func(ctx context.Context, servers []*server) error {
 		l := &loader{servers: servers, namespace: *namespace, end: time.Now().Add(*duration),
@@ -162,7 +162,7 @@ func (l *loader) write(ctx context.Context, s *server, call func(context.Context
 	default:
 		l.unknown++
 		if l.unknown <= 5 {
-			fmt.Printf("unknown, on %s after %v: %v\n", s.host, took.Round(time.Millisecond), err)
+			fmt.Printf("a write has an unknown outcome on %s after %v: %v\n", s.host, took.Round(time.Millisecond), err)
 		}
 	}
 	return object, err
@@ -262,12 +262,12 @@ func (l *loader) update(ctx context.Context, s *server, name string) error {
 			if err != nil {
 				return err
 			}
-			for how, seen := range map[string]*core.ConfigMap{"got": found, "listed": listed} {
+			for how, seen := range map[string]*core.ConfigMap{"get": found, "list": listed} {
 				if seen == nil {
-					return fmt.Errorf("%s does not exist, %s on %s", name, how, other.host)
+					return fmt.Errorf("%s does not exist (%s on %s)", name, how, other.host)
 				}
 				if value := number(seen.Data["value"]); value < acknowledged || value > attempted {
-					return fmt.Errorf("the last acknowledged value of %s is %d and the last attempted one %d, but %s on %s it is %d",
+					return fmt.Errorf("the last acknowledged value of %s is %d and the last attempted one %d, but a %s on %s returns %d",
 						name, acknowledged, attempted, how, other.host, value)
 				}
 			}
@@ -391,7 +391,7 @@ func (log *watchLog) record(ctx context.Context, s *server, namespace, from stri
 		}
 		w.Stop()
 		if ctx.Err() != nil {
-			return fmt.Errorf("it did not deliver the last object: %w", ctx.Err())
+			return fmt.Errorf("the watch did not deliver the last object: %w", ctx.Err())
 		}
 		log.restarts++
 	}
@@ -454,7 +454,7 @@ func (l *loader) verify(ctx context.Context, logs []*watchLog) error {
 		}
 	}
 	if len(l.permanent) == 0 || len(l.deleted) == 0 || len(l.increments) == 0 {
-		return errors.New("no worker of some kind wrote anything, so nothing was checked")
+		return errors.New("the load is incomplete: it needs at least one acknowledged create, delete and increment")
 	}
 	return nil
 }
@@ -467,7 +467,7 @@ func (l *loader) verifyWatch(log *watchLog, objects map[string]string) error {
 			delivered[event.version] = event.value
 		}
 		for at, value := range versions {
-			// The watch begins after this version.
+			// The counter was created before the watch began, so its first value has no event.
 			if name == "counter" && value == "0" {
 				continue
 			}
@@ -479,7 +479,7 @@ func (l *loader) verifyWatch(log *watchLog, objects map[string]string) error {
 	for name := range l.deleted {
 		events := log.events[name]
 		if len(events) == 0 || events[len(events)-1].kind != watch.Deleted {
-			return fmt.Errorf("%s was deleted, but no event says so", name)
+			return fmt.Errorf("%s was deleted, but its last event is not a deletion", name)
 		}
 	}
 	for name, events := range log.events {

@@ -1,6 +1,6 @@
-// Package main drives real API servers through Kubernetes' own client. Its checks test the storage of the
-// API servers, because they can only pass if the storage works. It also simulates the nodes that a scheduler
-// needs, because no kubelet runs here.
+// Package main drives real API servers through Kubernetes' own client. Its checks pass only if the storage of the API
+// servers works correctly, so they test that storage. It also simulates the nodes that a scheduler needs, because no
+// kubelet runs here.
 package main
 
 import (
@@ -21,7 +21,7 @@ import (
 	apiextensions "k8s.io/apiextensions-apiserver/pkg/client/clientset/clientset"
 )
 
-// A server is one API server, and every kind of client for it.
+// A server holds the address of one API server, and the clients for it.
 type server struct {
 	host    string
 	config  *rest.Config
@@ -44,9 +44,9 @@ var commands = map[string]command{
 	"caches":    {"wait until every server has compared its watch caches with the storage", caches},
 	"follow":    {"keep a copy of all config maps, and compare it at the end", follow},
 	"compacted": {"wait until an old version is refused as compacted", compacted},
-	"nodes":     {"simulate nodes until the end: no container runs, but pods are reported as running", nodes},
-	"kubelet":   {"run the static pods of this machine until the end, for kubeadm", kubelet},
-	"workload":  {"roll a deployment out, scale it, delete it, and its namespace", workload},
+	"nodes":     {"simulate nodes until stopped: no container runs, but pods are reported as running", nodes},
+	"kubelet":   {"run the static pods of this machine until stopped, for kubeadm", kubelet},
+	"workload":  {"roll out a deployment, scale it, then delete it and its namespace", workload},
 }
 
 func main() {
@@ -96,7 +96,7 @@ func fail(name string, err error) {
 func connect(hosts []string, authority, token string) ([]*server, error) {
 	var servers []*server
 	for _, host := range hosts {
-		// Without the client's own rate limit, because the limits of the servers are enough.
+		// QPS -1 disables the client's rate limit, because the limits of the servers are enough.
 		config := &rest.Config{Host: host, BearerToken: token, QPS: -1}
 		config.TLSClientConfig.CAFile = authority
 		typed := rest.CopyConfig(config)
@@ -140,7 +140,8 @@ func ready(*flag.FlagSet) func(context.Context, []*server) error {
 	}
 }
 
-// until calls try until it succeeds. If the context ends first, the returned error includes the last error of try.
+// until repeats the function try until it succeeds. If the context ends first, the returned error includes the error of
+// the last attempt.
 func until(ctx context.Context, interval time.Duration, try func() error) error {
 	for {
 		err := try()

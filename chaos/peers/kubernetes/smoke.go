@@ -21,7 +21,7 @@ import (
 	corev1 "k8s.io/client-go/kubernetes/typed/core/v1"
 )
 
-// A check has a namespace of its own, empty when it begins.
+// A check is one smoke test. It runs in a new, empty namespace.
 type check struct {
 	name string
 	run  func(ctx context.Context, s *server, namespace string) error
@@ -40,7 +40,7 @@ var checks = []check{
 	{"a watch with initial events marks their end", initial},
 	{"a list shows every earlier write, whatever its version match", listed},
 	{"pages have one version and an exact remaining count", paged},
-	{"pages of a resource without a watch cache, likewise", pagedUncached},
+	{"pages of a resource without a watch cache have one version and an exact remaining count", pagedUncached},
 	{"a list at an exact version shows the objects of that version", exact},
 	{"events are written, listed, watched, and expire", events},
 	{"a Lease that its holder renews cannot be taken over", renewals},
@@ -70,7 +70,7 @@ func smoke(flags *flag.FlagSet) func(context.Context, []*server) error {
 		}
 		fmt.Printf("smoke: %d checks, %d failed\n", ran, failed)
 		if failed > 0 || ran == 0 {
-			return errors.New("a check failed, or none has such a name")
+			return errors.New("a check failed, or --only matches no check")
 		}
 		return nil
 	}
@@ -164,7 +164,7 @@ func lifecycle(ctx context.Context, s *server, namespace string) error {
 		return err
 	}
 	if _, err := maps.Get(ctx, "a", meta.GetOptions{}); !apierrors.IsNotFound(err) {
-		return fmt.Errorf("it was deleted, but a get returns %v", err)
+		return fmt.Errorf("the object was deleted, but a get returns %v", err)
 	}
 	return nil
 }
@@ -191,7 +191,7 @@ func refusals(ctx context.Context, s *server, namespace string) error {
 	other := types.UID("another")
 	err = maps.Delete(ctx, "a", meta.DeleteOptions{Preconditions: &meta.Preconditions{UID: &other}})
 	if !apierrors.IsConflict(err) {
-		return fmt.Errorf("deleted as another object: %v", err)
+		return fmt.Errorf("a delete with a wrong UID was not refused as a conflict: %v", err)
 	}
 	err = maps.Delete(ctx, "a", meta.DeleteOptions{Preconditions: &meta.Preconditions{ResourceVersion: &created.ResourceVersion}})
 	if !apierrors.IsConflict(err) {
@@ -225,7 +225,7 @@ func finalizers(ctx context.Context, s *server, namespace string) error {
 			return err
 		}
 		if object.DeletionTimestamp == nil {
-			return errors.New("it has no deletion timestamp")
+			return errors.New("the object has no deletion timestamp")
 		}
 		object.Finalizers = left
 		if _, err := maps.Update(ctx, object, meta.UpdateOptions{}); err != nil {
@@ -260,7 +260,7 @@ func applied(ctx context.Context, s *server, namespace string) error {
 		return err
 	}
 	if object.Data["value"] != "2" || len(object.ManagedFields) == 0 {
-		return fmt.Errorf("%v, managed by %d", object.Data, len(object.ManagedFields))
+		return fmt.Errorf("after a forced apply the data is %v, with %d managers", object.Data, len(object.ManagedFields))
 	}
 	return nil
 }
@@ -320,7 +320,7 @@ func large(ctx context.Context, s *server, namespace string) error {
 		return err
 	}
 	if len(list.Items) != 1 || list.Items[0].Data["value"] != string(letters) {
-		return errors.New("it is not equal to the written object")
+		return errors.New("the listed object differs from the written object")
 	}
 	return nil
 }
@@ -575,7 +575,7 @@ func listed(ctx context.Context, s *server, namespace string) error {
 				return fmt.Errorf("%s: %d objects, not %d", what, len(list.Items), number+1)
 			}
 			if version(list.ResourceVersion) < version(object.ResourceVersion) {
-				return fmt.Errorf("%s: of version %s, after %s was written", what, list.ResourceVersion, object.ResourceVersion)
+				return fmt.Errorf("%s: the list has version %s, but version %s was written before", what, list.ResourceVersion, object.ResourceVersion)
 			}
 		}
 	}
@@ -586,7 +586,7 @@ func listed(ctx context.Context, s *server, namespace string) error {
 	if len(list.Items) != 7 {
 		return fmt.Errorf("by label: %d objects, not 7", len(list.Items))
 	}
-	// Answered from the cache, which may be behind.
+	// A list at version 0 is answered from the cache, which may be behind, so its content is not checked.
 	if _, err = maps.List(ctx, meta.ListOptions{ResourceVersion: "0"}); err != nil {
 		return err
 	}
@@ -630,7 +630,7 @@ func paged(ctx context.Context, s *server, namespace string) error {
 		}
 		for _, object := range list.Items {
 			if object.Data["value"] != "0" {
-				return fmt.Errorf("a page shows a write after the first page: %s", object.Name)
+				return fmt.Errorf("a page shows a write that was made after the first page was read: %s", object.Name)
 			}
 			found = append(found, object.Name)
 		}
@@ -660,7 +660,7 @@ func paged(ctx context.Context, s *server, namespace string) error {
 		options.Continue = list.Continue
 	}
 	if !slices.Equal(found, expected) {
-		return fmt.Errorf("%d names, or other ones than the %d at the first page", len(found), all)
+		return fmt.Errorf("the %d listed names differ from the %d that existed when the first page was read", len(found), all)
 	}
 	return nil
 }
@@ -705,7 +705,7 @@ func pagedUncached(ctx context.Context, s *server, namespace string) error {
 		options.Continue = list.Continue
 	}
 	if !slices.Equal(found, expected) {
-		return fmt.Errorf("%d names, or other ones than the %d at the first page", len(found), all)
+		return fmt.Errorf("the %d listed names differ from the %d that existed when the first page was read", len(found), all)
 	}
 	return nil
 }

@@ -24,8 +24,8 @@ var app = map[string]string{"app": "web"}
 
 // workload changes a deployment as an operator would, and waits for the scheduler and the controllers.
 func workload(flags *flag.FlagSet) func(context.Context, []*server) error {
-	count := flags.Int("pods", 48, "in the deployment")
-	namespace := flags.String("namespace", "workload", "where")
+	count := flags.Int("pods", 48, "number of pods in the deployment")
+	namespace := flags.String("namespace", "workload", "the namespace to create and use")
 	return func(ctx context.Context, servers []*server) error {
 		s := servers[0]
 		if err := s.namespace(ctx, *namespace); err != nil {
@@ -130,7 +130,7 @@ func runs(ctx context.Context, s *server, namespace string, count int, image str
 		status := deployment.Status
 		if running != count || len(pods.Items) != count || int(status.AvailableReplicas) != count ||
 			int(status.UpdatedReplicas) != count || status.ObservedGeneration != deployment.Generation {
-			return fmt.Errorf("of %d pods %d are on nodes and %d run with the right image, of %d expected; the deployment counts %d",
+			return fmt.Errorf("%d pods exist, %d are scheduled, %d run the right image; expected %d; the deployment reports %d available",
 				len(pods.Items), bound, running, count, status.AvailableReplicas)
 		}
 		return nil
@@ -250,7 +250,7 @@ func emptied(ctx context.Context, s *server, namespace string, _ int) error {
 		if err != nil {
 			return err
 		}
-		return fmt.Errorf("it is %s: %v", found.Status.Phase, found.Status.Conditions)
+		return fmt.Errorf("the namespace is still %s: %v", found.Status.Phase, found.Status.Conditions)
 	})
 	if err != nil {
 		return err

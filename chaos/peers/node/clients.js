@@ -11,7 +11,7 @@ const { Etcd3, EtcdAuthenticationFailedError, EtcdLockFailedError, EtcdPermissio
 const address = process.argv[2];
 const hosts = `http://${address}`;
 
-/** Names what is tried, so that an error or a timeout below it belongs to it. */
+/** Prints the claim before it runs the step, so that the output shows which step failed or timed out. */
 async function step(claim, run) {
   process.stdout.write(`${claim} ... `);
   const late = setTimeout(() => assert.fail('timed out'), 30_000);
@@ -20,7 +20,7 @@ async function step(claim, run) {
   console.log('ok');
 }
 
-// What the watches must see, whichever client wrote it.
+// Both clients make the same changes, so the watch of each must deliver EVENTS.
 const LARGE = 'x'.repeat(100_000);
 const EVENTS = [['PUT', 'a', '1'], ['PUT', 'b', '2'], ['DELETE', 'b', ''], ['PUT', 'a', '3'], ['PUT', 'last', LARGE]];
 
@@ -47,7 +47,7 @@ async function overGrpc() {
     assert.equal(responses[0].response_range.kvs[0].value.toString(), '3');
   });
 
-  await step('etcd3: a lease is renewed, and takes its key with it', async () => {
+  await step('etcd3: a lease is renewed, and revoking it deletes its key', async () => {
     const lease = etcd.lease(10);
     await lease.put('leased').value('');
     await once(lease, 'keepaliveSucceeded');
@@ -130,7 +130,7 @@ async function overJson() {
     assert.equal(text(responses[0].response_range.kvs[0].value), '3');
   });
 
-  await step('fetch: a lease is renewed, and takes its key and its lock with it', async () => {
+  await step('fetch: a lease is renewed, and revoking it deletes its key and its lock', async () => {
     const { ID } = await ask('lease/grant', { TTL: 10 });
     await ask('kv/put', { key: base64('leased'), lease: ID });
     assert.equal((await ask('lease/keepalive', { ID })).result.TTL, '10');
@@ -152,10 +152,10 @@ async function overJson() {
   });
 }
 
-/** A user `app` with a password, who may use what begins with `app/`. */
+/** Tests authentication with a user `app`, who has a password and may access the keys with the prefix `app/`. */
 async function withUsers() {
   const etcd = new Etcd3({ hosts });
-  await step('users are made', async () => {
+  await step('users are created', async () => {
     const role = await etcd.role('app').create();
     await role.grant({ permission: 'Readwrite', range: etcd.range({ prefix: 'app/' }) });
     for (const name of ['root', 'app']) {
@@ -181,5 +181,5 @@ async function withUsers() {
   });
 }
 
-// Watches and connections that are still open do not matter any more.
+// Exit explicitly, because open watches and connections would keep the process alive.
 overGrpc().then(overJson).then(withUsers).then(() => process.exit());

@@ -14,7 +14,7 @@ import etcd3gw
 
 @contextlib.contextmanager
 def step(claim):
-    """Names what is tried, so that an error or a timeout below it belongs to it."""
+    """Prints the claim before the step runs, so that the output shows which step failed or timed out."""
     print(f'{claim} ... ', end='', flush=True)
     faulthandler.dump_traceback_later(30, exit=True)
     yield
@@ -22,7 +22,8 @@ def step(claim):
     print('ok', flush=True)
 
 
-# What both clients do, and their watches must see. Two large events are of one transaction, and so of one response.
+# Both clients make the same changes, so the watch of each must deliver EVENTS. The two large events come from one
+# transaction, so they arrive in one response.
 LARGE = b'x' * 100_000
 EVENTS = [
     ('PUT', b'a', b'1'),
@@ -57,7 +58,7 @@ async def over_grpc(host, port):
             succeeded, [[(value, _)]] = await etcd.transaction(**swap)
             assert not succeeded and value == LARGE
 
-        with step('aetcd: a lease is renewed, and takes its key with it'):
+        with step('aetcd: a lease is renewed, and revoking it deletes its key'):
             lease = await etcd.lease(10)
             await etcd.put(b'leased', b'', lease=lease)
             assert (await lease.refresh()).TTL == 10
@@ -106,7 +107,7 @@ def over_json(etcd):
             assert etcd.transaction(swap).get('succeeded')
             assert not etcd.transaction(swap).get('succeeded')
 
-        with step('etcd3gw: a lease is renewed, and takes its key with it'):
+        with step('etcd3gw: a lease is renewed, and revoking it deletes its key'):
             lease = etcd.lease(10)
             etcd.put('leased', '', lease=lease)
             assert lease.refresh() == 10
@@ -133,12 +134,12 @@ def over_json(etcd):
 
 
 def with_users(host, port, etcd):
-    """A user `app` with a password, who may use what begins with `app/`."""
+    """Tests authentication with a user `app`, who has a password and may access the keys with the prefix `app/`."""
 
     def call(path, **request):
         return etcd.post(etcd.get_url(f'auth/{path}'), json=request)
 
-    with step('users are made'):
+    with step('users are created'):
         call('role/add', name='app')
         app = {'permType': 'READWRITE', 'key': base64_of(b'app/'), 'range_end': base64_of(b'app0')}
         call('role/grant', name='app', perm=app)
@@ -172,10 +173,10 @@ def refused(reason):
     try:
         yield
     except Exception as error:
-        # etcd3gw keeps what the server said apart.
+        # etcd3gw puts the server's message into the attribute `detail_text`.
         assert reason in getattr(error, 'detail_text', str(error))
     else:
-        raise AssertionError(f'no refusal: {reason}')
+        raise AssertionError(f'the request succeeded, but should have failed with: {reason}')
 
 
 host, port = sys.argv[1].split(':')

@@ -1,5 +1,5 @@
-//! Backups with the programs that operators run: a snapshot, and a point in time in an archive, each become a new
-//! journal.
+//! Backup and restore, with the programs that operators run. The tests create new journals from a snapshot file, from a
+//! point in time in an archive, and from a running journal.
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;
@@ -66,7 +66,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         let page = get(address, "/metrics", TIMEOUT).await.map(|page| page.body).unwrap_or_default();
         page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
     };
-    // The first trial restore runs without waiting for the one-day interval.
+    // The archiver verifies the archive with a trial restore once a day, but runs the first one at once.
     wait_until("the archive is verified", async || metric("archive_last_verified_timestamp_seconds").await > 0).await;
     let listed = run("etcd-archive", &["list", "--from", &archive], &[]).unwrap();
     assert!(listed.contains("kubernetes"), "{listed}");
@@ -118,14 +118,14 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         assert!(past.ended().is_none(), "{printed}");
         printed.contains("Serving the cluster as it was at ")
     };
-    wait_until("the moment is served", is_serving).await;
+    wait_until("`serve` serves the earlier state", is_serving).await;
     assert_eq!(served(&Etcdctl::at(url).unwrap(), lease), (revision, content.clone()));
     assert_eq!(ctl.stdout(&["get", "", "--prefix"]), "", "the running cluster stays as it is");
     past.signal(Signal::Terminate);
     wait_until("`serve` stops", async || past.ended().is_some()).await;
     assert!(past.ended().unwrap().success());
 
-    // Only a restore raises the revision.
+    // A restore raises the revision, and an import keeps it.
     for (name, raised) in [
         ("imported", Ordering::Equal),
         ("restored", Ordering::Greater),
@@ -164,8 +164,8 @@ async fn a_running_journal_is_restored_into_another_cluster() {
     new.stop().await;
 }
 
-/// The revision, and the data that must survive a backup: all keys with their revisions and leases, and the given
-/// lease.
+/// Returns the current revision, and the data that must survive a backup. That data is all keys with their revisions
+/// and lease ids, and the granted TTL and attached keys of `lease`.
 fn served(ctl: &Etcdctl, lease: &str) -> (i64, (Value, Vec<String>)) {
     let mut all: Value = serde_json::from_str(&ctl.stdout(&["get", "", "--prefix", "-w", "json"])).unwrap();
     let lease = ctl.stdout(&["lease", "timetolive", lease, "--keys"]);

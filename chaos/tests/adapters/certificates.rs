@@ -59,7 +59,7 @@ async fn an_adapter_without_a_certificate_reports_the_reason() {
             says(&log()) && says(&page) && page.contains(" failed: no-journal: ")
         })
         .await;
-        assert!(refused.wait_ready(Duration::from_secs(1)).await.is_err(), "it became ready");
+        assert!(refused.wait_ready(Duration::from_secs(1)).await.is_err(), "the adapter became ready");
         refused.kill9();
     }
     deployment.stop().await;

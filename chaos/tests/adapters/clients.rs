@@ -1,5 +1,5 @@
-//! etcd's own Go client, and the packages built on it: mutexes, elections, transactional memory, ordering,
-//! namespaces, leasing, mirrors. Then clients in Java, Python and Node.js.
+//! Tests adapters with etcd's own Go client and the packages built on it: mutexes, elections, transactional memory,
+//! ordering, namespaces, leasing, mirrors. Also tests them with clients in Java, Python and Node.js.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -53,8 +53,8 @@ async fn node_clients_work_on_a_real_journal() {
     try_peer("node", Command::new).await;
 }
 
-/// Builds a program of `chaos/peers`, and runs it with the address of an adapter. `command` receives the build's
-/// output.
+/// Builds a program of `chaos/peers`, and runs it with the address of an adapter. `command` makes the command line from
+/// the path that the build script prints.
 async fn try_peer(peer: &str, command: impl Fn(String) -> Command) {
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("peers").join(peer).join("build");
     let built = Command::new(build).stderr(Stdio::inherit()).output().unwrap();

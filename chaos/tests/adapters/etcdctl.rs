@@ -53,8 +53,8 @@ async fn etcdctl_check_perf_passes_its_throughput() {
     let Some(ctl) = Etcdctl::of(&deployment.adapters) else { return };
     let output = ctl.outcome(&["check", "perf", "--load", "s", "--auto-compact", "--auto-defrag"], "");
     let said = String::from_utf8_lossy(&output.stdout);
-    // The limit for the slowest request depends more on the machine than on the adapter, so it is not
-    // checked.
+    // etcdctl also has a limit for the slowest request. The test ignores that result, because it depends more on the
+    // machine than on the adapter.
     assert!(said.contains("PASS: Throughput is"), "{said}");
     deployment.stop().await;
 }
@@ -153,10 +153,10 @@ fn leases(ctl: &Etcdctl) {
     assert_eq!(ctl.stdout(&["get", "short", "--print-value-only"]), "x\n");
     let begun = std::time::Instant::now();
     while !ctl.stdout(&["get", "short"]).is_empty() {
-        assert!(begun.elapsed() < Duration::from_secs(10), "it never expired");
+        assert!(begun.elapsed() < Duration::from_secs(10), "the lease never expired");
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert!(begun.elapsed() > Duration::from_millis(1500), "it expired early: {:?}", begun.elapsed());
+    assert!(begun.elapsed() > Duration::from_millis(1500), "the lease expired early: {:?}", begun.elapsed());
 }
 
 fn locks_and_elections(ctl: &Etcdctl) {

@@ -80,7 +80,7 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
     sleep(Duration::from_secs(2)).await;
     first.wait_ready(TIMEOUT).await.unwrap();
     let away = shown(first, "adapter_clients_forwarded_total").await;
-    // As after an upgrade: the program restarts, and its clients have time to fail over and return.
+    // SIGHUP restarts the adapter process gracefully, as for an upgrade. Its clients fail over and then return.
     first.send(Signal::HangUp);
     wait_until("its clients are forwarded", async || shown(first, "adapter_clients_forwarded").await > 0).await;
     let report = steady.end().await;
@@ -124,7 +124,7 @@ async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
     let first = &deployment.adapters[0];
     let supervisor = first.pid().expect("the supervisor is running").to_string();
     assert!(Command::new("kill").args(["-STOP", &supervisor]).status().unwrap().success());
-    wait_until("the adapter reports it", async || {
+    wait_until("the adapter reports the frozen supervisor", async || {
         shown(first, "adapter_trouble{trouble=\"supervisor-hangs\"}").await == 1
     })
     .await;

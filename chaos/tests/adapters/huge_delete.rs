@@ -20,7 +20,7 @@ use local_cluster::{Adapter, Options};
 
 /// Number of puts in one transaction.
 const PUTS: u64 = 1000;
-/// Enough for ten million keys on two cores.
+/// Timeout of the slow steps. It is long enough for ten million keys on two cores.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The number of keys to delete; `HUGE_KEYS` overrides it. docs/TESTING.md has results for millions of keys.
@@ -52,7 +52,7 @@ async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
     let began = Instant::now();
     let (key, range_end) = everything();
     let request = DeleteRangeRequest { key, range_end, ..Default::default() };
-    // The request may time out, but the deletion is still carried out.
+    // The request may time out, but the deletion is still applied.
     let answer = deployment.client(0).kv.delete_range(request).await.map(|answer| answer.into_inner().deleted);
     println!("    answered after {:.1?}: {:?}", began.elapsed(), answer.map_err(|status| status.code()));
     let seen = timeout(TIMEOUT, watching).await.expect("the watcher gets all deletions").unwrap();
@@ -79,7 +79,7 @@ async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
         hashes.push(hash(adapter, revision).await);
     }
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-    assert!(!fourth.stop(Duration::from_secs(30)).await, "it had to be killed");
+    assert!(!fourth.stop(Duration::from_secs(30)).await, "the fourth adapter had to be killed");
     deployment.stop().await;
 }
 
@@ -103,7 +103,7 @@ async fn watch_deletions(client: Client, start_revision: i64) -> u64 {
     let mut responses = watch.watch(requests).await.unwrap().into_inner();
     let mut seen = 0;
     while seen < keys() {
-        let response = responses.message().await.unwrap().expect("the watch goes on");
+        let response = responses.message().await.unwrap().expect("the watch stays open");
         assert!(response.events.iter().all(|event| event.prev_kv.as_ref().is_some_and(|kv| kv.value == "v")));
         seen += response.events.len() as u64;
     }

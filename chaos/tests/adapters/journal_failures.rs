@@ -35,8 +35,8 @@ impl Writers {
         Writers(writers)
     }
 
-    /// Checks that every acknowledged write happened once, and that only writes with an unknown outcome may
-    /// have happened in addition.
+    /// Checks that every acknowledged write took effect exactly once, and every failed write at most once. Returns the
+    /// number of acknowledged writes, and the duration of the slowest write.
     async fn check(mut self, deployment: &Deployment) -> (i64, Duration) {
         let (mut all, mut longest) = (0, Duration::ZERO);
         while let Some(ended) = self.0.join_next().await {

@@ -47,8 +47,8 @@ async fn an_open_loop_measures_the_whole_cost_of_a_pause() {
         (number(&run["answers"]), Duration::from_micros(number(&run["all"]["p99_us"])))
     });
     let paused = Duration::from_millis(100);
-    assert!(closed.0 > RATE && closed.1 < paused, "only eight operations waited during the pause: {closed:?}");
-    assert!(open.0 <= RATE && open.1 > paused, "hundreds of operations were due during the pause: {open:?}");
+    assert!(closed.0 > RATE && closed.1 < paused, "the pause must barely affect a closed loop: {closed:?}");
+    assert!(open.0 <= RATE && open.1 > paused, "the pause must raise the p99 of an open loop: {open:?}");
     assert!(outputs[2].contains("ratio answers per second") && outputs[2].contains("delete"), "{}", outputs[2]);
     deployment.stop().await;
 }

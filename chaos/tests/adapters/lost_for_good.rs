@@ -1,4 +1,5 @@
-//! Two of the journal's three nodes are lost permanently, and the third cannot continue alone.
+//! Two of the journal's three nodes are lost permanently, and the third cannot continue alone. The journal is restored
+//! from the third node's data directory into a new cluster.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -10,8 +11,8 @@ use proto::Position;
 
 use crate::support::{Client, Deployment, TIMEOUT, wait_until};
 
-/// The journal is trimmed, so the new one begins above position 1, and the adapter starts from a restored checkpoint.
-/// Objects keep their revisions, and new writes get far higher ones.
+/// The old journal is trimmed, so the restored journal begins above position 1, and the adapter starts from a restored
+/// checkpoint. Existing keys keep their revisions, and new writes get far higher revisions.
 #[tokio::test]
 async fn a_restored_journal_keeps_all_revisions() {
     let lost = Deployment::on(Options::default(), 1, |_| vec!["--checkpoint-tail-bytes=20000".into()]).await;
@@ -19,7 +20,8 @@ async fn a_restored_journal_keeps_all_revisions() {
     let mut written = BTreeMap::new();
     for number in 0..200 {
         if number % 50 == 0 {
-            // A new leader adds an entry that is not the adapter's, so that positions have gaps.
+            // Change the leader, so that the positions of the adapter's entries are not consecutive: each new leader
+            // uses one position for an entry of its own.
             let from = &cluster.endpoints()[number / 50 % 3];
             let _ = cluster.client().unwrap().admin().transfer_all_leaders(from, None).await;
         }
@@ -28,7 +30,8 @@ async fn a_restored_journal_keeps_all_revisions() {
         written.insert(key, (Bytes::from(value), revision));
     }
     let journal = cluster.journal("kubernetes").await.unwrap();
-    // A restored journal begins up to 64 positions before the old one.
+    // Trim beyond position 100, because a restored journal begins up to 64 positions before the old journal's start,
+    // and must still begin above position 1.
     wait_until("the journal is trimmed", async || {
         client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
         journal.describe().await.unwrap().start > Position(100)

@@ -1,6 +1,6 @@
 //! Real adapter processes, with and without a journal, used by etcd's own client and by ours.
 //!
-//! One file per claim, one test binary for all of them.
+//! Each file tests one topic, and all files are compiled into one test binary.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

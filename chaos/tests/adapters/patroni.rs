@@ -17,8 +17,9 @@ const USER: &str = "postgres";
 struct Database {
     patroni: Child,
     data: PathBuf,
-    /// The address of Patroni's REST API. The next field is PostgreSQL's port.
+    /// The address of Patroni's REST API.
     rest: SocketAddr,
+    /// PostgreSQL's port.
     port: u16,
 }
 
@@ -106,7 +107,7 @@ async fn a_database_fails_over_by_what_patroni_writes_to_an_adapter() {
         assert!(Command::new("chown").arg(USER).arg(dir.path()).status().unwrap().success());
     }
     let mut databases = [1, 2].map(|number| Database::start(number, dir.path(), &programs, &etcd));
-    wait_until("one leads, and the other follows", async || {
+    wait_until("one database is the leader, and the other its replica", async || {
         let [one, two] = &databases;
         (one.is("/leader").await && two.is("/replica").await) || (two.is("/leader").await && one.is("/replica").await)
     })
@@ -122,9 +123,9 @@ async fn a_database_fails_over_by_what_patroni_writes_to_an_adapter() {
     // Patroni continues with the other adapter.
     deployment.adapters[0].kill9();
     leader.kill();
-    wait_until("the other takes over", async || replica.is("/leader").await).await;
+    wait_until("the replica takes over", async || replica.is("/leader").await).await;
     let insert = "insert into t values (8)";
-    wait_until("it is promoted", async || replica.sql(&programs, insert).is_some()).await;
+    wait_until("the replica accepts writes", async || replica.sql(&programs, insert).is_some()).await;
     assert_eq!(replica.sql(&programs, "select sum(x) from t").as_deref(), Some("15"));
     drop(databases);
     deployment.stop().await;

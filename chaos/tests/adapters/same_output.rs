@@ -39,7 +39,7 @@ fn compare(pair: &mut Pair) {
     mirrors(pair);
 }
 
-/// One of the two servers.
+/// One of the two servers that are compared: etcd, or the adapter.
 struct Side {
     ctl: Etcdctl,
     ids: Placeholders,
@@ -55,7 +55,7 @@ impl Side {
         ids.text(member["peerURLs"][0].as_str().unwrap(), "PEER");
         ids.text(member["clientURLs"][0].as_str().unwrap(), "CLIENT");
         ids.text(ctl.endpoints(), "ENDPOINT");
-        // The name is replaced only where a name can occur.
+        // Replace the member's name only in these contexts, because the same short text may occur elsewhere by chance.
         let name = member["name"].as_str().unwrap();
         ids.text(&format!("started, {name},"), "started, NAME,");
         ids.text(&format!("\"name\":\"{name}\""), "\"name\":NAME");
@@ -69,7 +69,7 @@ impl Side {
         output.lines().filter(|line| !line.starts_with("{\"level\"")).map(|line| timeless(line) + "\n").collect()
     }
 
-    /// An argument, with this side's id in place of a placeholder.
+    /// If the argument is a placeholder, returns this side's id for it. Otherwise returns the argument unchanged.
     fn argument(&self, common: &str) -> String {
         self.ids.id(common).unwrap_or(common).to_owned()
     }
@@ -127,8 +127,8 @@ fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Removes durations and remaining lease times from a line, and sorts the keys of a lease, because etcd does
-/// not.
+/// Removes durations and remaining lease times from a line, and sorts the keys of a lease, because etcd lists them in
+/// random order.
 fn timeless(line: &str) -> String {
     let mut line = line.to_owned();
     if let Some(at) = line.find("took ") {
@@ -181,7 +181,8 @@ impl Pair {
         }
     }
 
-    /// Like `same`, for output in which the word at index `word` is an id chosen by the server.
+    /// Runs a command that prints an id chosen by the server, and compares the results. `word` is the index of the id
+    /// among the words of the output. From now on, the given placeholder stands for that id.
     fn chosen(&mut self, args: &[&str], word: usize, common: &str) {
         let outcomes = self.sides.each_mut().map(|side| {
             let (code, out, _) = side.outcome(args, "");
@@ -317,7 +318,8 @@ fn members(pair: &mut Pair) {
     pair.same(&["member", "promote", "MEMBER"]);
     pair.same(&["member", "update", "1234", "--peer-urls", "http://127.0.0.1:1"]);
     pair.same(&["member", "add", "another", "--peer-urls", "nonsense"]);
-    // The lines after the first one list the members in the order of their ids.
+    // Sort the output before comparing, because it lists the members in the order of their ids, which differ between
+    // the sides.
     let outcomes = pair.sides.each_mut().map(|side| {
         let add = ["member", "add", "another", "--learner", "--peer-urls", "http://127.0.0.1:1"];
         let (code, out, _) = side.outcome(&add, "");

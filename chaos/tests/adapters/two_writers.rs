@@ -25,7 +25,7 @@ async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
             while Instant::now() < until {
                 let value = count.to_string();
                 let revision = one.put(&key, value.clone()).await.unwrap();
-                let (found, mod_revision) = other.get(&key).await.unwrap().expect("it was just acknowledged");
+                let (found, mod_revision) = other.get(&key).await.unwrap().expect("the key was just written");
                 assert_eq!((found, mod_revision), (Bytes::from(value), revision));
                 std::mem::swap(&mut one, &mut other);
                 count += 1;
@@ -71,7 +71,7 @@ async fn concurrent_compare_and_swap_loses_no_increment() {
     deployment.stop().await;
 }
 
-/// Increments the counter, unless another client changed it since it was read. Returns whether it did.
+/// Increments the counter, unless another client changed it since it was read. Returns whether the increment succeeded.
 async fn increment(client: &mut Client) -> bool {
     let (value, mod_revision) = client.get("counter").await.unwrap().unwrap();
     let value: u64 = std::str::from_utf8(&value).unwrap().parse().unwrap();

@@ -74,7 +74,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     prometheus.fires("a disk is slow, too", &["EtcdAdapterQuota", "JournalDiskSlow"]).await;
     disks[2].fill();
     let all = ["EtcdAdapterQuota", "JournalDiskFilling", "JournalDiskLow", "JournalDiskSlow"];
-    prometheus.fires("and nearly full", &all).await;
+    prometheus.fires("the slow disk is nearly full, too", &all).await;
     disks[2].empty();
     slow.speed_up(hurt).unwrap();
     let delete = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
@@ -91,7 +91,8 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     prometheus.fires("an adapter process crashed, and leaders changed often", &changes).await;
 
     eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
-    // The second entry proves that the first one was synced.
+    // Append two entries. The second proves that the first was synced, so that the node later treats a flipped bit in
+    // the first as damage, and not as a torn write.
     let marked = [0xa7, 0xa8].map(|byte| Bytes::from(vec![byte; 4096]));
     for payload in &marked {
         journal.append(Entry::new(payload.clone())).await.unwrap();
@@ -127,7 +128,7 @@ fn is_leader(line: &str) -> bool {
     line.starts_with("journal_leads{") && line.ends_with(" 1")
 }
 
-/// Also covers the alerts that no fault above causes, and the real durations.
+/// Unlike the test with real faults, this test covers every alert, and uses the rules' unshortened `for` durations.
 #[test]
 fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
     let Some(programs) = programs() else { return };
@@ -145,7 +146,7 @@ fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
     let rules = docs("alerts.yaml");
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let untested: Vec<_> = alerts.filter(|alert| tested.get(alert).is_none_or(|cases| cases.len() < 2)).collect();
-    assert!(untested.is_empty(), "without a firing or a quiet case: {untested:?}");
+    assert!(untested.is_empty(), "these alerts lack a firing case or a quiet case: {untested:?}");
 }
 
 /// The directory of prometheus and promtool.
@@ -191,7 +192,7 @@ fn put(key: &str, value: Vec<u8>) -> PutRequest {
     PutRequest { key: Bytes::from(key.to_owned()), value: value.into(), ..Default::default() }
 }
 
-/// Appends and writes until it is dropped.
+/// Appends to the journal and writes to the adapters, until the returned tasks are dropped.
 fn load(journal: &Arc<RemoteJournal>, adapters: &[Adapter]) -> JoinSet<()> {
     let mut load = JoinSet::new();
     let journal = journal.clone();

@@ -13,7 +13,8 @@ async fn a_single_node_serves_and_can_be_extended() {
     let cluster = Cluster::start(Options { nodes: Some(1), extra_nodes: 1, ..Options::default() }).await.unwrap();
     let journal = cluster.journal("alone").await.unwrap();
     append(&journal, "at once").await.unwrap();
-    // Wait several times as long as a leader with followers would wait for contact before it steps down.
+    // A leader steps down if no follower answers for a while. Wait several times that long, to show that a leader
+    // without followers does not.
     sleep(Duration::from_secs(4)).await;
     append(&journal, "later").await.unwrap();
 

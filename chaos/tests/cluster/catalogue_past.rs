@@ -1,4 +1,4 @@
-//! The catalogue changes many times, and its old versions do not accumulate.
+//! The catalogue (the list of journals and members) changes many times, and its old versions do not accumulate.
 
 use std::time::Duration;
 

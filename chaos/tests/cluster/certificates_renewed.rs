@@ -36,7 +36,7 @@ async fn the_authority_is_replaced_without_a_restart() {
     let fresh = test.cluster.client_with_certificate(Some(renewal.outdated()), short()).unwrap();
     let refused = fresh.admin().list().await;
     assert!(matches!(refused, Err(Error::Unavailable(_))), "an old certificate was accepted: {refused:?}");
-    // Every node presents a new certificate, because this client trusts only the new authority.
+    // These calls trust only the new authority, so they prove that every node presents a new certificate.
     for number in 0..3 {
         test.cluster.status(number).await.unwrap();
     }

@@ -16,7 +16,7 @@ use crate::support::{append, carried_out, client_of, eventually};
 const FLAGS: [&str; 2] = ["--segment-size=4MiB", "--entry-max=2MiB"];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A registered checkpoint whose one piece is `state`.
+/// A registered checkpoint. Its whole content is one entry, with the text `state`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     pub id: JournalId,
@@ -46,7 +46,7 @@ async fn begins_at(journal: &RemoteJournal, position: Position) {
 
 /// Waits until the node has synced these checkpoints, and no others.
 async fn holds(cluster: &Cluster, number: usize, checkpoints: &[&Written]) {
-    eventually("the node holds both checkpoints whole", TIMEOUT, async || {
+    eventually("the node has all of both checkpoints", TIMEOUT, async || {
         let Ok(status) = cluster.status(number).await else { return false };
         let held = |it: &&Written| status.group(it.id).is_some_and(|group| group.durable >= it.end.0);
         let groups = status.groups.iter().flat_map(|group| &group.checkpoints).count();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use journal_client::{Journal, conformance};
 use local_cluster::{Cluster, Options};
 
-/// Small segments, because each clause has its own journal on every node.
+/// Small segments, because each clause of the suite gets its own journal on every node.
 const FLAGS: [&str; 2] = ["--segment-size=4MiB", "--entry-max=2MiB"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

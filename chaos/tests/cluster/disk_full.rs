@@ -34,8 +34,8 @@ async fn one_full_disk_does_not_stop_appends() {
     })
     .await;
 
-    // With another node down, no entry can commit without the node whose disk is full. Entries must be refused instead
-    // of waiting, and a trim must still be possible.
+    // Once another node is down, every commit needs the node whose disk is full. Appends must then be refused and not
+    // hang, and a trim must still be possible.
     cluster.node(third).kill9();
     eventually("ordinary entries are refused", Duration::from_secs(20), async || {
         let answer = timeout(Duration::from_secs(5), append(&journal, "too much")).await;
@@ -108,8 +108,8 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
     let id = journal.begin_checkpoint(None, 4 << 20).await.unwrap();
     let pieces = journal.checkpoint(id);
     let mut end = Position::NONE;
-    // These pieces are not marked urgent, and they exceed the rate limit for urgent entries. They must still be
-    // admitted.
+    // These entries of the checkpoint are not marked urgent, and they exceed the rate limit for urgent entries. They
+    // must still be admitted.
     for _ in 0..40 {
         end = pieces.append(Entry::new(vec![8; 60 << 10])).await.unwrap().next();
     }
@@ -120,7 +120,7 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
         append(&journal, "after the trim").await.is_ok()
     })
     .await;
-    assert_eq!(journal.describe().await.unwrap().start, last, "a single checkpoint must do where space is short");
+    assert_eq!(journal.describe().await.unwrap().start, last, "with low space, one checkpoint must allow a trim");
 }
 
 /// Fields are in the order in which they must be dropped: processes, mounts, directory.
@@ -166,7 +166,7 @@ impl SmallDisk {
         mounted.is_ok_and(|mounted| mounted.status.success()).then_some(SmallDisk(at))
     }
 
-    /// Fills the disk until a few megabytes are left: less than every threshold except the floor.
+    /// Fills the disk until about 10 MiB are free, which is below every threshold in `FLAGS` except `--space-floor`.
     pub fn fill(&self) {
         let ballast = std::fs::File::create(self.ballast()).unwrap();
         let free = free_bytes(&self.0);
@@ -194,7 +194,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // A lazy unmount, because the nodes may still use it.
+        // Unmount lazily, because the nodes may still use the file system.
         let _ = Command::new("umount").arg("-l").arg(&self.0).output();
     }
 }

@@ -1,5 +1,5 @@
-//! Bit flips in the files of nodes. Entries that provably were synced are restored from other nodes, and are
-//! never served wrong and never cut.
+//! Bit flips in the files of nodes. If a damaged entry is known to have been synced, the node must repair it from other
+//! nodes. It must never serve the damaged bytes, and never truncate the entry as a torn write.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,8 @@ async fn the_last_synced_entry_is_repaired_and_not_cut() {
     comes_back_whole(&test, &[hurt]).await;
 }
 
-/// Neither node can run before the other has helped it, so they must answer repair requests while they wait.
+/// Each node needs entries from the other before it can run, so both must answer repair requests while they wait for
+/// their own repair.
 #[tokio::test]
 async fn two_damaged_nodes_repair_each_other() {
     let mut test = ClusterTest::begin().await;
@@ -83,6 +84,7 @@ async fn a_damaged_catalogue_is_repaired_before_the_node_runs() {
     node.kill9();
     let file = node.dir().join("groups/0/0000000000000001.seg");
     let bytes = std::fs::read(&file).unwrap();
+    // Byte 28 of a frame header is the frame's kind, and kind 2 holds entries (docs/FORMATS.md).
     let entries = |at: &usize| bytes[*at..].starts_with(FRAME) && bytes[at + 28] == 2;
     let frames: Vec<usize> = (8192..bytes.len() - 192).step_by(8).filter(entries).collect();
     assert!(frames.len() > 2, "the catalogue has too few frames");
@@ -112,7 +114,8 @@ async fn a_node_without_peers_reports_its_damage_and_waits() {
     comes_back_whole(&test, &[hurt]).await;
 }
 
-/// Ends the load, waits until the node has written its idle mark, kills it, and picks an entry.
+/// Ends the load, kills the node, and returns the payload that `pick` chooses. Before the kill it waits for the node's
+/// idle mark, the frame that proves that all earlier frames were synced.
 async fn stop_and_pick(test: &mut ClusterTest, hurt: usize, pick: impl Fn(&[Bytes]) -> Bytes) -> Bytes {
     test.end().await;
     let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();

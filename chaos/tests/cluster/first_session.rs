@@ -1,4 +1,4 @@
-//! The commands of a first session: `local-cluster`, then the operator's tool.
+//! The commands that a new user runs first: `local-cluster`, and the command-line tool `journal`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::support::eventually;
 
-/// The operator's tool, with the endpoints of a cluster.
+/// Runs the command-line tool `journal` against the endpoints of a cluster.
 pub struct Tool {
     pub endpoints: String,
 }
@@ -80,7 +80,7 @@ async fn the_commands_of_the_tool_match_their_help() {
     assert!(rest.starts_with("line 500\n"), "{}", rest.lines().next().unwrap_or("nothing"));
     assert_eq!(tool.code(&["tail", "audit", "--from", &first.to_string()]), 1, "reading trimmed entries must fail");
 
-    // If the reader of the printed positions is gone, all entries are appended nevertheless.
+    // `append` must append all entries even if its standard output is closed.
     let mut unread = tool.begin(&["append", "audit"]);
     drop(unread.stdout.take());
     unread.stdin.take().unwrap().write_all(lines.as_bytes()).unwrap();
@@ -153,12 +153,13 @@ async fn add_and_remove_a_node(cluster: &Cluster, tool: &Tool) {
     tool.stdout(&["members", "set-address", node.name(), &elsewhere]);
     let list = || tool.stdout(&["members", "list"]);
     let moved = |list: &str| list.contains(&elsewhere) && !list.contains("in progress");
-    eventually("its address has changed", Duration::from_secs(20), async || moved(&list())).await;
+    eventually("the node has its new address", Duration::from_secs(20), async || moved(&list())).await;
     tool.stdout(&["members", "remove", node.name(), "--wait", "--yes"]);
-    eventually("it is removed", Duration::from_secs(20), async || !list().contains(node.name())).await;
+    eventually("the node is removed", Duration::from_secs(20), async || !list().contains(node.name())).await;
 }
 
-/// The outcome of entries in flight is unknown when their leader dies.
+/// When the leader dies, the outcome of the entries in flight is unknown. `--resend` sends them again, and gives each
+/// entry an id, so that a reader can drop duplicates.
 #[tokio::test]
 async fn resent_entries_survive_a_killed_leader_and_have_ids() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
@@ -309,7 +310,7 @@ fn signal(pid: u32, name: &str) {
     assert!(Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status().unwrap().success());
 }
 
-/// Whether the process runs. A zombie does not.
+/// Whether the process exists and is not a zombie.
 fn alive(pid: u64) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))

@@ -1,4 +1,4 @@
-//! A cluster that five nodes form at once.
+//! A cluster with five initial members.
 
 use std::time::Duration;
 

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::file_flipped::{find, flip};
 use crate::support::{ClusterTest, append, eventually};
 
-/// Segments of 1 MiB, so that some are sealed soon, and a small in-memory ring.
+/// Segments of 1 MiB, so that some are sealed soon, and a small cache of recent entries, so that reads go to the disk.
 fn small(flags: &[&str]) -> Options {
     let sizes = ["--entry-max=64KiB", "--segment-size=1MiB", "--ring-size=64KiB"];
     Options {
@@ -114,15 +114,17 @@ async fn damage_that_disappears_is_forgotten() {
     test.same_on(follower).await;
 }
 
-/// The entry right below the trim position is read once more, for the snapshot at that position, and by then no other
-/// node has it. But the other nodes still know the part of that entry that the snapshot needs.
+/// To make the snapshot at the trim position, a node reads the entry right below that position. If that entry is
+/// damaged, the other nodes have already trimmed it, so they cannot send it. The trim must still succeed, because they
+/// still know the metadata of the entry that the snapshot needs.
 #[tokio::test]
 async fn damage_right_below_the_trim_position_is_trimmed() {
     let test = filled(small(&["--scrub-rate=0"])).await;
     let follower = test.follower().await;
     let node = test.cluster.node(follower);
     let pid = node.pid();
-    // The entry is alone in its frame, in a sealed segment. The damage is in the frame's table before it.
+    // The entry is alone in its frame, in a sealed segment. Damage the frame's table of entries, which precedes the
+    // payload.
     let text = "right below the trim position";
     let position = append(&test.journal, text).await.unwrap();
     let more = Traffic::start(test.journal.clone(), Load { entry_bytes: 4 << 10, ..Load::default() }, 200);

@@ -25,7 +25,7 @@ use crate::support::{append, eventually, skipped};
 const DESK: u32 = 1000;
 const PHONE: u32 = 390;
 
-/// Clients that follow the journal. On the page they have the names in their certificates.
+/// The names of clients that tail the journal. The page shows each client by the name in its certificate.
 const ADAPTERS: [&str; 3] = ["adapter-1", "adapter-2", "adapter-3"];
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Clusters of real processes under load, with every kind of fault that a machine can have. Afterwards each
 //! test checks that all clients got correct answers.
 //!
-//! One file per claim, one test binary for all of them. The tests run one after the other
+//! Each file tests one topic, and all files are compiled into one test binary. The tests run one after the other
 //! (`--test-threads=1`), because they measure times on the same cores.
 
 // `unwrap` is the clearest way for a test to fail.

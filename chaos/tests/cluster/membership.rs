@@ -44,14 +44,14 @@ async fn a_cluster_grows_and_shrinks_under_load() {
     test.same_on(4).await;
 }
 
-/// Requests a change and waits until it is carried out.
+/// Requests a change and waits until it is complete.
 async fn change(admin: &Admin, change: Change) {
     let what = format!("{change:?}");
     let change = admin.change_members(change).await.unwrap_or_else(|error| panic!("{what}: {error}"));
     carried_out(admin, &change).await;
 }
 
-/// The voters of the scenario's journal.
+/// The voters of the test's journal.
 async fn voters(test: &ClusterTest) -> Vec<u64> {
     let leader = test.leader().await;
     let status = test.cluster.status(leader).await.unwrap();

@@ -1,4 +1,4 @@
-//! A node lost entries that no other node ever had.
+//! A node has a damaged entry that was never replicated, so no other node can repair it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,8 +12,9 @@ use tokio::time::sleep;
 use crate::file_flipped::{find, flip};
 use crate::support::{ClusterTest, eventually};
 
-/// Cuts off a leader, and appends `count` entries to it, which reach no other node. The others continue in a
-/// later term, and the old leader is killed. Returns the locations of those entries in its files, in order.
+/// Cuts off a leader, and appends `count` entries to it, which reach no other node. The others continue in a later
+/// term, and the old leader is killed. Returns the test, the old leader's number, and the file and offset of each
+/// unreplicated entry, in order.
 async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTest, usize, Vec<(PathBuf, u64)>) {
     let mut test = ClusterTest::begin_with(Options { links: true, ..options }).await;
     let old = test.leader().await;
@@ -24,7 +25,7 @@ async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTe
     join_all(stream.append(payloads.iter().cloned().map(Entry::new).collect()).await).await;
     test.end().await;
     assert_ne!(test.leader().await, old);
-    // Wait for an idle mark, which proves that everything before it is synced.
+    // Wait until the node has written its idle mark, the frame that proves that all earlier frames were synced.
     sleep(Duration::from_millis(300)).await;
     let node = test.cluster.node(old);
     node.kill9();
@@ -35,8 +36,8 @@ async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTe
     (test, old, unshared)
 }
 
-/// Checks that the node cuts the damaged entry instead of waiting for a repair for ever, because the entry cannot have
-/// been committed. Returns the node's log.
+/// Damages the entry at this file and offset, and restarts the node. The entry cannot have been committed, so the node
+/// must truncate it and not wait for a repair. Returns the node's log output.
 async fn cuts_it(test: ClusterTest, old: usize, (file, at): &(PathBuf, u64)) -> String {
     flip(file, at + 100);
     test.cluster.heal();
@@ -61,7 +62,7 @@ async fn such_an_entry_is_cut_in_a_sealed_segment_too() {
     let sizes = ["--entry-max=64KiB", "--segment-size=1MiB", "--ring-size=64KiB"];
     let options = Options { flags: sizes.map(str::to_owned).to_vec(), ..Options::default() };
     let (test, old, unshared) = cut_off(options, 40, 60 << 10).await;
-    assert!(unshared.last().unwrap().0 > unshared[0].0, "all of them are in one segment: {unshared:?}");
+    assert!(unshared.last().unwrap().0 > unshared[0].0, "all entries are in one segment: {unshared:?}");
     let log = cuts_it(test, old, &unshared[0]).await;
     assert!(log.contains("reopening with a full scan"), "the damage was found before Raft read it");
 }

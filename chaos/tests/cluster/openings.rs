@@ -7,7 +7,8 @@ use tokio::time::sleep;
 
 use crate::support::{ClusterTest, append, eventually};
 
-/// The journal's first segment has an unknown format, until it is restored.
+/// The header of the journal's first segment is zeroed. Once it is written back, the node must open the journal without
+/// a restart.
 #[tokio::test]
 async fn opening_a_journal_is_retried() {
     let mut test = ClusterTest::begin().await;
@@ -34,7 +35,8 @@ async fn opening_a_journal_is_retried() {
     test.same_on(number).await;
 }
 
-/// A journal that was deleted while a node was down, and one whose removal was interrupted by a crash.
+/// Covers two cases: a journal was deleted while the node was down, and a crash interrupted the removal of a journal's
+/// files.
 #[tokio::test]
 async fn files_of_deleted_journals_are_removed_at_startup() {
     let mut test = ClusterTest::begin().await;
@@ -48,14 +50,14 @@ async fn files_of_deleted_journals_are_removed_at_startup() {
     sleep(Duration::from_millis(300)).await;
     node.kill9();
     test.cluster.client().unwrap().admin().delete(&"doomed".parse().unwrap()).await.unwrap();
-    // The directory of a journal that the node file does not list, because no journal was created at this
-    // position.
+    // Simulate the interrupted removal with a directory that the node file does not list. The id 1 is unused, because a
+    // journal's id is the position of its creation in the catalogue, and none was created at position 1.
     let forgotten = dir("1".into());
     std::fs::create_dir(&forgotten).unwrap();
     let segment = dir(test.journal.id().to_string()).join("0000000000000001.seg");
     std::fs::copy(segment, forgotten.join("0000000000000001.seg")).unwrap();
     node.start().unwrap();
-    eventually("both are gone", Duration::from_secs(15), async || !doomed_dir.exists() && !forgotten.exists()).await;
+    eventually("both directories are gone", Duration::from_secs(15), async || !doomed_dir.exists() && !forgotten.exists()).await;
     eventually("the node is ready", Duration::from_secs(10), async || node.ready().await.is_ok()).await;
     // The node must still be able to start.
     node.kill9();

@@ -46,8 +46,8 @@ async fn a_rolling_restart_loses_no_entry() {
     assert!(gap < FAILOVER_MAX, "{gap:?}");
 }
 
-/// More journals than could be transferred one after the other within the drain timeout, on links as slow as
-/// these.
+/// With a delay of `ONE_WAY` on each link, a node cannot transfer this many leaderships one after the other within its
+/// drain timeout. It must transfer them concurrently.
 const JOURNALS: usize = 40;
 const ONE_WAY: Duration = Duration::from_millis(150);
 
@@ -60,7 +60,7 @@ async fn a_stopping_node_transfers_many_leaderships_in_time() {
     }
     let admin = cluster.client().unwrap().admin();
     let first = NodeId(cluster.status(0).await.unwrap().node_id);
-    eventually("one node leads them all", Duration::from_secs(30), async || {
+    eventually("one node leads all journals", Duration::from_secs(30), async || {
         for number in 1..3 {
             let address = cluster.node(number).endpoint().to_string();
             // Transfers that are not possible yet are repeated.

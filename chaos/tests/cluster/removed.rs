@@ -17,7 +17,7 @@ async fn a_removed_node_reports_it_and_redirects_clients() {
     let mut test = ClusterTest::begin_under(Options::default(), load).await;
     let gone = test.follower().await;
     let address = test.cluster.node(gone).endpoint().to_string();
-    // A reader uses this node and must not be affected.
+    // Start a reader on this node. The removal must not interrupt it.
     let from = test.journal.check_tail().await.unwrap().tail;
     let mut tail = test.journal.tail_at(from, TailFrom::Node(address.clone())).await.unwrap();
     remove(&test.cluster, gone).await;

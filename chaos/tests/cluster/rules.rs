@@ -1,5 +1,5 @@
-//! Access rules in force: who may append, read, trim and administer, over the network; and a change of the
-//! rules while clients are connected.
+//! Access rules decide who may append, read, trim and administer. This test checks them over the network, and changes
+//! them while clients are connected.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ async fn the_rules_allow_exactly_what_they_list() {
     denied("the janitor reads", read_one(&janitor, begins).await);
     denied("a guest opens it", open("guest").await);
     let private: JournalName = "private".parse().unwrap();
-    denied("the writer opens another", client(&cluster, "writer").journal(&private).await);
+    denied("the writer opens another journal", client(&cluster, "writer").journal(&private).await);
 
     // Each user sees only the journals of its rules, and only an administrator may change anything.
     let listed = async |who: &str| {
@@ -149,7 +149,7 @@ async fn the_rules_allow_exactly_what_they_list() {
         Err(_) => false,
     })
     .await;
-    eventually("the writer may not", Duration::from_secs(10), async || is_denied(&open("writer").await)).await;
+    eventually("the writer is denied", Duration::from_secs(10), async || is_denied(&open("writer").await)).await;
     eventually("the open stream of the writer is denied too", Duration::from_secs(10), async || {
         is_denied(&append(&writer, "no").await)
     })

@@ -11,8 +11,8 @@ use crate::support::{ClusterTest, append, eventually, skipped};
 /// The longest interruption that one bad disk may cause with the default configuration.
 const INTERRUPTION_MAX: Duration = Duration::from_secs(15);
 
-/// A higher threshold, because the real disk that all three nodes share is sometimes slow itself, and that must not
-/// trigger the fault handling.
+/// Raises the sync time at which a disk counts as degraded. The three nodes share one real disk that is sometimes slow
+/// itself, and only the injected delays must trigger the fault handling.
 const TOLERANT: [&str; 1] = ["--disk-degraded=700ms"];
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn a_slow_leader_transfers_once_another_node_has_recovered() {
     sleep(Duration::from_secs(3)).await;
     disks.slow_down(&test, slow, Duration::from_millis(1500));
     sleep(Duration::from_secs(4)).await;
-    assert_eq!(test.leader().await, slow, "the others are no better");
+    assert_eq!(test.leader().await, slow, "leadership moved to another slow node");
     others.for_each(|number| disks.speed_up(&test, number));
     eventually("leadership has moved", Duration::from_secs(30), async || test.leader().await != slow).await;
     disks.speed_up(&test, slow);
@@ -75,7 +75,7 @@ async fn a_node_with_a_hung_disk_exits() {
     let end = test.cluster.node(hung).wait_end(Duration::from_secs(40)).await;
     let code = end.and_then(|end| end.code());
     assert_eq!(code, Some(5), "{end:?}; {}", test.cluster.node(hung).log_end());
-    println!("    it exited after {:?}", begun.elapsed());
+    println!("    the node exited after {:?}", begun.elapsed());
     let gone = Instant::now();
     sleep(Duration::from_secs(3)).await;
     let (history, _) = test.end().await;
@@ -110,7 +110,7 @@ async fn when_all_disks_hang_no_node_exits() {
     assert!(test.cluster.nodes().iter().all(|node| node.runs()), "a node exited afterwards");
 }
 
-/// Slows the disks of a scenario's nodes, by node number.
+/// Slows the disks of a test's nodes, by node number.
 struct Disks(SlowDiskLibrary);
 
 impl Disks {

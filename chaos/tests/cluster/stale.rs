@@ -19,7 +19,7 @@ async fn a_stale_node_does_not_deny_a_new_journal() {
     let name: JournalName = "young".parse().unwrap();
     let (young, _) = elsewhere.create(&name, TrimPolicy::Free, 0).await.unwrap();
 
-    // The first node that is asked is the stale one.
+    // This client asks the stale node first.
     let from_stale = [stale, leader].map(|number| endpoints[number].clone());
     let admin = client_of(from_stale, Settings::default()).admin();
     assert_eq!(admin.set_quota(&name, 1 << 30).await.unwrap().quota_bytes, 1 << 30);

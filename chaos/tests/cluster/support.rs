@@ -80,8 +80,8 @@ impl ClusterTest {
     }
 }
 
-/// Starts three nodes with links between them, and a journal with one entry. Also returns the number of its
-/// leader.
+/// Starts three nodes that connect through proxies, and creates a journal with one entry. Also returns the number of
+/// the journal's leader.
 pub async fn linked(name: &str) -> (Cluster, RemoteJournal, usize) {
     let cluster = Cluster::start(Options { links: true, ..Options::default() }).await.unwrap();
     let journal = cluster.journal(name).await.unwrap();
@@ -90,7 +90,7 @@ pub async fn linked(name: &str) -> (Cluster, RemoteJournal, usize) {
     (cluster, journal, leader)
 }
 
-/// Waits until a membership change has been carried out.
+/// Waits until a membership change is complete.
 pub async fn carried_out(admin: &Admin, change: &RecordedChange) {
     let done = async || matches!(admin.remaining(change).await, Ok(None));
     eventually(&change.message, Duration::from_secs(60), done).await;
@@ -103,7 +103,7 @@ where
 {
     let deadline = Instant::now() + max_wait;
     while !happened().await {
-        assert!(Instant::now() < deadline, "not after {max_wait:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {max_wait:?} waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }

@@ -51,7 +51,7 @@ async fn unread_answers_do_not_block_a_transfer_or_other_clients() {
     drop(unread);
 }
 
-/// This many messages of this size fill the inflight budget of a node.
+/// `MESSAGES` messages of `MESSAGE_BYTES` each fill the inflight budget of a node.
 const MESSAGES: usize = 64;
 const MESSAGE_BYTES: usize = 4 << 20;
 

@@ -44,7 +44,7 @@ async fn a_node_with_a_forged_certificate_cannot_join() {
     forger.start().unwrap();
     let change = journal_client::Change::AddLearner { address: forger.endpoint().to_string() };
     let admitted = cluster.client().unwrap().admin().change_members(change).await;
-    assert!(admitted.is_err(), "the cluster admitted it: {admitted:?}");
+    assert!(admitted.is_err(), "the cluster admitted the node: {admitted:?}");
     assert!(forger.ready().await.is_err());
     append(&journal, "still at work").await.unwrap();
 }

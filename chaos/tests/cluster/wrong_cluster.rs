@@ -1,4 +1,5 @@
-//! Calls for another cluster, from clients that know an old address of one of its nodes.
+//! A node refuses calls that are meant for another cluster. A client sends such calls if the node has taken over an
+//! address from a node of that cluster.
 
 use std::sync::Arc;
 

@@ -39,7 +39,7 @@ async fn api_servers_use_unix_sockets_and_tls() {
     println!("by a unix socket: ready after {:.2} s", stack.plane.ready(&first).await.unwrap().as_secs_f64());
     let second = stack.plane.api_server(1, &by_tls, &Intervals::default()).unwrap();
     println!("by TLS: ready after {:.2} s", stack.plane.ready(&second).await.unwrap().as_secs_f64());
-    // Each server must show what the other wrote, within the same checks.
+    // The load writes through both servers, and checks that each server shows the writes of the other.
     stack.drive(&[&first, &second], "load", &["--for=10s"]).await;
     stack.drive(&[&first, &second], "caches", &[]).await;
     stack.stop(vec![first, second]).await;

@@ -1,4 +1,4 @@
-//! Measures how long a consistent list takes right after a write, which it must include.
+//! Measures how long a consistent list takes right after a write. The list must include that write.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ async fn a_consistent_list_after_a_write_is_fast() {
     let server = stack.plane.api_server(0, &stack.storage(0), &quiet()).unwrap();
     stack.plane.ready(&server).await.unwrap();
     println!("an adapter on three journal nodes:");
-    // The API server requests progress every 100 ms, but an adapter sends it without being asked.
+    // The API server requests a progress notification only every 100 ms. The limit can be lower than that, because an
+    // adapter sends notifications without being asked.
     stack.drive(&[&server], "lists", &["--p99=50ms"]).await;
     stack.stop(vec![server]).await;
 }

@@ -1,5 +1,5 @@
-//! An API server's storage is replaced while the API server and its clients keep running: by adapters, by etcd, and by
-//! an earlier state.
+//! An API server's storage is replaced while the API server and its clients keep running. The tests migrate from etcd
+//! to adapters and back, and restore an earlier state.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::support::{Stack, TIMEOUT, repository};
 
-/// One of etcd's programs.
+/// Builds one of etcd's programs if necessary, and returns its path.
 fn built(program: fn(&Path) -> anyhow::Result<Option<PathBuf>>) -> PathBuf {
     program(repository()).unwrap().expect("etcd can be built if Kubernetes can")
 }
@@ -50,8 +50,8 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     stack.add("a2", stack.cluster.adapter_port(1, 0), &[]).await;
     stack.drive(&[&server], "caches", &[]).await;
 
-    // Without this adapter the API server can write nothing more. A linearizable read then waits until the other
-    // adapter has applied all of its writes.
+    // Kill the adapter that the API server uses, so that the writes stop. A linearizable read then waits until the
+    // other adapter has applied all writes, so that the snapshot contains them.
     drop(stack.adapters.remove(0));
     let other = stack.adapters[0].endpoint().to_string();
     run(&etcdctl, &["--endpoints", &other, "get", "any"]);
@@ -69,7 +69,8 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     etcd.stop().await;
 }
 
-/// API servers and their clients remember resource versions that the earlier state does not have.
+/// After a restore, API servers and their clients have cached resource versions that the restored state does not have,
+/// so they must list again.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn api_servers_and_their_clients_list_anew_after_a_restore() {

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Three journal nodes, adapters over them, and a control plane over the adapters.
+/// Three journal nodes, adapters that use them, and a Kubernetes control plane that uses the adapters.
 pub struct Stack {
     pub plane: ControlPlane,
     pub adapters: Vec<Adapter>,
@@ -88,7 +88,8 @@ impl Stack {
         panic!("{error:#}");
     }
 
-    /// Stops everything cleanly, from top to bottom. Fails if a process has to be killed.
+    /// Stops the Kubernetes components, then the adapters, then the nodes. Fails if an adapter or a node has to be
+    /// killed.
     pub async fn stop(self, components: Vec<Component>) {
         for component in components.into_iter().rev() {
             assert!(component.end().is_none(), "{} ended unexpectedly; {}", component.name(), component.log_end());

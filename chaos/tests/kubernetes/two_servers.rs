@@ -46,7 +46,8 @@ async fn two_api_servers_survive_killed_adapters() {
     stack.stop(vec![first, second]).await;
 }
 
-/// The supervisor survives, so the API server must not be affected, whatever it was doing.
+/// Only the adapter processes are killed. Their supervisors keep the client connections open and fail over, so no read
+/// of an API server may fail.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_fails_over_to_the_other_adapter() {

@@ -61,7 +61,7 @@ impl Component {
         }
     }
 
-    /// Asks it to stop, and kills it after `grace`. Returns whether it had to be killed.
+    /// Sends SIGTERM, and kills the process if it still runs after `grace`. Returns whether it had to be killed.
     pub async fn stop(&self, grace: Duration) -> bool {
         let signal = |signal| {
             let mut process = self.process.lock();

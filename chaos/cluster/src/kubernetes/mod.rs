@@ -1,5 +1,6 @@
-//! Kubernetes' own control plane on this machine: API servers with the storage that a test chooses, a
-//! scheduler, a controller manager, and the program that drives them.
+//! Kubernetes' own control plane on this machine: API servers with the storage that a test chooses, a scheduler, a
+//! controller manager, and the driver. The driver is the Go program in `chaos/peers/kubernetes`, which sends requests
+//! to the API servers and checks the responses.
 //!
 //! This module owns their keys, ports, logs and processes; no process outlives it. It knows nothing of the
 //! storage except the addresses that serve etcd clients.
@@ -20,7 +21,7 @@ use crate::{CertificateFiles, Ports, certificate_files, issue};
 
 /// The token of a user who may do everything.
 const TOKEN: &str = "operator";
-/// The lifetime of Kubernetes events. The program that drives the servers uses the same value.
+/// The lifetime of Kubernetes events. It must equal `eventTTL` in the driver's `kinds.go`.
 const EVENTS_LIVE: Duration = Duration::from_secs(20);
 
 /// Binaries built from Kubernetes' Go module.
@@ -28,7 +29,7 @@ const EVENTS_LIVE: Duration = Duration::from_secs(20);
 pub struct Programs {
     /// The directory with kube-apiserver, kube-scheduler, kube-controller-manager, kubeadm and kubectl.
     components: PathBuf,
-    /// The program that drives API servers.
+    /// The binary of the driver.
     client: PathBuf,
 }
 
@@ -66,7 +67,7 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// A single plaintext address.
+    /// Storage with one plaintext endpoint.
     pub fn at(endpoint: impl ToString) -> Storage {
         Storage { endpoints: vec![format!("http://{}", endpoint.to_string())], certificate_files: None }
     }
@@ -75,9 +76,9 @@ impl Storage {
 /// Intervals of an API server's maintenance tasks.
 #[derive(Debug, Clone)]
 pub struct Intervals {
-    /// Between compactions.
+    /// The time between two compactions.
     pub compaction: Duration,
-    /// Between comparisons of each watch cache with the storage. The server exits if they differ.
+    /// The time between two comparisons of each watch cache with the storage. The server exits if they differ.
     pub comparison: Duration,
 }
 
@@ -181,7 +182,7 @@ impl ControlPlane {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Starts the program that drives API servers, with these arguments. The program exits by itself.
+    /// Starts the driver with a subcommand and its arguments. The driver exits by itself.
     pub fn driver(&self, servers: &[&Component], what: &str, args: &[&str]) -> anyhow::Result<Driver> {
         let mut command = Command::new(&self.programs.client);
         let urls: anyhow::Result<Vec<_>> = servers.iter().map(|server| server.url()).collect();
@@ -209,7 +210,7 @@ impl ControlPlane {
         let ready = self.drive(&servers, "ready", &["--within=90s"]);
         tokio::select! {
             biased;
-            status = server.wait_end() => bail!("it ended during startup ({status}); {}", server.log_end()),
+            status = server.wait_end() => bail!("the API server exited during startup ({status}); {}", server.log_end()),
             ready = ready => ready.with_context(|| server.log_end())?,
         };
         Ok(server.since_start())
@@ -260,14 +261,14 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Waits until it has printed a line that begins with `line`.
+    /// Waits until the driver has printed a line that begins with `line`.
     pub async fn wait_for(&self, line: &str, max_wait: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + max_wait;
         while !self.component.log().lines().any(|log| log.starts_with(line)) {
             if let Some(status) = self.component.end() {
-                bail!("it ended ({status}): {}", self.component.log());
+                bail!("the driver exited ({status}): {}", self.component.log());
             }
-            ensure!(Instant::now() < deadline, "it did not print {line:?}: {}", self.component.log());
+            ensure!(Instant::now() < deadline, "the driver did not print {line:?}: {}", self.component.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())

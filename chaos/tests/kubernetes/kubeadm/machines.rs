@@ -1,6 +1,5 @@
-//! Machines on which the pages of `docs/operations` can be followed to the letter: each has its own host name,
-//! addresses, processes, and folders for configuration and state. They are namespaces of this machine, so this
-//! needs root.
+//! Simulated machines on which the commands in `docs/operations` run unchanged. Each has its own host name, addresses,
+//! processes, and directories for configuration and state. They are made of Linux namespaces, so the tests need root.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,7 +22,7 @@ pub struct Machines {
 pub struct Machine {
     pub name: String,
     pub address: String,
-    /// The process that owns the machine's namespaces.
+    /// The host's pid of the machine's init process. `nsenter` enters the namespaces of this process.
     first: u32,
     _process: Process,
 }
@@ -82,7 +81,7 @@ impl Machines {
 
     /// A folder that all machines see.
     pub fn dir(&self) -> &Path {
-        self.dir.as_ref().expect("it is there until the end").path()
+        self.dir.as_ref().expect("the directory is only taken on drop").path()
     }
 }
 
@@ -144,7 +143,7 @@ impl Page {
         Page { name, text }
     }
 
-    /// The first code that contains `words`: a code block, or else inline code between backticks.
+    /// Returns the first code block that contains `words`. If no block does, returns the first inline code that does.
     pub fn code(&self, words: &str) -> String {
         let spans =
             self.text.split('`').skip(1).step_by(2).map(|span| span.split_whitespace().collect::<Vec<_>>().join(" "));

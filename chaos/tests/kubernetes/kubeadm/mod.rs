@@ -1,8 +1,8 @@
 //! Follows `docs/operations/kubeadm.md` with the real kubeadm.
 //!
-//! Commands, configuration, units and manifests are read from the docs, so a page that is wrong fails a test. There
-//! are no containers and no systemd: `systemctl` and `chaos/peers/kubernetes/kubelet.go` start the command of a unit
-//! or of a static pod as a process.
+//! Commands, configuration, units and manifests are read from the docs, so a page that is wrong fails a test. There is
+//! no systemd and no container runtime. Instead, the script `systemctl` in this directory runs units as plain
+//! processes, and `chaos/peers/kubernetes/kubelet.go` does the same for static pods.
 
 mod machines;
 
@@ -12,7 +12,8 @@ use local_cluster::{etcd, sibling_program};
 use crate::support::repository;
 use machines::{Machine, Machines, Page};
 
-/// Preflight checks that these machines cannot pass. `ExternalEtcdVersion` is not among them.
+/// Preflight checks that these machines cannot pass. `ExternalEtcdVersion` is not ignored, because the adapters must
+/// pass it.
 const IGNORED: &str =
     "--ignore-preflight-errors=CRI,ContainerRuntimeVersion,ImagePull,KubeletVersion,SystemVerification";
 const READ: &str = "get configmap kept --output jsonpath={.data.by}";
@@ -33,7 +34,7 @@ fn kubeadm_makes_and_upgrades_a_cluster_on_adapters() {
     // Declare an older version, so that there is something to upgrade. The binaries stay the same.
     first.write("kubeadm.yaml", &(page.code("kind: ClusterConfiguration") + "kubernetesVersion: v1.36.2"));
     let output = kubeadm(first, &page.code("kubeadm init --config"));
-    let join = output.split("\n\n").find(|text| text.contains("--certificate-key")).expect("a command for the others");
+    let join = output.split("\n\n").find(|text| text.contains("--certificate-key")).expect("kubeadm prints a join command");
     kubeadm(second, join);
     first.run("kubectl create configmap kept --from-literal=by=cp1");
     assert_eq!(second.run(&format!("kubectl --server https://10.0.0.12:6443 {READ}")), "cp1");
@@ -181,7 +182,8 @@ impl Site {
         }
     }
 
-    /// Installs the unit with the flags of the page, this machine's addresses, and a certificate for the journal.
+    /// Installs the adapter's certificate for the journal, and its systemd unit. The unit gets the flags from
+    /// `kubeadm.md`, and this machine's addresses.
     fn install_adapter(&self, machine: &Machine) {
         let Site { page, authority, .. } = self;
         for (file, installed) in
