@@ -10,15 +10,15 @@
 #include <unistd.h>
 
 /* Sleeps for the delay in the control file and returns 0, or returns -1 if the sync must fail. */
-static int do_as_told(void) {
+static int inject_fault(void) {
     const char *dir = getenv("SLOW_DISK_DIR");
     char path[4096], text[32] = {0};
     if (!dir) return 0;
     snprintf(path, sizeof path, "%s/slow-%d", dir, (int)getpid());
-    int told = open(path, O_RDONLY | O_CLOEXEC);
-    if (told < 0) return 0;
-    ssize_t length = read(told, text, sizeof text - 1);
-    close(told);
+    int control = open(path, O_RDONLY | O_CLOEXEC);
+    if (control < 0) return 0;
+    ssize_t length = read(control, text, sizeof text - 1);
+    close(control);
     if (text[0] == 'f') {
         errno = EIO;
         return -1;
@@ -30,9 +30,9 @@ static int do_as_told(void) {
 }
 
 int fdatasync(int file) {
-    return do_as_told() ? -1 : (int)syscall(SYS_fdatasync, file);
+    return inject_fault() ? -1 : (int)syscall(SYS_fdatasync, file);
 }
 
 int fsync(int file) {
-    return do_as_told() ? -1 : (int)syscall(SYS_fsync, file);
+    return inject_fault() ? -1 : (int)syscall(SYS_fsync, file);
 }

@@ -18,7 +18,7 @@ pub struct Etcd {
 impl Etcd {
     /// Starts three members with their data in `dir`, and waits until they have a leader.
     pub async fn start(program: &Path, dir: &Path) -> anyhow::Result<Etcd> {
-        Etcd::of(program, dir, 3, Ports::claim()?).await
+        Etcd::start_members(program, dir, 3, Ports::claim()?).await
     }
 
     /// Like `start`, with a single member.
@@ -28,10 +28,10 @@ impl Etcd {
 
     /// Like `alone`, on the ports of a member that was killed. `dir` may hold the data of a restored member `m0`.
     pub async fn alone_at(ports: Ports, program: &Path, dir: &Path) -> anyhow::Result<Etcd> {
-        Etcd::of(program, dir, 1, ports).await
+        Etcd::start_members(program, dir, 1, ports).await
     }
 
-    async fn of(program: &Path, dir: &Path, count: usize, ports: Ports) -> anyhow::Result<Etcd> {
+    async fn start_members(program: &Path, dir: &Path, count: usize, ports: Ports) -> anyhow::Result<Etcd> {
         let list: Vec<_> = (0..count).map(|n| format!("m{n}=http://127.0.0.1:{}", ports.of(n, 1))).collect();
         let mut members = Vec::new();
         for number in 0..count {
@@ -111,34 +111,34 @@ impl Etcd {
 /// Returns the path of the etcd binary, and builds the binary first if necessary. Returns `None` if it cannot be built
 /// on this machine; the build script then prints the reason.
 pub fn program(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
-    built(&repository.join("chaos/peers/etcd/build"))
+    run_build_script(&repository.join("chaos/peers/etcd/build"))
 }
 
 /// Like `program`, for etcd's command-line client.
 pub fn etcdctl(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
-    built(&repository.join("chaos/peers/etcdctl/build"))
+    run_build_script(&repository.join("chaos/peers/etcdctl/build"))
 }
 
 /// Like `program`, for etcd's tool for snapshot files.
 pub fn etcdutl(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
-    built(&repository.join("chaos/peers/etcdutl/build"))
+    run_build_script(&repository.join("chaos/peers/etcdutl/build"))
 }
 
 /// Like `program`, for etcd's load generator.
 pub fn benchmark(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
-    built(&repository.join("chaos/peers/benchmark/build"))
+    run_build_script(&repository.join("chaos/peers/benchmark/build"))
 }
 
 /// Like `program`, for the test program that uses etcd's Go client and the packages built on it.
 pub fn clients(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
-    built(&repository.join("chaos/peers/clients/build"))
+    run_build_script(&repository.join("chaos/peers/clients/build"))
 }
 
-fn built(script: &Path) -> anyhow::Result<Option<PathBuf>> {
-    let built = Command::new(script)
+fn run_build_script(script: &Path) -> anyhow::Result<Option<PathBuf>> {
+    let output = Command::new(script)
         .stderr(std::process::Stdio::inherit())
         .output()
         .with_context(|| format!("cannot run {}", script.display()))?;
-    let path = String::from_utf8_lossy(&built.stdout).trim().to_owned();
+    let path = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     Ok((!path.is_empty()).then(|| path.into()))
 }

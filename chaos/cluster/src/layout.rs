@@ -105,8 +105,8 @@ pub struct Lock(#[allow(dead_code)] UnixListener);
 
 impl Lock {
     pub fn take(dir: &Path) -> anyhow::Result<Lock> {
-        let about = std::fs::metadata(dir)?;
-        let name = Name::from_abstract_name(format!("journal-chaos-dir-{}-{}", about.dev(), about.ino()))?;
+        let metadata = std::fs::metadata(dir)?;
+        let name = Name::from_abstract_name(format!("journal-chaos-dir-{}-{}", metadata.dev(), metadata.ino()))?;
         let Ok(listener) = UnixListener::bind_addr(&name) else {
             bail!("the cluster in {} is running already: stop it first, or choose another directory", dir.display());
         };

@@ -59,7 +59,7 @@ pub struct Options {
     /// Whether all nodes and clients use TLS, with an authority and certificates made for this cluster.
     pub tls: bool,
     /// Names of additional clients that get certificates.
-    pub people: Vec<String>,
+    pub extra_clients: Vec<String>,
     /// Additional flags for every node, which follow the flags that the cluster sets.
     pub flags: Vec<String>,
     pub environment: BTreeMap<String, String>,
@@ -77,7 +77,7 @@ impl Default for Options {
             server: None,
             links: false,
             tls: false,
-            people: Vec::new(),
+            extra_clients: Vec::new(),
             flags: Vec::new(),
             environment: BTreeMap::new(),
             ready_timeout: Duration::from_secs(60),
@@ -145,7 +145,7 @@ impl Cluster {
         let (layout, ports) = load_or_plan(&dir, &options)?;
         if options.tls {
             let nodes = layout.nodes.iter().map(|node| node.name.as_str());
-            let names: Vec<_> = nodes.chain(options.people.iter().map(String::as_str)).collect();
+            let names: Vec<_> = nodes.chain(options.extra_clients.iter().map(String::as_str)).collect();
             tls::issue(&dir.join(TLS), &names)?;
         }
         let links = if options.links { make_links(&layout).await? } else { BTreeMap::new() };
@@ -256,7 +256,7 @@ impl Cluster {
         let mut waiting: Vec<&Node> = self.nodes.iter().filter(|node| node.runs()).collect();
         loop {
             let mut reasons = Vec::new();
-            let mut still = Vec::new();
+            let mut not_ready = Vec::new();
             for node in waiting {
                 if let Some(status) = node.end() {
                     bail!("{} ended during startup ({status}); {}", node.name(), node.log_end());
@@ -268,13 +268,13 @@ impl Cluster {
                         continue;
                     }
                     reasons.push(format!("{}: {why}", node.name()));
-                    still.push(node);
+                    not_ready.push(node);
                 }
             }
-            if still.is_empty() {
+            if not_ready.is_empty() {
                 return Ok(());
             }
-            waiting = still;
+            waiting = not_ready;
             let waited = begun.elapsed();
             if waited > self.ready_timeout {
                 let log = waiting.first().map(|node| node.log_end()).unwrap_or_default();

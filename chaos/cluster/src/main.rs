@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 /// How long an adapter may take to stop before it is killed.
 const GRACE: Duration = Duration::from_secs(15);
 /// The server's own default port.
-const USUAL_PORT: u16 = 7400;
+const DEFAULT_PORT: u16 = 7400;
 
 /// Runs journal nodes and adapters on this machine until Ctrl-C.
 #[derive(Clone, clap::Parser)]
@@ -75,10 +75,10 @@ async fn run(args: Args) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
 
-    let known = args.dir.join("cluster.json").exists();
+    let cluster_exists = args.dir.join("cluster.json").exists();
     let nodes = args.nodes.unwrap_or(3) as u16;
-    let usual_is_free = (0..nodes).all(|node| (0..2).all(|port| is_free(USUAL_PORT + 10 * node + port)));
-    let base_port = args.base_port.or((!known && usual_is_free).then_some(USUAL_PORT));
+    let default_is_free = (0..nodes).all(|node| (0..2).all(|port| is_free(DEFAULT_PORT + 10 * node + port)));
+    let base_port = args.base_port.or((!cluster_exists && default_is_free).then_some(DEFAULT_PORT));
     let options = Options {
         nodes: args.nodes,
         dir: Some(args.dir.clone()),

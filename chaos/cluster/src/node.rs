@@ -22,13 +22,13 @@ pub struct Node {
     home: PathBuf,
     server: PathBuf,
     flags: Vec<String>,
-    more: Mutex<More>,
+    overrides: Mutex<Overrides>,
     process: ProcessSlot,
 }
 
 /// Flags and environment variables of this node only.
 #[derive(Debug, Default)]
-struct More {
+struct Overrides {
     flags: Vec<String>,
     environment: BTreeMap<String, String>,
 }
@@ -47,8 +47,8 @@ impl Node {
         environment: BTreeMap<String, String>,
     ) -> anyhow::Result<Node> {
         std::fs::create_dir_all(&home).with_context(|| format!("cannot create {}", home.display()))?;
-        let more = Mutex::new(More { flags: Vec::new(), environment });
-        Ok(Node { node, home, server, flags, more, process: ProcessSlot::default() })
+        let overrides = Mutex::new(Overrides { flags: Vec::new(), environment });
+        Ok(Node { node, home, server, flags, overrides, process: ProcessSlot::default() })
     }
 
     pub fn name(&self) -> &str {
@@ -86,12 +86,12 @@ impl Node {
 
     /// Sets additional flags, which take effect at the next start. They replace the flags of an earlier call.
     pub fn set_flags<S: Into<String>>(&self, flags: impl IntoIterator<Item = S>) {
-        self.more.lock().flags = flags.into_iter().map(Into::into).collect();
+        self.overrides.lock().flags = flags.into_iter().map(Into::into).collect();
     }
 
     /// Sets an environment variable, from the next start on.
     pub fn set_variable(&self, name: &str, value: impl Into<String>) {
-        self.more.lock().environment.insert(name.to_owned(), value.into());
+        self.overrides.lock().environment.insert(name.to_owned(), value.into());
     }
 
     /// Starts the process. The node is not ready yet when this returns.
@@ -100,8 +100,8 @@ impl Node {
         command.arg(format!("--data-dir={}", self.dir().display())).args(&self.flags);
         // Environment variables of the user's shell must not configure the nodes.
         remove_variables(&mut command, "JOURNAL_");
-        let more = self.more.lock();
-        command.args(&more.flags).envs(&more.environment);
+        let overrides = self.overrides.lock();
+        command.args(&overrides.flags).envs(&overrides.environment);
         self.process.start(self.name(), command, &self.log())
     }
 

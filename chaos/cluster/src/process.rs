@@ -188,7 +188,7 @@ mod sys {
     }
 
     pub fn signal(pid: u32, signal: Signal) {
-        let (number, all) = match signal {
+        let (number, whole_group) = match signal {
             Signal::Terminate => (libc::SIGTERM, false),
             Signal::HangUp => (libc::SIGHUP, false),
             Signal::Kill => (libc::SIGKILL, true),
@@ -198,7 +198,7 @@ mod sys {
         let pid = pid as libc::pid_t;
         // SAFETY: kill does not access memory. The pid is that of a child that was not waited for yet, or of
         // its group, so the kernel cannot have given it to another process.
-        unsafe { libc::kill(if all { -pid } else { pid }, number) };
+        unsafe { libc::kill(if whole_group { -pid } else { pid }, number) };
     }
 }
 

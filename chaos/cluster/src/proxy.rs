@@ -34,9 +34,9 @@ pub struct Flow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Link {
     /// From the side that dials to the side that listens.
-    pub there: Flow,
+    pub outbound: Flow,
     /// The opposite direction, on the same connections.
-    pub back: Flow,
+    pub inbound: Flow,
     pub cut: bool,
 }
 
@@ -79,8 +79,8 @@ impl Proxy {
     /// Holds all bytes in both directions.
     pub fn hold(&self) {
         self.set(|link| {
-            link.there.held = true;
-            link.back.held = true;
+            link.outbound.held = true;
+            link.inbound.held = true;
         });
     }
 
@@ -132,8 +132,8 @@ async fn forward(client: TcpStream, target: SocketAddr, mut link: watch::Receive
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
     let mut both = JoinSet::new();
-    both.spawn(direction(from_client, to_server, link.clone(), |link| link.there));
-    both.spawn(direction(from_server, to_client, link.clone(), |link| link.back));
+    both.spawn(direction(from_client, to_server, link.clone(), |link| link.outbound));
+    both.spawn(direction(from_server, to_client, link.clone(), |link| link.inbound));
     tokio::select! {
         biased;
         _ = link.wait_for(|link| link.cut) => {}
@@ -149,7 +149,7 @@ fn reset(stream: &TcpStream) {
 
 async fn direction(from: OwnedReadHalf, to: OwnedWriteHalf, link: watch::Receiver<Link>, flow: fn(&Link) -> Flow) {
     let (sender, receiver) = mpsc::channel(CHUNKS);
-    let times = link.clone();
+    let link_state = link.clone();
     let reading = async move {
         let mut from = from;
         loop {
@@ -157,7 +157,7 @@ async fn direction(from: OwnedReadHalf, to: OwnedWriteHalf, link: watch::Receive
             match from.read_buf(&mut chunk).await {
                 Ok(0) | Err(_) => return,
                 Ok(_) => {
-                    let delay = flow(&times.borrow()).delay;
+                    let delay = flow(&link_state.borrow()).delay;
                     if sender.send((Instant::now() + delay, chunk.freeze())).await.is_err() {
                         return;
                     }
@@ -223,7 +223,7 @@ mod tests {
         Ok(received)
     }
 
-    const SOON: Duration = Duration::from_millis(200);
+    const SHORT_WAIT: Duration = Duration::from_millis(200);
 
     #[tokio::test]
     async fn bytes_pass_unchanged() {
@@ -241,8 +241,8 @@ mod tests {
     async fn a_held_link_delivers_when_it_heals() {
         let (proxy, mut stream) = pair().await;
         echoed(&mut stream, b"before").await.unwrap();
-        proxy.set(|link| link.back.held = true);
-        let late = tokio::time::timeout(SOON, echoed(&mut stream, b"during")).await;
+        proxy.set(|link| link.inbound.held = true);
+        let late = tokio::time::timeout(SHORT_WAIT, echoed(&mut stream, b"during")).await;
         assert!(late.is_err(), "a held link let bytes through");
         proxy.heal();
         let mut received = [0; 6];
@@ -251,18 +251,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_one_way_hold_lets_the_other_way_pass() {
+    async fn holding_one_direction_does_not_block_the_other() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let proxy = Proxy::start(listener.local_addr().unwrap()).await.unwrap();
         let mut dialling = TcpStream::connect(proxy.address()).await.unwrap();
         let (mut listening, _) = listener.accept().await.unwrap();
-        proxy.set(|link| link.there.held = true);
+        proxy.set(|link| link.outbound.held = true);
         listening.write_all(b"back").await.unwrap();
         let mut received = [0; 4];
         dialling.read_exact(&mut received).await.unwrap();
         dialling.write_all(b"there").await.unwrap();
         let mut received = [0; 5];
-        assert!(tokio::time::timeout(SOON, listening.read_exact(&mut received)).await.is_err());
+        assert!(tokio::time::timeout(SHORT_WAIT, listening.read_exact(&mut received)).await.is_err());
     }
 
     #[tokio::test]
@@ -283,7 +283,7 @@ mod tests {
     #[tokio::test]
     async fn a_delay_does_not_reduce_throughput() {
         let (proxy, mut stream) = pair().await;
-        proxy.set(|link| link.back.delay = Duration::from_millis(80));
+        proxy.set(|link| link.inbound.delay = Duration::from_millis(80));
         let data = vec![7; 200_000];
         let begun = Instant::now();
         let (mut read, mut write) = stream.split();

@@ -39,17 +39,17 @@ impl SlowDiskLibrary {
     }
 
     pub fn speed_up(&self, node: &Node) -> anyhow::Result<()> {
-        Ok(std::fs::remove_file(self.switch(node)?)?)
+        Ok(std::fs::remove_file(self.control_file(node)?)?)
     }
 
     fn set(&self, node: &Node, value: &str) -> anyhow::Result<()> {
         // Replace the file atomically, so that the library never reads a partly written number.
         let fresh = self.0.path().join("fresh");
         std::fs::write(&fresh, value)?;
-        Ok(std::fs::rename(fresh, self.switch(node)?)?)
+        Ok(std::fs::rename(fresh, self.control_file(node)?)?)
     }
 
-    fn switch(&self, node: &Node) -> anyhow::Result<PathBuf> {
+    fn control_file(&self, node: &Node) -> anyhow::Result<PathBuf> {
         Ok(self.0.path().join(format!("slow-{}", node.pid().context("the node is not running")?)))
     }
 }

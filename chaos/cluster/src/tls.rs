@@ -59,14 +59,14 @@ impl Renewal {
         let (now, kept) = (certificate_files(dir, CLIENT), outdated(dir));
         std::fs::copy(&now.cert, &kept.cert)?;
         std::fs::copy(&now.key, &kept.key)?;
-        put(&kept.ca, &format!("{old}{}", new.pem))?;
+        write_atomically(&kept.ca, &format!("{old}{}", new.pem))?;
         let names = nodes.iter().copied().chain([CLIENT]).map(str::to_owned).collect();
         Ok(Renewal { dir: dir.to_owned(), names, old, new })
     }
 
     /// From now on all nodes and clients trust both authorities.
     pub fn trust_both(&self) -> anyhow::Result<()> {
-        put(&self.dir.join("ca.pem"), &format!("{}{}", self.old, self.new.pem))
+        write_atomically(&self.dir.join("ca.pem"), &format!("{}{}", self.old, self.new.pem))
     }
 
     /// Issues new certificates for all nodes and for the client.
@@ -76,7 +76,7 @@ impl Renewal {
 
     /// From now on only the new authority is trusted.
     pub fn trust_new_only(&self) -> anyhow::Result<()> {
-        put(&self.dir.join("ca.pem"), &self.new.pem)
+        write_atomically(&self.dir.join("ca.pem"), &self.new.pem)
     }
 
     /// The client's old certificate, with a `ca` file that contains both authorities.
@@ -90,7 +90,7 @@ fn outdated(dir: &Path) -> CertificateFiles {
 }
 
 /// Replaces a file atomically, so that a reader finds the old content or the new one.
-fn put(at: &Path, text: &str) -> anyhow::Result<()> {
+fn write_atomically(at: &Path, text: &str) -> anyhow::Result<()> {
     let fresh = at.with_extension("fresh");
     std::fs::write(&fresh, text).with_context(|| format!("cannot write {}", fresh.display()))?;
     std::fs::rename(&fresh, at).with_context(|| format!("cannot replace {}", at.display()))
@@ -121,7 +121,7 @@ impl Authority {
     }
 
     fn publish(&self, at: &Path) -> anyhow::Result<()> {
-        put(at, &self.pem)
+        write_atomically(at, &self.pem)
     }
 
     fn sign(&self, name: &str, at: &CertificateFiles) -> anyhow::Result<()> {
@@ -131,8 +131,8 @@ impl Authority {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
-        put(&at.cert, &certificate.pem())?;
-        put(&at.key, &key.serialize_pem())
+        write_atomically(&at.cert, &certificate.pem())?;
+        write_atomically(&at.key, &key.serialize_pem())
     }
 }
 

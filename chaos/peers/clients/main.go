@@ -35,7 +35,7 @@ var checks = []check{
 	{"an election has one leader at a time, and observers see each leader", election},
 	{"transfers with transactional memory lose nothing", stm},
 	{"a read is never older than one before it", order},
-	{"a namespace hides its prefix, and all keys outside it", spaces},
+	{"a namespace hides its prefix, and all keys outside it", namespaces},
 	{"cached keys are never stale", leases},
 	{"a mirror has all keys, and follows every change", mirrors},
 	{"a watch delivers every change once, in order", watches},
@@ -80,7 +80,7 @@ func try(endpoints []string, c check) error {
 			client.Close()
 		}
 	}()
-	fresh := func() *clientv3.Client {
+	newClient := func() *clientv3.Client {
 		client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second, Context: ctx})
 		if err != nil {
 			panic(err)
@@ -90,11 +90,11 @@ func try(endpoints []string, c check) error {
 		open = append(open, client)
 		return client
 	}
-	return c.run(ctx, fresh)
+	return c.run(ctx, newClient)
 }
 
-// each makes count calls at once, and returns the first error.
-func each(count int, run func(int) error) error {
+// concurrently makes count calls in parallel, and returns the first error.
+func concurrently(count int, run func(int) error) error {
 	failures := make(chan error, count)
 	for number := range count {
 		go func() { failures <- run(number) }()
@@ -108,11 +108,11 @@ func each(count int, run func(int) error) error {
 	return first
 }
 
-func mutex(ctx context.Context, fresh func() *clientv3.Client) error {
+func mutex(ctx context.Context, newClient func() *clientv3.Client) error {
 	const workers, turns = 4, 10
 	var inside, entered atomic.Int64
-	err := each(workers, func(int) error {
-		session, err := concurrency.NewSession(fresh(), concurrency.WithTTL(30))
+	err := concurrently(workers, func(int) error {
+		session, err := concurrency.NewSession(newClient(), concurrency.WithTTL(30))
 		if err != nil {
 			return err
 		}
@@ -140,15 +140,15 @@ func mutex(ctx context.Context, fresh func() *clientv3.Client) error {
 	return err
 }
 
-func mutexOfDead(ctx context.Context, fresh func() *clientv3.Client) error {
-	first, err := concurrency.NewSession(fresh(), concurrency.WithTTL(30))
+func mutexOfDead(ctx context.Context, newClient func() *clientv3.Client) error {
+	first, err := concurrency.NewSession(newClient(), concurrency.WithTTL(30))
 	if err != nil {
 		return err
 	}
 	if err := concurrency.NewMutex(first, "clients/dead").Lock(ctx); err != nil {
 		return err
 	}
-	second, err := concurrency.NewSession(fresh(), concurrency.WithTTL(30))
+	second, err := concurrency.NewSession(newClient(), concurrency.WithTTL(30))
 	if err != nil {
 		return err
 	}
@@ -166,13 +166,13 @@ func mutexOfDead(ctx context.Context, fresh func() *clientv3.Client) error {
 	return <-locked
 }
 
-func tryMutex(ctx context.Context, fresh func() *clientv3.Client) error {
-	session, err := concurrency.NewSession(fresh())
+func tryMutex(ctx context.Context, newClient func() *clientv3.Client) error {
+	session, err := concurrency.NewSession(newClient())
 	if err != nil {
 		return err
 	}
 	defer session.Close()
-	other, err := concurrency.NewSession(fresh())
+	other, err := concurrency.NewSession(newClient())
 	if err != nil {
 		return err
 	}
@@ -186,9 +186,9 @@ func tryMutex(ctx context.Context, fresh func() *clientv3.Client) error {
 	return nil
 }
 
-func election(ctx context.Context, fresh func() *clientv3.Client) error {
+func election(ctx context.Context, newClient func() *clientv3.Client) error {
 	const candidates = 3
-	observer, err := concurrency.NewSession(fresh())
+	observer, err := concurrency.NewSession(newClient())
 	if err != nil {
 		return err
 	}
@@ -199,8 +199,8 @@ func election(ctx context.Context, fresh func() *clientv3.Client) error {
 	var mu sync.Mutex
 	var led []string
 	var leading atomic.Int64
-	err = each(candidates, func(number int) error {
-		session, err := concurrency.NewSession(fresh())
+	err = concurrently(candidates, func(number int) error {
+		session, err := concurrency.NewSession(newClient())
 		if err != nil {
 			return err
 		}
@@ -235,9 +235,9 @@ func election(ctx context.Context, fresh func() *clientv3.Client) error {
 	return err
 }
 
-func stm(ctx context.Context, fresh func() *clientv3.Client) error {
+func stm(ctx context.Context, newClient func() *clientv3.Client) error {
 	const accounts, workers, transfers, begin = 4, 4, 15, 100
-	client := fresh()
+	client := newClient()
 	account := func(n int) string { return fmt.Sprintf("clients/stm/%d", n%accounts) }
 	for n := range accounts {
 		if _, err := client.Put(ctx, account(n), strconv.Itoa(begin)); err != nil {
@@ -245,8 +245,8 @@ func stm(ctx context.Context, fresh func() *clientv3.Client) error {
 		}
 	}
 	for _, isolation := range []concurrency.Isolation{concurrency.SerializableSnapshot, concurrency.RepeatableReads} {
-		err := each(workers, func(number int) error {
-			client := fresh()
+		err := concurrently(workers, func(number int) error {
+			client := newClient()
 			for n := range transfers {
 				from, to := account(number+n), account(number+n+1+n%2)
 				_, err := concurrency.NewSTM(client, func(s concurrency.STM) error {
@@ -290,11 +290,13 @@ func stm(ctx context.Context, fresh func() *clientv3.Client) error {
 	return nil
 }
 
-func order(ctx context.Context, fresh func() *clientv3.Client) error {
-	violated := func(clientv3.Op, clientv3.OpResponse, int64) error { return fmt.Errorf("a read returned an older revision than an earlier read") }
-	ordered := fresh()
+func order(ctx context.Context, newClient func() *clientv3.Client) error {
+	violated := func(clientv3.Op, clientv3.OpResponse, int64) error {
+		return fmt.Errorf("a read returned an older revision than an earlier read")
+	}
+	ordered := newClient()
 	ordered.KV = ordering.NewKV(ordered.KV, violated)
-	writer := fresh()
+	writer := newClient()
 	for n := range 200 {
 		put, err := writer.Put(ctx, "clients/order", strconv.Itoa(n))
 		if err != nil {
@@ -315,39 +317,39 @@ func order(ctx context.Context, fresh func() *clientv3.Client) error {
 	return nil
 }
 
-func spaces(ctx context.Context, fresh func() *clientv3.Client) error {
-	plain, spaced := fresh(), fresh()
-	spaced.KV = namespace.NewKV(spaced.KV, "clients/space/")
-	spaced.Watcher = namespace.NewWatcher(spaced.Watcher, "clients/space/")
-	spaced.Lease = namespace.NewLease(spaced.Lease, "clients/space/")
-	events := spaced.Watch(ctx, "", clientv3.WithPrefix())
-	lease, err := spaced.Grant(ctx, 60)
+func namespaces(ctx context.Context, newClient func() *clientv3.Client) error {
+	plain, namespaced := newClient(), newClient()
+	namespaced.KV = namespace.NewKV(namespaced.KV, "clients/space/")
+	namespaced.Watcher = namespace.NewWatcher(namespaced.Watcher, "clients/space/")
+	namespaced.Lease = namespace.NewLease(namespaced.Lease, "clients/space/")
+	events := namespaced.Watch(ctx, "", clientv3.WithPrefix())
+	lease, err := namespaced.Grant(ctx, 60)
 	if err != nil {
 		return err
 	}
 	if _, err := plain.Put(ctx, "clients/outside", "x"); err != nil {
 		return err
 	}
-	if _, err := spaced.Put(ctx, "a", "1", clientv3.WithLease(lease.ID)); err != nil {
+	if _, err := namespaced.Put(ctx, "a", "1", clientv3.WithLease(lease.ID)); err != nil {
 		return err
 	}
 	if got, err := plain.Get(ctx, "clients/space/a"); err != nil || len(got.Kvs) != 1 || string(got.Kvs[0].Value) != "1" {
 		return fmt.Errorf("without the prefix, a client reads %v (%v)", got, err)
 	}
-	all, err := spaced.Get(ctx, "", clientv3.WithFromKey())
+	all, err := namespaced.Get(ctx, "", clientv3.WithFromKey())
 	if err != nil || len(all.Kvs) != 1 || string(all.Kvs[0].Key) != "a" {
 		return fmt.Errorf("in the namespace, a client reads %v (%v)", all, err)
 	}
-	done, err := spaced.Txn(ctx).If(clientv3.Compare(clientv3.Value("a"), "=", "1")).
+	done, err := namespaced.Txn(ctx).If(clientv3.Compare(clientv3.Value("a"), "=", "1")).
 		Then(clientv3.OpPut("b", "2"), clientv3.OpGet("", clientv3.WithPrefix())).Commit()
 	if err != nil || !done.Succeeded || len(done.Responses[1].GetResponseRange().Kvs) != 2 {
 		return fmt.Errorf("a Txn in the namespace returns %v (%v)", done, err)
 	}
-	left, err := spaced.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
+	left, err := namespaced.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
 	if err != nil || len(left.Keys) != 1 || string(left.Keys[0]) != "a" {
 		return fmt.Errorf("TimeToLive of the lease returns %v (%v)", left, err)
 	}
-	if _, err := spaced.Revoke(ctx, lease.ID); err != nil {
+	if _, err := namespaced.Revoke(ctx, lease.ID); err != nil {
 		return err
 	}
 	var received []string
@@ -367,11 +369,11 @@ func spaces(ctx context.Context, fresh func() *clientv3.Client) error {
 	return nil
 }
 
-func leases(ctx context.Context, fresh func() *clientv3.Client) error {
+func leases(ctx context.Context, newClient func() *clientv3.Client) error {
 	const workers, writes = 3, 20
 	var kvs []clientv3.KV
 	for range workers {
-		kv, closer, err := leasing.NewKV(fresh(), "clients/leasing/")
+		kv, closer, err := leasing.NewKV(newClient(), "clients/leasing/")
 		if err != nil {
 			return err
 		}
@@ -404,9 +406,9 @@ func leases(ctx context.Context, fresh func() *clientv3.Client) error {
 	return nil
 }
 
-func mirrors(ctx context.Context, fresh func() *clientv3.Client) error {
+func mirrors(ctx context.Context, newClient func() *clientv3.Client) error {
 	const keys = 1500
-	client := fresh()
+	client := newClient()
 	key := func(n int) string { return fmt.Sprintf("clients/mirror/%04d", n) }
 	for from := 0; from < keys; from += 100 {
 		var ops []clientv3.Op
@@ -417,7 +419,7 @@ func mirrors(ctx context.Context, fresh func() *clientv3.Client) error {
 			return err
 		}
 	}
-	syncer := mirror.NewSyncer(fresh(), "clients/mirror/", 0)
+	syncer := mirror.NewSyncer(newClient(), "clients/mirror/", 0)
 	copied := map[string]string{}
 	pages, failures := syncer.SyncBase(ctx)
 	// A change made during the copy must arrive as an update after the copy.
@@ -478,18 +480,18 @@ func mirrors(ctx context.Context, fresh func() *clientv3.Client) error {
 	return nil
 }
 
-func watches(ctx context.Context, fresh func() *clientv3.Client) error {
+func watches(ctx context.Context, newClient func() *clientv3.Client) error {
 	const writers, writes = 3, 50
-	begin, err := fresh().Put(ctx, "clients/watch/begin", "")
+	begin, err := newClient().Put(ctx, "clients/watch/begin", "")
 	if err != nil {
 		return err
 	}
-	events := fresh().Watch(clientv3.WithRequireLeader(ctx), "clients/watch/", clientv3.WithPrefix(),
+	events := newClient().Watch(clientv3.WithRequireLeader(ctx), "clients/watch/", clientv3.WithPrefix(),
 		clientv3.WithRev(begin.Header.Revision+1), clientv3.WithPrevKV())
 	var mu sync.Mutex
 	var written []int64
-	err = each(writers, func(number int) error {
-		client := fresh()
+	err = concurrently(writers, func(number int) error {
+		client := newClient()
 		for n := range writes {
 			put, err := client.Put(ctx, fmt.Sprintf("clients/watch/%d", number), strconv.Itoa(n))
 			if err != nil {
@@ -530,8 +532,8 @@ func watches(ctx context.Context, fresh func() *clientv3.Client) error {
 	return nil
 }
 
-func leaseExpiry(ctx context.Context, fresh func() *clientv3.Client) error {
-	client := fresh()
+func leaseExpiry(ctx context.Context, newClient func() *clientv3.Client) error {
+	client := newClient()
 	var ids [2]clientv3.LeaseID
 	for n := range ids {
 		lease, err := client.Grant(ctx, 2)

@@ -58,7 +58,7 @@ func (r *report) call(count, failed *int, began time.Time, err error) {
 func steady(endpoints []string, duration time.Duration) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), duration+2*steadyTimeout)
 	defer cancel()
-	fresh := func() *clientv3.Client {
+	newClient := func() *clientv3.Client {
 		client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second, Context: ctx})
 		if err != nil {
 			panic(err)
@@ -67,7 +67,7 @@ func steady(endpoints []string, duration time.Duration) bool {
 	}
 	report := &report{Problems: []string{}}
 	until := time.Now().Add(duration)
-	begin, err := fresh().Put(ctx, "steady/begin", "")
+	begin, err := newClient().Put(ctx, "steady/begin", "")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return false
@@ -76,20 +76,20 @@ func steady(endpoints []string, duration time.Duration) bool {
 
 	var callers sync.WaitGroup
 	for range steadyReaders {
-		callers.Go(func() { steadyReads(ctx, fresh(), report, until) })
+		callers.Go(func() { steadyReads(ctx, newClient(), report, until) })
 	}
 	acknowledged := make([]map[string]int64, steadyWriters)
 	for n := range steadyWriters {
-		callers.Go(func() { acknowledged[n] = steadyWrites(ctx, fresh(), report, until, n) })
+		callers.Go(func() { acknowledged[n] = steadyWrites(ctx, newClient(), report, until, n) })
 	}
 	var others sync.WaitGroup
-	others.Go(func() { steadyLease(ctx, fresh(), report, until) })
+	others.Go(func() { steadyLease(ctx, newClient(), report, until) })
 	seen, stop := make(chan map[string]int64), make(chan int64, 1)
-	go func() { seen <- steadyWatch(ctx, fresh(), report, begin.Header.Revision+1, stop) }()
+	go func() { seen <- steadyWatch(ctx, newClient(), report, begin.Header.Revision+1, stop) }()
 	callers.Wait()
 	others.Wait()
 
-	end, err := fresh().Put(ctx, "steady/end", "")
+	end, err := newClient().Put(ctx, "steady/end", "")
 	if err != nil {
 		report.problem("the last write failed: %v", err)
 	} else {

@@ -152,7 +152,7 @@ func renewals(ctx context.Context, s *server, namespace string) error {
 	return nil
 }
 
-func defined(ctx context.Context, s *server, namespace string) error {
+func customResources(ctx context.Context, s *server, namespace string) error {
 	const all = 23
 	kind := schema.GroupVersionResource{Group: "journal.example", Version: "v1", Resource: "things"}
 	if err := define(ctx, s); err != nil {
@@ -282,7 +282,7 @@ func define(ctx context.Context, s *server) error {
 	})
 }
 
-func rules(ctx context.Context, s *server, namespace string) error {
+func rbacRules(ctx context.Context, s *server, namespace string) error {
 	config := rest.CopyConfig(s.config)
 	config.Impersonate = rest.ImpersonationConfig{UserName: "reader"}
 	reader, err := kubernetes.NewForConfig(config)

@@ -86,7 +86,7 @@ func (l *loader) run(ctx context.Context, writers int) error {
 	fmt.Println("loading")
 
 	kinds := []func(context.Context, *server, string) error{l.update, l.create, l.increment}
-	err = each(len(l.servers)*writers*len(kinds), func(number int) error {
+	err = concurrently(len(l.servers)*writers*len(kinds), func(number int) error {
 		s := l.servers[number%len(l.servers)]
 		kind := number / len(l.servers) % len(kinds)
 		return kinds[kind](ctx, s, fmt.Sprintf("k%d-%d", kind, number))

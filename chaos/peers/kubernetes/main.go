@@ -163,8 +163,8 @@ func within(ctx context.Context, timeout time.Duration, interval time.Duration, 
 	return until(ctx, interval, func() error { return try(ctx) })
 }
 
-// each makes count calls at once, and returns the first error.
-func each(count int, run func(int) error) error {
+// concurrently makes count calls in parallel, and returns the first error.
+func concurrently(count int, run func(int) error) error {
 	failures := make(chan error, count)
 	for number := range count {
 		go func() { failures <- run(number) }()

@@ -45,8 +45,8 @@ var checks = []check{
 	{"events are written, listed, watched, and expire", events},
 	{"a Lease that its holder renews cannot be taken over", renewals},
 	{"each service gets an address and a port of its own", addresses},
-	{"a custom resource can be used, and is deleted with its definition", defined},
-	{"RBAC rules take effect within seconds", rules},
+	{"a custom resource can be used, and is deleted with its definition", customResources},
+	{"RBAC rules take effect within seconds", rbacRules},
 }
 
 func smoke(flags *flag.FlagSet) func(context.Context, []*server) error {
@@ -273,7 +273,7 @@ func counter(ctx context.Context, s *server, namespace string) error {
 	}
 	backoff := retry.DefaultRetry
 	backoff.Steps = 2000
-	err := each(workers, func(int) error {
+	err := concurrently(workers, func(int) error {
 		for range turns {
 			err := retry.RetryOnConflict(backoff, func() error {
 				object, err := maps.Get(ctx, "counter", meta.GetOptions{})
@@ -610,7 +610,7 @@ func paged(ctx context.Context, s *server, namespace string) error {
 	for number := range all {
 		expected = append(expected, fmt.Sprintf("p%03d", number))
 	}
-	if err := each(8, func(worker int) error {
+	if err := concurrently(8, func(worker int) error {
 		for number := worker; number < all; number += 8 {
 			if _, err := maps.Create(ctx, configMap(expected[number], "0"), meta.CreateOptions{}); err != nil {
 				return err
@@ -765,7 +765,7 @@ func addresses(ctx context.Context, s *server, namespace string) error {
 	const all = 24
 	var mu sync.Mutex
 	owners := map[string]string{}
-	return each(all, func(number int) error {
+	return concurrently(all, func(number int) error {
 		service := &core.Service{ObjectMeta: meta.ObjectMeta{Name: fmt.Sprintf("s%d", number)},
 			Spec: core.ServiceSpec{Type: core.ServiceTypeNodePort, Ports: []core.ServicePort{{Port: 80}}}}
 		service, err := s.core.CoreV1().Services(namespace).Create(ctx, service, meta.CreateOptions{})

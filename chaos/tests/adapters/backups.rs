@@ -33,12 +33,12 @@ const RULES: &str = r#"
 #[tokio::test]
 async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let dir = tempfile::tempdir().unwrap();
-    let [rules, snapshot, then, archive] =
+    let [rules, snapshot, past_file, archive] =
         ["rules.toml", "backup.db", "then.db", "archive"].map(|name| dir.path().join(name).display().to_string());
     std::fs::write(&rules, RULES).unwrap();
     let options = Options {
         tls: true,
-        people: vec!["archiver".into(), "creator".into()],
+        extra_clients: vec!["archiver".into(), "creator".into()],
         flags: vec![format!("--rules={rules}")],
         ..Options::default()
     };
@@ -60,7 +60,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let address = SocketAddr::from(([127, 0, 0, 1], cluster.adapter_port(9, 0)));
     let mut command = Command::new(sibling_program("etcd-archive").unwrap());
     command.args(["run", "--to", &archive, "--every=100ms"]);
-    command.arg(format!("--listen-metrics={address}")).args(journal(cluster, "archiver", "kubernetes"));
+    command.arg(format!("--listen-metrics={address}")).args(journal_flags(cluster, "archiver", "kubernetes"));
     let mut archiver = Process::spawn(command, &dir.path().join("archiver.log")).unwrap();
     let metric = async |name: &str| -> u64 {
         let page = get(address, "/metrics", TIMEOUT).await.map(|page| page.body).unwrap_or_default();
@@ -77,8 +77,9 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let exists = run("etcd-archive", &["restore", "--from=/nowhere", "--file", &snapshot], &[]).unwrap_err();
     assert!(exists.contains("backup.db exists already"), "{exists}");
 
-    let fill =
-        |command: &str, who: &str, name: &str| run("etcd-adapter", &[command, &snapshot], &journal(cluster, who, name));
+    let fill = |command: &str, who: &str, name: &str| {
+        run("etcd-adapter", &[command, &snapshot], &journal_flags(cluster, who, name))
+    };
     for (command, name) in [("import", "imported"), ("restore", "restored")] {
         let filled = fill(command, "operator", name).unwrap();
         assert!(filled.contains("2 keys, 1 leases and 2 users"), "{filled}");
@@ -101,12 +102,12 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     wait_until("the deletion is archived", archived).await;
     let moment = || format!("--at={}ms ago", since.elapsed().as_millis());
     let restore = ["restore", "--from", &archive, &moment()];
-    let restored = run("etcd-archive", &restore, &journal(cluster, "operator", "moment")).unwrap();
+    let restored = run("etcd-archive", &restore, &journal_flags(cluster, "operator", "moment")).unwrap();
     assert!(restored.contains("Restoring the cluster as it was at "), "{restored}");
 
-    run("etcd-archive", &["restore", "--from", &archive, &moment(), "--file", &then], &[]).unwrap();
-    assert_eq!(snapshot_status(&then)["revision"], revision);
-    run("etcd-adapter", &["import", &then], &journal(cluster, "operator", "file")).unwrap();
+    run("etcd-archive", &["restore", "--from", &archive, &moment(), "--file", &past_file], &[]).unwrap();
+    assert_eq!(snapshot_status(&past_file)["revision"], revision);
+    run("etcd-adapter", &["import", &past_file], &journal_flags(cluster, "operator", "file")).unwrap();
 
     let (url, log) = (format!("http://127.0.0.1:{}", cluster.adapter_port(8, 0)), dir.path().join("serve.log"));
     let mut command = Command::new(sibling_program("etcd-archive").unwrap());
@@ -126,7 +127,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     assert!(past.ended().unwrap().success());
 
     // A restore raises the revision, and an import keeps it.
-    for (name, raised) in [
+    for (name, expected_order) in [
         ("imported", Ordering::Equal),
         ("restored", Ordering::Greater),
         ("moment", Ordering::Greater),
@@ -136,8 +137,8 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         let adapter = deployment.another(flags);
         adapter.wait_ready(TIMEOUT).await.unwrap();
         let ctl = Etcdctl::at(adapter.endpoint().to_string()).unwrap();
-        let (there, same) = served(&ctl, lease);
-        assert_eq!((there.cmp(&revision), &same), (raised, &content), "{name}");
+        let (served_revision, served_content) = served(&ctl, lease);
+        assert_eq!((served_revision.cmp(&revision), &served_content), (expected_order, &content), "{name}");
         ctl.stdout(&["auth", "enable"]);
         assert_eq!(ctl.stdout(&["put", "app/a", "1", "--user", "alice:secret"]), "OK\n", "{name}");
         assert!(ctl.fails(&["get", "counter", "--user", "alice:secret"]).contains("permission denied"), "{name}");
@@ -183,14 +184,14 @@ fn snapshot_status(file: &str) -> Value {
 }
 
 /// The flags to access the journal `name` with the certificate of `who`.
-fn journal(cluster: &Cluster, who: &str, name: &str) -> Vec<String> {
+fn journal_flags(cluster: &Cluster, who: &str, name: &str) -> Vec<String> {
     let endpoints = cluster.endpoints().join(",");
     [flags_of(cluster, who), vec![format!("--journal={name}"), format!("--journal-endpoints={endpoints}")]].concat()
 }
 
 /// Runs a program until it exits. Returns its output, as `Err` if it failed.
-fn run(program: &str, args: &[&str], journal: &[String]) -> Result<String, String> {
-    let output = Command::new(sibling_program(program).unwrap()).args(args).args(journal).output().unwrap();
+fn run(program: &str, args: &[&str], journal_flags: &[String]) -> Result<String, String> {
+    let output = Command::new(sibling_program(program).unwrap()).args(args).args(journal_flags).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     if output.status.success() { Ok(text) } else { Err(text) }
 }

@@ -55,8 +55,8 @@ async fn an_adapter_without_a_certificate_reports_the_reason() {
         wait_until(reason, async || {
             let page =
                 get(refused.metrics_endpoint(), "/readyz", TIMEOUT).await.map_or(String::new(), |page| page.body);
-            let says = |text: &str| text.contains("waiting for the journal: ") && text.contains(reason);
-            says(&log()) && says(&page) && page.contains(" failed: no-journal: ")
+            let has_reason = |text: &str| text.contains("waiting for the journal: ") && text.contains(reason);
+            has_reason(&log()) && has_reason(&page) && page.contains(" failed: no-journal: ")
         })
         .await;
         assert!(refused.wait_ready(Duration::from_secs(1)).await.is_err(), "the adapter became ready");

@@ -52,10 +52,10 @@ async fn etcdctl_check_perf_passes_its_throughput() {
     let deployment = Deployment::on_a_journal(1).await;
     let Some(ctl) = Etcdctl::of(&deployment.adapters) else { return };
     let output = ctl.outcome(&["check", "perf", "--load", "s", "--auto-compact", "--auto-defrag"], "");
-    let said = String::from_utf8_lossy(&output.stdout);
+    let printed = String::from_utf8_lossy(&output.stdout);
     // etcdctl also has a limit for the slowest request. The test ignores that result, because it depends more on the
     // machine than on the adapter.
-    assert!(said.contains("PASS: Throughput is"), "{said}");
+    assert!(printed.contains("PASS: Throughput is"), "{printed}");
     deployment.stop().await;
 }
 
@@ -71,8 +71,8 @@ fn try_every_command(ctl: &Etcdctl) {
 }
 
 fn revision(ctl: &Etcdctl) -> i64 {
-    let said: Value = serde_json::from_str(&ctl.stdout(&["get", "nothing", "-w", "json"])).unwrap();
-    said["header"]["revision"].as_i64().unwrap()
+    let printed: Value = serde_json::from_str(&ctl.stdout(&["get", "nothing", "-w", "json"])).unwrap();
+    printed["header"]["revision"].as_i64().unwrap()
 }
 
 fn keys(ctl: &Etcdctl) {
@@ -177,8 +177,8 @@ fn locks_and_elections(ctl: &Etcdctl) {
     interrupt(&leader);
 }
 
-fn interrupt(going: &RunningCommand) {
-    let killed = std::process::Command::new("kill").args(["-INT", &going.child.id().to_string()]).status().unwrap();
+fn interrupt(running: &RunningCommand) {
+    let killed = std::process::Command::new("kill").args(["-INT", &running.child.id().to_string()]).status().unwrap();
     assert!(killed.success());
 }
 

@@ -19,7 +19,7 @@ const WRITERS: u64 = 4;
 struct SteadyLoad(Child, BufReader<std::process::ChildStdout>);
 
 impl SteadyLoad {
-    fn begin(deployment: &Deployment, lasts: Duration) -> Option<SteadyLoad> {
+    fn begin(deployment: &Deployment, duration: Duration) -> Option<SteadyLoad> {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let Some(program) = local_cluster::etcd::clients(repository).unwrap() else {
             chaos::skipped("there is no Go client");
@@ -27,13 +27,13 @@ impl SteadyLoad {
         };
         let mut command = Command::new(program);
         command.arg(format!("--endpoints={}", deployment.adapters[0].endpoint()));
-        command.arg(format!("--steady={}s", lasts.as_secs()));
+        command.arg(format!("--steady={}s", duration.as_secs()));
         let mut clients = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let mut said = BufReader::new(clients.stdout.take().unwrap());
+        let mut stdout_reader = BufReader::new(clients.stdout.take().unwrap());
         let mut line = String::new();
-        said.read_line(&mut line).unwrap();
+        stdout_reader.read_line(&mut line).unwrap();
         assert_eq!(line, "steady\n");
-        Some(SteadyLoad(clients, said))
+        Some(SteadyLoad(clients, stdout_reader))
     }
 
     /// Waits until the clients finish, and returns their report. The clients themselves check that nothing was lost,
@@ -54,7 +54,7 @@ impl SteadyLoad {
 }
 
 /// The value of a metric of an adapter, or 0 if there is none.
-async fn shown(adapter: &Adapter, metric: &str) -> u64 {
+async fn metric_value(adapter: &Adapter, metric: &str) -> u64 {
     let Ok(page) = get(adapter.metrics_endpoint(), "/metrics", TIMEOUT).await else { return 0 };
     let line = page.body.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
     line.and_then(|value| value.parse().ok()).unwrap_or_default()
@@ -71,7 +71,7 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
     let deployment = Deployment::on_a_journal(2).await;
     let first = &deployment.adapters[0];
     wait_until("the other adapter is available as a standby", async || {
-        shown(first, "adapter_standby_adapters").await == 1
+        metric_value(first, "adapter_standby_adapters").await == 1
     })
     .await;
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(24)) else { return };
@@ -79,14 +79,14 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
     kill_child(first);
     sleep(Duration::from_secs(2)).await;
     first.wait_ready(TIMEOUT).await.unwrap();
-    let away = shown(first, "adapter_clients_forwarded_total").await;
+    let forwarded_before = metric_value(first, "adapter_clients_forwarded_total").await;
     // SIGHUP restarts the adapter process gracefully, as for an upgrade. Its clients fail over and then return.
     first.send(Signal::HangUp);
-    wait_until("its clients are forwarded", async || shown(first, "adapter_clients_forwarded").await > 0).await;
+    wait_until("its clients are forwarded", async || metric_value(first, "adapter_clients_forwarded").await > 0).await;
     let report = steady.end().await;
     assert!(report["failed_writes"].as_u64().unwrap() <= WRITERS, "{report}");
-    assert!(shown(first, "adapter_clients_forwarded_total").await > away);
-    assert_eq!(shown(first, "adapter_starts_total").await, 3);
+    assert!(metric_value(first, "adapter_clients_forwarded_total").await > forwarded_before);
+    assert_eq!(metric_value(first, "adapter_starts_total").await, 3);
     deployment.stop().await;
 }
 
@@ -125,7 +125,7 @@ async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
     let supervisor = first.pid().expect("the supervisor is running").to_string();
     assert!(Command::new("kill").args(["-STOP", &supervisor]).status().unwrap().success());
     wait_until("the adapter reports the frozen supervisor", async || {
-        shown(first, "adapter_trouble{trouble=\"supervisor-hangs\"}").await == 1
+        metric_value(first, "adapter_trouble{trouble=\"supervisor-hangs\"}").await == 1
     })
     .await;
     deployment.client(0).put("meanwhile", "served").await.unwrap();
@@ -133,7 +133,7 @@ async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
 }
 
 /// Writes access rules that allow everything to all users except one.
-fn rules(path: &Path, excluded: Option<&str>) {
+fn write_rules(path: &Path, excluded: Option<&str>) {
     let users = ["a1", "a2", "operator"].into_iter().filter(|who| Some(*who) != excluded);
     let who: Vec<_> = users.map(|who| format!("{who:?}")).collect();
     let may = r#"may = ["append", "read", "trim", "administer"]"#;
@@ -147,14 +147,14 @@ fn rules(path: &Path, excluded: Option<&str>) {
 fn options(rules: &Path, names: &[&str]) -> Options {
     Options {
         tls: true,
-        people: names.iter().map(|name| (*name).to_owned()).collect(),
+        extra_clients: names.iter().map(|name| (*name).to_owned()).collect(),
         flags: vec![format!("--rules={}", rules.display()), "--reload-interval=1s".into()],
         ..Options::default()
     }
 }
 
 /// The flags of an adapter whose connections to other machines use TLS, with certificates on both sides.
-fn secured(cluster: &Cluster, name: &str, port: u16) -> Vec<String> {
+fn tls_flags(cluster: &Cluster, name: &str, port: u16) -> Vec<String> {
     let certificate_files = cluster.certificate_files(name).unwrap();
     let files = [("ca", &certificate_files.ca), ("cert", &certificate_files.cert), ("key", &certificate_files.key)];
     let journal = files.map(|(what, file)| format!("--journal-{what}-file={}", file.display()));
@@ -170,19 +170,19 @@ fn secured(cluster: &Cluster, name: &str, port: u16) -> Vec<String> {
 async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("rules.toml");
-    rules(&path, None);
-    let deployment = Deployment::on_each(options(&path, &["a1", "a2"]), 2, secured).await;
+    write_rules(&path, None);
+    let deployment = Deployment::on_each(options(&path, &["a1", "a2"]), 2, tls_flags).await;
     let (first, second) = (&deployment.adapters[0], &deployment.adapters[1]);
     wait_until("the other adapter is available as a standby", async || {
-        shown(first, "adapter_standby_adapters").await == 1
+        metric_value(first, "adapter_standby_adapters").await == 1
     })
     .await;
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(30)) else { return };
     sleep(Duration::from_secs(1)).await;
     let child = first.child();
 
-    rules(&path, Some("a1"));
-    wait_until("its clients are forwarded", async || shown(first, "adapter_clients_forwarded").await > 0).await;
+    write_rules(&path, Some("a1"));
+    wait_until("its clients are forwarded", async || metric_value(first, "adapter_clients_forwarded").await > 0).await;
     let ctl = Etcdctl::of(&deployment.adapters[..1]).expect("the Go client is available");
     let member = |adapter: &Adapter| {
         let ctl = Etcdctl::at(adapter.endpoint().to_string()).expect("the Go client is available");
@@ -194,8 +194,8 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
     let probed = get(first.endpoint(), "/readyz", TIMEOUT).await.unwrap();
     assert!(probed.status == 503 && probed.body.contains("its clients are served by a2"), "{probed:?}");
 
-    rules(&path, None);
-    wait_until("its clients have returned", async || shown(first, "adapter_clients_forwarded").await == 0).await;
+    write_rules(&path, None);
+    wait_until("its clients have returned", async || metric_value(first, "adapter_clients_forwarded").await == 0).await;
     assert_ne!(member(first), member(second));
     steady.end().await;
     assert_eq!(first.child(), child, "an outage of the journal must not restart the adapter");
@@ -208,11 +208,11 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
 async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("rules.toml");
-    rules(&path, None);
+    write_rules(&path, None);
     let options = options(&path, &["a1", "a2", "root", "alice"]);
     let deployment = Deployment::on_each(options, 2, |cluster, name, port| {
         let files = cluster.certificate_files(name).unwrap();
-        [secured(cluster, name, port), with_certificate_auth(port, &files)].concat()
+        [tls_flags(cluster, name, port), with_certificate_auth(port, &files)].concat()
     })
     .await;
     let (first, cluster) = (&deployment.adapters[0], deployment.cluster.as_ref().unwrap());
@@ -221,19 +221,19 @@ async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
     root.add_users(None);
     root.stdout(&["auth", "enable"]);
     wait_until("the other adapter is available as a standby", async || {
-        shown(first, "adapter_standby_adapters").await == 1
+        metric_value(first, "adapter_standby_adapters").await == 1
     })
     .await;
 
-    rules(&path, Some("a1"));
+    write_rules(&path, Some("a1"));
     wait_until("its clients are forwarded", async || {
         let is_served = alice.outcome(&["get", "app/a"], "").status.success();
-        is_served && shown(first, "adapter_clients_forwarded_total").await > 0
+        is_served && metric_value(first, "adapter_clients_forwarded_total").await > 0
     })
     .await;
     assert_eq!(alice.stdout(&["put", "app/a", "1"]), "OK\n");
     assert!(alice.fails(&["put", "other", "1"]).contains("permission denied"));
-    rules(&path, None);
+    write_rules(&path, None);
     first.wait_ready(TIMEOUT).await.unwrap();
     deployment.stop().await;
 }

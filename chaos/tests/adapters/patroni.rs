@@ -49,7 +49,7 @@ impl Database {
         Database { patroni: patroni.unwrap(), data, rest, port: sql.port() }
     }
 
-    async fn is(&self, role: &str) -> bool {
+    async fn has_role(&self, role: &str) -> bool {
         get(self.rest, role, Duration::from_secs(1)).await.is_ok_and(|page| page.status == 200)
     }
 
@@ -94,7 +94,7 @@ fn as_user(program: &str) -> Command {
 }
 
 #[tokio::test]
-async fn a_database_fails_over_by_what_patroni_writes_to_an_adapter() {
+async fn patroni_fails_over_postgresql_through_adapters() {
     let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/patroni")).stderr(Stdio::inherit()).output();
     let programs = String::from_utf8(found.unwrap().stdout).unwrap().trim().to_owned();
     if programs.is_empty() {
@@ -109,10 +109,11 @@ async fn a_database_fails_over_by_what_patroni_writes_to_an_adapter() {
     let mut databases = [1, 2].map(|number| Database::start(number, dir.path(), &programs, &etcd));
     wait_until("one database is the leader, and the other its replica", async || {
         let [one, two] = &databases;
-        (one.is("/leader").await && two.is("/replica").await) || (two.is("/leader").await && one.is("/replica").await)
+        (one.has_role("/leader").await && two.has_role("/replica").await)
+            || (two.has_role("/leader").await && one.has_role("/replica").await)
     })
     .await;
-    if databases[1].is("/leader").await {
+    if databases[1].has_role("/leader").await {
         databases.swap(0, 1);
     }
     let [leader, replica] = &mut databases;
@@ -123,7 +124,7 @@ async fn a_database_fails_over_by_what_patroni_writes_to_an_adapter() {
     // Patroni continues with the other adapter.
     deployment.adapters[0].kill9();
     leader.kill();
-    wait_until("the replica takes over", async || replica.is("/leader").await).await;
+    wait_until("the replica takes over", async || replica.has_role("/leader").await).await;
     let insert = "insert into t values (8)";
     wait_until("the replica accepts writes", async || replica.sql(&programs, insert).is_some()).await;
     assert_eq!(replica.sql(&programs, "select sum(x) from t").as_deref(), Some("15"));

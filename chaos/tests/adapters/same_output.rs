@@ -19,10 +19,10 @@ async fn etcdctl_prints_the_same_for_an_adapter_and_etcd() {
     let etcd = Etcd::alone(&program, dir.path()).await.unwrap();
     let deployment = Deployment::ephemeral().await;
     let (Some(theirs), Some(ours)) = (Etcdctl::at(etcd.endpoints()), Etcdctl::of(&deployment.adapters)) else { return };
-    let mut pair = Pair { sides: [Side::of(theirs), Side::of(ours)], compared: 0, wrong: Vec::new() };
+    let mut pair = Pair { sides: [Side::of(theirs), Side::of(ours)], compared: 0, differences: Vec::new() };
     compare(&mut pair);
     println!("    etcdctl: {} outputs compared", pair.compared);
-    assert!(pair.wrong.is_empty(), "{}", pair.wrong.join("\n"));
+    assert!(pair.differences.is_empty(), "{}", pair.differences.join("\n"));
     deployment.stop().await;
     etcd.stop().await;
 }
@@ -64,14 +64,14 @@ impl Side {
         Side { ctl, ids }
     }
 
-    fn common(&self, output: &str) -> String {
+    fn normalized(&self, output: &str) -> String {
         let output = self.ids.replaced(output);
-        output.lines().filter(|line| !line.starts_with("{\"level\"")).map(|line| timeless(line) + "\n").collect()
+        output.lines().filter(|line| !line.starts_with("{\"level\"")).map(|line| without_times(line) + "\n").collect()
     }
 
     /// If the argument is a placeholder, returns this side's id for it. Otherwise returns the argument unchanged.
-    fn argument(&self, common: &str) -> String {
-        self.ids.id(common).unwrap_or(common).to_owned()
+    fn argument(&self, placeholder: &str) -> String {
+        self.ids.id(placeholder).unwrap_or(placeholder).to_owned()
     }
 
     /// The exit code, standard output and standard error.
@@ -88,27 +88,27 @@ impl Side {
 struct Placeholders(Vec<(String, String)>);
 
 impl Placeholders {
-    fn text(&mut self, own: &str, common: &str) {
-        self.0.push((own.to_owned(), common.to_owned()));
+    fn text(&mut self, actual: &str, placeholder: &str) {
+        self.0.push((actual.to_owned(), placeholder.to_owned()));
     }
 
     /// An id may be printed in hexadecimal or decimal, with or without leading zeros or blanks, and as a
     /// signed number.
-    fn number(&mut self, own: u64, common: &str) {
-        self.text(&format!("{own:016x}"), common);
-        self.text(&format!(" {own:>16x}"), &format!(" {common}"));
-        self.text(&format!("{own:x}"), common);
-        self.text(&own.to_string(), common);
-        self.text(&(own as i64).to_string(), common);
+    fn number(&mut self, actual: u64, placeholder: &str) {
+        self.text(&format!("{actual:016x}"), placeholder);
+        self.text(&format!(" {actual:>16x}"), &format!(" {placeholder}"));
+        self.text(&format!("{actual:x}"), placeholder);
+        self.text(&actual.to_string(), placeholder);
+        self.text(&(actual as i64).to_string(), placeholder);
     }
 
-    /// The id that the placeholder `common` stands for.
-    fn id(&self, common: &str) -> Option<&str> {
-        self.0.iter().find(|(_, name)| name == common).map(|(own, _)| own.as_str())
+    /// The id that `placeholder` stands for.
+    fn id(&self, placeholder: &str) -> Option<&str> {
+        self.0.iter().find(|(_, name)| name == placeholder).map(|(actual, _)| actual.as_str())
     }
 
     fn replaced(&self, output: &str) -> String {
-        self.0.iter().fold(output.to_owned(), |output, (own, common)| output.replace(own, common))
+        self.0.iter().fold(output.to_owned(), |output, (actual, placeholder)| output.replace(actual, placeholder))
     }
 }
 
@@ -129,7 +129,7 @@ fn lossy(bytes: &[u8]) -> String {
 
 /// Removes durations and remaining lease times from a line, and sorts the keys of a lease, because etcd lists them in
 /// random order.
-fn timeless(line: &str) -> String {
+fn without_times(line: &str) -> String {
     let mut line = line.to_owned();
     if let Some(at) = line.find("took ") {
         line.truncate(at);
@@ -155,19 +155,19 @@ struct Pair {
     sides: [Side; 2],
     compared: usize,
     /// Differences that were found.
-    wrong: Vec<String>,
+    differences: Vec<String>,
 }
 
 impl Pair {
     /// Runs the command on both sides, compares the results, and returns the output for etcd.
     fn same(&mut self, args: &[&str]) -> String {
-        self.same_of(args, "")
+        self.same_with_input(args, "")
     }
 
-    fn same_of(&mut self, args: &[&str], input: &str) -> String {
+    fn same_with_input(&mut self, args: &[&str], input: &str) -> String {
         let outcomes = self.sides.each_ref().map(|side| {
             let (code, out, error_text) = side.outcome(args, input);
-            (code, side.common(&out), side.common(&error_text))
+            (code, side.normalized(&out), side.normalized(&error_text))
         });
         self.compare(args, &outcomes);
         let [(_, etcd, _), _] = outcomes;
@@ -177,18 +177,18 @@ impl Pair {
     fn compare<T: PartialEq + std::fmt::Debug>(&mut self, args: &[&str], [etcd, adapter]: &[T; 2]) {
         self.compared += 1;
         if etcd != adapter {
-            self.wrong.push(format!("etcdctl {args:?}\n  etcd:    {etcd:?}\n  adapter: {adapter:?}"));
+            self.differences.push(format!("etcdctl {args:?}\n  etcd:    {etcd:?}\n  adapter: {adapter:?}"));
         }
     }
 
     /// Runs a command that prints an id chosen by the server, and compares the results. `word` is the index of the id
     /// among the words of the output. From now on, the given placeholder stands for that id.
-    fn chosen(&mut self, args: &[&str], word: usize, common: &str) {
+    fn same_with_new_id(&mut self, args: &[&str], word: usize, placeholder: &str) {
         let outcomes = self.sides.each_mut().map(|side| {
             let (code, out, _) = side.outcome(args, "");
             let id = out.split_whitespace().nth(word).unwrap_or_else(|| panic!("etcdctl {args:?}: {out}")).to_owned();
-            side.ids.number(u64::from_str_radix(&id, 16).unwrap(), common);
-            (code, side.common(&out))
+            side.ids.number(u64::from_str_radix(&id, 16).unwrap(), placeholder);
+            (code, side.normalized(&out))
         });
         self.compare(args, &outcomes);
     }
@@ -198,8 +198,8 @@ impl Pair {
         self.sides.each_ref().map(|side| RunningCommand::begin(&side.ctl, args))
     }
 
-    fn same_lines(&mut self, going: &[RunningCommand; 2], count: usize) {
-        let outputs = going.each_ref().map(|going| going.next(count));
+    fn same_lines(&mut self, running: &[RunningCommand; 2], count: usize) {
+        let outputs = running.each_ref().map(|running| running.next(count));
         self.compare(&["running command"], &outputs);
     }
 }
@@ -213,7 +213,7 @@ fn keys(pair: &mut Pair) {
     pair.same(&["put", "missing", "--ignore-value"]);
     pair.same(&["put", "greeting", "x", "--ignore-lease"]);
     pair.same(&["put", "greeting", "x", "--lease", "123"]);
-    pair.same_of(&["put", "from-stdin"], "what was read");
+    pair.same_with_input(&["put", "from-stdin"], "what was read");
     pair.same(&["put"]);
     pair.same(&["put", "", "x"]);
     for (key, value) in [("k/a", "3"), ("k/b", "1"), ("k/c", "2"), ("k/b", "1"), ("l", "")] {
@@ -264,8 +264,8 @@ fn transactions(pair: &mut Pair) {
         "value(\"t\") < \"3\"\n\n\n\n",
         "\nput t 1\nput t 2\n\n\n",
     ] {
-        pair.same_of(&["txn"], input);
-        pair.same_of(&["txn", "-w", "json"], input);
+        pair.same_with_input(&["txn"], input);
+        pair.same_with_input(&["txn", "-w", "json"], input);
     }
     pair.same(&["get", "", "--prefix", "-w", "json"]);
 }
@@ -283,8 +283,8 @@ fn watches(pair: &mut Pair) {
     let past = pair.begin(&["watch", "w/1", "w/3", "--rev", "2"]);
     pair.same_lines(&past, 9 + 6);
     let json = pair.begin(&["watch", "w/1", "--rev", "2", "-w", "json"]);
-    let outputs = json.each_ref().map(|going| {
-        let event: Value = serde_json::from_str(&going.next(1)[0]).unwrap();
+    let outputs = json.each_ref().map(|running| {
+        let event: Value = serde_json::from_str(&running.next(1)[0]).unwrap();
         event["Events"].clone()
     });
     pair.compare(&["watch", "-w", "json"], &outputs);
@@ -325,7 +325,7 @@ fn members(pair: &mut Pair) {
         let (code, out, _) = side.outcome(&add, "");
         let id = out.split_whitespace().nth(1).unwrap().to_owned();
         side.ids.number(u64::from_str_radix(&id, 16).unwrap(), "ANOTHER");
-        let mut lines: Vec<_> = side.common(&out).split(['\n', ',', '"']).map(str::to_owned).collect();
+        let mut lines: Vec<_> = side.normalized(&out).split(['\n', ',', '"']).map(str::to_owned).collect();
         lines.sort();
         (code, lines)
     });
@@ -353,10 +353,10 @@ fn maintenance(pair: &mut Pair) {
     let status = pair.sides.each_ref().map(|side| {
         let (code, out, _) = side.outcome(&["endpoint", "status", "-w", "json"], "");
         let mut status: Value =
-            serde_json::from_str(&side.common(&out).replace(":MEMBER", ":1").replace(":CLUSTER", ":2")).unwrap();
+            serde_json::from_str(&side.normalized(&out).replace(":MEMBER", ":1").replace(":CLUSTER", ":2")).unwrap();
         let fields = status[0]["Status"].as_object_mut().unwrap();
-        for own in ["dbSize", "dbSizeInUse", "dbSizeQuota", "raftIndex", "raftAppliedIndex"] {
-            assert!(fields.remove(own).unwrap().as_u64().unwrap() > 0, "{own}");
+        for name in ["dbSize", "dbSizeInUse", "dbSizeQuota", "raftIndex", "raftAppliedIndex"] {
+            assert!(fields.remove(name).unwrap().as_u64().unwrap() > 0, "{name}");
         }
         (code, status)
     });
@@ -370,8 +370,8 @@ fn maintenance(pair: &mut Pair) {
 }
 
 fn leases(pair: &mut Pair) {
-    pair.chosen(&["lease", "grant", "6000"], 1, "FIRST");
-    pair.chosen(&["lease", "grant", "600"], 1, "SECOND");
+    pair.same_with_new_id(&["lease", "grant", "6000"], 1, "FIRST");
+    pair.same_with_new_id(&["lease", "grant", "600"], 1, "SECOND");
     pair.same(&["lease", "grant", "what"]);
     pair.same(&["lease", "grant", "9000000001"]);
     pair.same(&["put", "leased", "x", "--lease", "FIRST"]);
@@ -404,8 +404,8 @@ fn locks(pair: &mut Pair) {
     drop(holders);
     let leaders = pair.begin(&["elect", "an-election", "me"]);
     for leader in &leaders {
-        let said = leader.next(2);
-        assert!(said[0].starts_with("an-election/") && said[1] == "me", "{said:?}");
+        let printed = leader.next(2);
+        assert!(printed[0].starts_with("an-election/") && printed[1] == "me", "{printed:?}");
     }
     let observers = pair.begin(&["elect", "-l", "an-election"]);
     for observer in &observers {
@@ -419,7 +419,7 @@ fn mirrors(pair: &mut Pair) {
         let (source, mirror) = (&pair.sides[from].ctl, &pair.sides[to].ctl);
         let key = |number: i32| format!("{prefix}{number}");
         (0..3).for_each(|number| drop(source.stdout(&["put", &key(number), "before"])));
-        let going = RunningCommand::begin(source, &["make-mirror", mirror.endpoints(), "--prefix", prefix]);
+        let running = RunningCommand::begin(source, &["make-mirror", mirror.endpoints(), "--prefix", prefix]);
         let begun = std::time::Instant::now();
         let wait_for = |wanted: &str| {
             while mirror.stdout(&["get", prefix, "--prefix"]) != wanted {
@@ -431,7 +431,7 @@ fn mirrors(pair: &mut Pair) {
         source.stdout(&["put", &key(1), "after"]);
         source.stdout(&["del", &key(2)]);
         wait_for(&format!("{}\nbefore\n{}\nafter\n", key(0), key(1)));
-        drop(going);
+        drop(running);
         pair.compared += 1;
     }
 }

@@ -129,9 +129,9 @@ pub fn with_certificate_auth(port: u16, files: &CertificateFiles) -> Vec<String>
 }
 
 /// Returns once the condition holds.
-pub async fn wait_until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
-    while !is_so().await {
+    while !condition().await {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }

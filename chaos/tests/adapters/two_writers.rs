@@ -10,12 +10,12 @@ use tokio::time::Instant;
 
 use crate::support::{Client, Deployment};
 
-const LASTS: Duration = Duration::from_secs(5);
+const DURATION: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
     let deployment = Deployment::on_a_journal(2).await;
-    let until = Instant::now() + LASTS;
+    let until = Instant::now() + DURATION;
     let mut readers = tokio::task::JoinSet::new();
     for number in 0..8 {
         let (mut one, mut other) = (deployment.client(number % 2), deployment.client((number + 1) % 2));
@@ -45,7 +45,7 @@ async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
 #[tokio::test]
 async fn concurrent_compare_and_swap_loses_no_increment() {
     let deployment = Deployment::on_a_journal(2).await;
-    let until = Instant::now() + LASTS;
+    let until = Instant::now() + DURATION;
     deployment.client(0).put("counter", "0").await.unwrap();
     let mut counters = tokio::task::JoinSet::new();
     for number in 0..8 {

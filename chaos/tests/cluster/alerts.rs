@@ -28,7 +28,7 @@ const LASTING: [&str; 3] = ["EtcdAdapterRestarts", "JournalDiskLosesData", "Jour
 
 /// This alert may keep firing for half a minute after an outage, because that is the interval at which adapters ask
 /// each other whether they could take over. The shipped rule waits five minutes before it fires.
-const SLOW_TO_END: &str = "EtcdAdapterNoStandby";
+const SLOW_TO_RESOLVE: &str = "EtcdAdapterNoStandby";
 
 /// Logical size in bytes at which the adapters refuse writes.
 const QUOTA: usize = 2 << 20;
@@ -51,16 +51,16 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     let journal = Arc::new(cluster.journal("test").await.unwrap());
     let _load = load(&journal, &adapters);
     let mut prometheus = Prometheus::start(&programs, dir.path(), cluster, &adapters);
-    prometheus.fires("one of two adapters is down", &["EtcdAdapterDown", "EtcdAdapterNoStandby"]).await;
+    prometheus.expect_firing("one of two adapters is down", &["EtcdAdapterDown", "EtcdAdapterNoStandby"]).await;
     adapters[1].start().unwrap();
-    prometheus.fires("nothing is wrong", &[]).await;
+    prometheus.expect_firing("nothing is wrong", &[]).await;
 
     // The node that gets the faults leads no journal, so that the faults cause no elections.
-    let hurt = cluster.node(2);
+    let faulty = cluster.node(2);
     let admin = cluster.client().unwrap().admin();
     let leads_nothing = async || {
-        let _ = admin.transfer_all_leaders(&hurt.endpoint().to_string(), None).await;
-        hurt.page("/metrics").await.is_ok_and(|page| !page.body.lines().any(is_leader))
+        let _ = admin.transfer_all_leaders(&faulty.endpoint().to_string(), None).await;
+        faulty.page("/metrics").await.is_ok_and(|page| !page.body.lines().any(is_leader))
     };
     eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
 
@@ -69,14 +69,14 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     for number in 0..QUOTA * 85 / 100 / 40_000 {
         client.put(put(&format!("large/{number}"), vec![7; 40_000])).await.unwrap();
     }
-    prometheus.fires("the quota is nearly used", &["EtcdAdapterQuota"]).await;
-    slow.slow_down(hurt, Duration::from_millis(1500)).unwrap();
-    prometheus.fires("a disk is slow, too", &["EtcdAdapterQuota", "JournalDiskSlow"]).await;
+    prometheus.expect_firing("the quota is nearly used", &["EtcdAdapterQuota"]).await;
+    slow.slow_down(faulty, Duration::from_millis(1500)).unwrap();
+    prometheus.expect_firing("a disk is slow, too", &["EtcdAdapterQuota", "JournalDiskSlow"]).await;
     disks[2].fill();
     let all = ["EtcdAdapterQuota", "JournalDiskFilling", "JournalDiskLow", "JournalDiskSlow"];
-    prometheus.fires("the slow disk is nearly full, too", &all).await;
+    prometheus.expect_firing("the slow disk is nearly full, too", &all).await;
     disks[2].empty();
-    slow.speed_up(hurt).unwrap();
+    slow.speed_up(faulty).unwrap();
     let delete = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
     let revision = client.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
     client.compact(CompactionRequest { revision, physical: false }).await.unwrap();
@@ -88,7 +88,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     })
     .await;
     let changes = ["EtcdAdapterRestarts", "JournalLeaderChanges"];
-    prometheus.fires("an adapter process crashed, and leaders changed often", &changes).await;
+    prometheus.expect_firing("an adapter process crashed, and leaders changed often", &changes).await;
 
     eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
     // Append two entries. The second proves that the first was synced, so that the node later treats a flipped bit in
@@ -96,16 +96,16 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     let marked = [0xa7, 0xa8].map(|byte| Bytes::from(vec![byte; 4096]));
     for payload in &marked {
         journal.append(Entry::new(payload.clone())).await.unwrap();
-        eventually("the node has the entry", ALERT_MAX, async || find(&hurt.dir(), payload).is_some()).await;
+        eventually("the node has the entry", ALERT_MAX, async || find(&faulty.dir(), payload).is_some()).await;
     }
-    hurt.kill9();
-    prometheus.fires("a node is down", &["JournalNodeDown"]).await;
+    faulty.kill9();
+    prometheus.expect_firing("a node is down", &["JournalNodeDown"]).await;
 
     // Without the other nodes, this node cannot repair its damaged entry.
-    let (file, at) = find(&hurt.dir(), &marked[0]).unwrap();
+    let (file, at) = find(&faulty.dir(), &marked[0]).unwrap();
     flip(&file, at + 100);
     cluster.others(2).for_each(|(_, node)| node.kill9());
-    hurt.start().unwrap();
+    faulty.start().unwrap();
     let without_majority = [
         "EtcdAdapterStale",
         "EtcdAdapterNoJournal",
@@ -114,11 +114,11 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
         "JournalNodeDown",
         "JournalNoLeader",
     ];
-    prometheus.fires("a majority is down, and the last node has a damaged entry", &without_majority).await;
+    prometheus.expect_firing("a majority is down, and the last node has a damaged entry", &without_majority).await;
     let log = std::fs::read_to_string(adapters[0].log()).unwrap();
     assert!(log.contains("the journal does not answer"), "{log}");
     cluster.nodes()[..2].iter().for_each(|node| node.start().unwrap());
-    prometheus.fires("all nodes are back", &[]).await;
+    prometheus.expect_firing("all nodes are back", &[]).await;
 
     prometheus.check_dashboards().await;
 }
@@ -251,7 +251,7 @@ impl Prometheus {
     }
 
     /// Calls the Prometheus API, and returns the result.
-    async fn ask(&self, path: &str, parameters: &[(&str, &str)]) -> Result<Value, String> {
+    async fn call_api(&self, path: &str, parameters: &[(&str, &str)]) -> Result<Value, String> {
         let parameters: Vec<_> = parameters.iter().map(|(name, value)| format!("{name}={}", encoded(value))).collect();
         let path = format!("/api/v1/{path}?{}", parameters.join("&"));
         let page = get(self.address, &path, Duration::from_secs(20)).await.map_err(|error| error.to_string())?;
@@ -261,13 +261,13 @@ impl Prometheus {
 
     /// The names of the firing alerts. Empty while Prometheus does not answer yet.
     async fn firing(&self) -> BTreeSet<String> {
-        let Ok(alerts) = self.ask("alerts", &[]).await else { return BTreeSet::new() };
+        let Ok(alerts) = self.call_api("alerts", &[]).await else { return BTreeSet::new() };
         let alerts = alerts["alerts"].as_array().unwrap().iter().filter(|alert| alert["state"] == "firing");
         alerts.map(|alert| alert["labels"]["alertname"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Waits until exactly these alerts fire, apart from those in `lasting`. Prints how the alerts change meanwhile.
-    async fn fires(&mut self, fault: &str, alerts: &[&str]) {
+    async fn expect_firing(&mut self, fault: &str, alerts: &[&str]) {
         let begun = Instant::now();
         let mut expected = self.lasting.clone();
         expected.extend(alerts.iter().map(|alert| (*alert).to_owned()));
@@ -278,7 +278,7 @@ impl Prometheus {
             if last.as_ref() != Some(&firing) {
                 println!("    {:6.1} s: {firing:?}", begun.elapsed().as_secs_f64());
             }
-            if firing.is_superset(&expected) && firing.difference(&expected).all(|alert| alert == SLOW_TO_END) {
+            if firing.is_superset(&expected) && firing.difference(&expected).all(|alert| alert == SLOW_TO_RESOLVE) {
                 break;
             }
             assert!(begun.elapsed() < ALERT_MAX, "{fault}: expected {expected:?}, but these alerts fire: {firing:?}");
@@ -299,7 +299,7 @@ impl Prometheus {
         assert!(queries.len() > 20, "too few queries: {queries:?}");
         for query in &queries {
             let parameters = [("query", query.as_str()), ("start", &start), ("end", &end), ("step", "1")];
-            let answer = self.ask("query_range", &parameters).await.unwrap_or_else(|why| panic!("{query}: {why}"));
+            let answer = self.call_api("query_range", &parameters).await.unwrap_or_else(|why| panic!("{query}: {why}"));
             let series = answer["result"].as_array().unwrap().iter();
             let mut values = series.flat_map(|series| series["values"].as_array().unwrap());
             if !values.any(|value| value[1].as_str().unwrap().parse().is_ok_and(f64::is_finite)) {

@@ -22,7 +22,7 @@ async fn killing_all_nodes_loses_no_acknowledged_entry() {
     }
     test.end().await;
     for number in 0..3 {
-        test.same_on(number).await;
+        test.assert_same_entries_on(number).await;
     }
 }
 

@@ -6,7 +6,7 @@ use journal_client::Change;
 use local_cluster::{Cluster, Options};
 use tokio::time::sleep;
 
-use crate::support::{append, carried_out, eventually};
+use crate::support::{append, eventually, wait_for_change};
 
 #[tokio::test]
 async fn a_single_node_serves_and_can_be_extended() {
@@ -23,5 +23,5 @@ async fn a_single_node_serves_and_can_be_extended() {
     new.start().unwrap();
     eventually("the new node listens", Duration::from_secs(20), async || cluster.status(1).await.is_ok()).await;
     let change = admin.change_members(Change::AddLearner { address: new.endpoint().to_string() }).await.unwrap();
-    carried_out(&admin, &change).await;
+    wait_for_change(&admin, &change).await;
 }

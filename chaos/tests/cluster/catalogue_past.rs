@@ -12,14 +12,14 @@ async fn old_catalogue_versions_are_trimmed() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
     let journal = cluster.journal("kept").await.unwrap();
     let leader = cluster.leader_of(JournalId::SYSTEM).await.unwrap();
-    let (_, away) = cluster.others(leader).next().unwrap();
-    away.kill9();
+    let (_, offline) = cluster.others(leader).next().unwrap();
+    offline.kill9();
     let admin = cluster.client().unwrap().admin();
     let name = "kept".parse().unwrap();
     for change in 1..=400 {
         admin.set_quota(&name, change << 30).await.unwrap();
     }
-    away.start().unwrap();
+    offline.start().unwrap();
     cluster.wait_ready().await.unwrap();
     for node in cluster.nodes() {
         let what = format!("{} has trimmed the first 200 changes", node.name());

@@ -10,13 +10,13 @@ use journal_client::{Error, Settings};
 use local_cluster::{Cluster, Options, Page};
 use tokio::time::sleep;
 
-use crate::metrics::shown;
+use crate::metrics::metric_value;
 use crate::support::{ClusterTest, append, eventually};
 
 #[tokio::test]
 async fn the_authority_is_replaced_without_a_restart() {
     let load = Load { appenders: 4, streamers: 1, ..Load::default() };
-    let mut test = ClusterTest::begin_under(Options { tls: true, links: true, ..Options::default() }, load).await;
+    let mut test = ClusterTest::begin_with_load(Options { tls: true, links: true, ..Options::default() }, load).await;
     let pids: Vec<_> = test.cluster.nodes().iter().map(|node| node.pid()).collect();
     let expiry = expiry_of(&test.cluster).await;
     let short = || Settings { leader_timeout: Duration::from_secs(1), ..Settings::default() };
@@ -60,7 +60,7 @@ async fn the_authority_is_replaced_without_a_restart() {
     assert_eq!(now, pids, "a node was restarted");
     assert!(expiry.is_some() && expiry_of(&test.cluster).await.is_some(), "the expiry of certificates is not exported");
     for number in 0..3 {
-        test.same_on(number).await;
+        test.assert_same_entries_on(number).await;
     }
 }
 
@@ -77,7 +77,7 @@ async fn invalid_certificates_are_reported_and_not_used() {
     append(&journal, "still at work").await.unwrap();
     // The failure is counted twice if the node also connects to another node meanwhile.
     eventually("the node reports the failure", Duration::from_secs(10), async || {
-        shown(cluster.node(0), "journal_reload_failures_total").await.is_some_and(|count| count > 0.0)
+        metric_value(cluster.node(0), "journal_reload_failures_total").await.is_some_and(|count| count > 0.0)
     })
     .await;
 

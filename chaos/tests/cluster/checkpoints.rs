@@ -9,8 +9,8 @@ use journal_client::{Change, ContentHash, Entry, Journal, Registered, RemoteJour
 use local_cluster::{Cluster, Node, Options};
 use proto::{JournalId, NodeId, Position};
 
-use crate::metrics::shown;
-use crate::support::{append, carried_out, client_of, eventually};
+use crate::metrics::metric_value;
+use crate::support::{append, client_of, eventually, wait_for_change};
 
 /// Small segments, because each checkpoint has a journal on every node.
 const FLAGS: [&str; 2] = ["--segment-size=4MiB", "--entry-max=2MiB"];
@@ -37,7 +37,7 @@ pub async fn checkpoint(journal: &RemoteJournal, state: &str) -> Written {
 }
 
 /// Waits until the journal begins at this position.
-async fn begins_at(journal: &RemoteJournal, position: Position) {
+async fn wait_for_start(journal: &RemoteJournal, position: Position) {
     eventually("the journal is trimmed up to the older checkpoint", TIMEOUT, async || {
         journal.describe().await.is_ok_and(|description| description.start == position)
     })
@@ -45,7 +45,7 @@ async fn begins_at(journal: &RemoteJournal, position: Position) {
 }
 
 /// Waits until the node has synced these checkpoints, and no others.
-async fn holds(cluster: &Cluster, number: usize, checkpoints: &[&Written]) {
+async fn wait_for_checkpoints(cluster: &Cluster, number: usize, checkpoints: &[&Written]) {
     eventually("the node has all of both checkpoints", TIMEOUT, async || {
         let Ok(status) = cluster.status(number).await else { return false };
         let held = |it: &&Written| status.group(it.id).is_some_and(|group| group.durable >= it.end.0);
@@ -56,10 +56,10 @@ async fn holds(cluster: &Cluster, number: usize, checkpoints: &[&Written]) {
 }
 
 /// Waits until the gauge `journal_checkpoint_<name>` of a journal has a value in this range.
-async fn shows(node: &Node, journal: JournalId, name: &str, expected: RangeInclusive<f64>) {
+async fn wait_for_gauge(node: &Node, journal: JournalId, name: &str, expected: RangeInclusive<f64>) {
     let series = format!("journal_checkpoint_{name}{{journal=\"{journal}\"}}");
     eventually(&format!("{series} is in {expected:?}"), TIMEOUT, async || {
-        shown(node, &series).await.is_some_and(|value| expected.contains(&value))
+        metric_value(node, &series).await.is_some_and(|value| expected.contains(&value))
     })
     .await;
 }
@@ -76,28 +76,28 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     }
     let (leader, catalogue) =
         (cluster.leader_of(journal.id()).await.unwrap(), cluster.leader_of(JournalId::SYSTEM).await.unwrap());
-    shows(cluster.node(leader), journal.id(), "tail_bytes", 0.3e6..=1.5e6).await;
+    wait_for_gauge(cluster.node(leader), journal.id(), "tail_bytes", 0.3e6..=1.5e6).await;
 
     // A node that is down does not hold up the trim, because the other two are a majority.
-    let away = (0..3).find(|number| ![leader, catalogue].contains(number)).unwrap();
-    cluster.node(away).kill9();
+    let offline = (0..3).find(|number| ![leader, catalogue].contains(number)).unwrap();
+    cluster.node(offline).kill9();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
     let second = checkpoint(&journal, "second").await;
-    begins_at(&journal, first.position).await;
+    wait_for_start(&journal, first.position).await;
     // The metrics describe the newest checkpoint, although the journal still has the entries before it.
     let size = second.state.len() as f64;
-    shows(cluster.node(leader), journal.id(), "bytes", size..=size).await;
-    shows(cluster.node(leader), journal.id(), "tail_bytes", 0.0..=0.2e6).await;
-    shows(cluster.node(leader), journal.id(), "registered_seconds", now - 1.0..=now + 60.0).await;
-    shows(cluster.node(leader), journal.id(), "trim_waits", 0.0..=0.0).await;
+    wait_for_gauge(cluster.node(leader), journal.id(), "bytes", size..=size).await;
+    wait_for_gauge(cluster.node(leader), journal.id(), "tail_bytes", 0.0..=0.2e6).await;
+    wait_for_gauge(cluster.node(leader), journal.id(), "registered_seconds", now - 1.0..=now + 60.0).await;
+    wait_for_gauge(cluster.node(leader), journal.id(), "trim_waits", 0.0..=0.0).await;
     let third = checkpoint(&journal, "third").await;
-    begins_at(&journal, second.position).await;
+    wait_for_start(&journal, second.position).await;
 
     // The node that was down missed the trimmed entries, the deletion of the first checkpoint, and both later
     // checkpoints.
-    cluster.node(away).start().unwrap();
+    cluster.node(offline).start().unwrap();
     cluster.wait_ready().await.unwrap();
-    holds(&cluster, away, &[&second, &third]).await;
+    wait_for_checkpoints(&cluster, offline, &[&second, &third]).await;
 
     let new = cluster.node(3);
     new.start().unwrap();
@@ -106,12 +106,12 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     let admin = cluster.client().unwrap().admin();
     for change in [Change::AddLearner { address: new.endpoint().to_string() }, Change::Promote { node: id }] {
         let change = admin.change_members(change).await.unwrap();
-        carried_out(&admin, &change).await;
+        wait_for_change(&admin, &change).await;
     }
-    holds(&cluster, 3, &[&second, &third]).await;
+    wait_for_checkpoints(&cluster, 3, &[&second, &third]).await;
     let fourth = checkpoint(&journal, "fourth").await;
-    begins_at(&journal, third.position).await;
-    holds(&cluster, 3, &[&third, &fourth]).await;
+    wait_for_start(&journal, third.position).await;
+    wait_for_checkpoints(&cluster, 3, &[&third, &fourth]).await;
 
     // The new node holds everything that a reader of the journal needs to start, even with the other nodes down.
     cluster.nodes()[..3].iter().for_each(|node| node.kill9());

@@ -9,7 +9,7 @@ use local_cluster::{Cluster, Options};
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
-use crate::metrics::shown;
+use crate::metrics::metric_value;
 use crate::support::{append, eventually, skipped};
 
 /// Size of each node's file system, and the space thresholds that suit this size.
@@ -30,7 +30,7 @@ async fn one_full_disk_does_not_stop_appends() {
         append(&journal, &format!("{number}")).await.unwrap();
     }
     eventually("the metrics show the low disk space", Duration::from_secs(10), async || {
-        shown(cluster.node(full), "journal_space_level").await.is_some_and(|level| level > 0.0)
+        metric_value(cluster.node(full), "journal_space_level").await.is_some_and(|level| level > 0.0)
     })
     .await;
 
@@ -45,7 +45,7 @@ async fn one_full_disk_does_not_stop_appends() {
     journal.trim(journal.check_tail().await.unwrap().tail).await.unwrap();
 
     // A node that starts without any free space exits with a code that makes its supervisor restart it.
-    disks[third].fill_up();
+    disks[third].fill_completely();
     cluster.node(third).start().unwrap();
     let end = cluster.node(third).wait_end(Duration::from_secs(20)).await;
     assert_eq!(end.and_then(|end| end.code()), Some(1), "{end:?}");
@@ -72,8 +72,8 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
     eventually("appends are refused with a definite answer", Duration::from_secs(20), async || {
         // An entry that the leader accepted before it learned of the full disks stays undecided until there
         // is space, together with all later entries of its stream. So each attempt uses a new stream.
-        let impatient = journal_client::Settings { leader_timeout: Duration::from_secs(1), ..Default::default() };
-        let journal = cluster.client_with(impatient).unwrap().journal(&"small".parse().unwrap()).await.unwrap();
+        let short_timeout = journal_client::Settings { leader_timeout: Duration::from_secs(1), ..Default::default() };
+        let journal = cluster.client_with(short_timeout).unwrap().journal(&"small".parse().unwrap()).await.unwrap();
         let answer = timeout(Duration::from_secs(2), append(&journal, "too much")).await;
         matches!(answer, Ok(Err(AppendError::Rejected(_))))
     })
@@ -178,7 +178,7 @@ impl SmallDisk {
     }
 
     /// Fills the disk completely.
-    fn fill_up(&self) {
+    fn fill_completely(&self) {
         let mut ballast = std::fs::File::create(self.ballast()).unwrap();
         std::io::copy(&mut std::io::repeat(0x5a), &mut ballast).unwrap_err();
     }

@@ -20,34 +20,34 @@ const IN_HEADER: u64 = 100;
 #[tokio::test]
 async fn a_flipped_bit_is_repaired_from_peers() {
     let mut test = ClusterTest::begin().await;
-    let hurt = test.follower().await;
-    let payload = stop_and_pick(&mut test, hurt, |entries| entries[entries.len() / 2].clone()).await;
-    let (file, at) = find(&test.cluster.node(hurt).dir(), &payload).expect("the payload is in a file, unchanged");
+    let damaged = test.follower().await;
+    let payload = stop_and_pick(&mut test, damaged, |entries| entries[entries.len() / 2].clone()).await;
+    let (file, at) = find(&test.cluster.node(damaged).dir(), &payload).expect("the payload is in a file, unchanged");
     flip(&file, at + 100);
-    comes_back_whole(&test, &[hurt]).await;
-    assert!(find(&test.cluster.node(hurt).dir(), &payload).is_some(), "the file was not repaired");
+    assert_repaired(&test, &[damaged]).await;
+    assert!(find(&test.cluster.node(damaged).dir(), &payload).is_some(), "the file was not repaired");
 }
 
 #[tokio::test]
 async fn a_frame_with_a_damaged_header_is_repaired() {
     let mut test = ClusterTest::begin().await;
-    let hurt = test.follower().await;
-    let payload = stop_and_pick(&mut test, hurt, |entries| entries[entries.len() / 3].clone()).await;
-    let (file, at) = find(&test.cluster.node(hurt).dir(), &payload).expect("the payload is in a file, unchanged");
+    let damaged = test.follower().await;
+    let payload = stop_and_pick(&mut test, damaged, |entries| entries[entries.len() / 3].clone()).await;
+    let (file, at) = find(&test.cluster.node(damaged).dir(), &payload).expect("the payload is in a file, unchanged");
     flip(&file, header_before(&file, at) + IN_HEADER);
     flip(&file, at + 10);
-    comes_back_whole(&test, &[hurt]).await;
-    assert!(find(&test.cluster.node(hurt).dir(), &payload).is_some(), "the file was not repaired");
+    assert_repaired(&test, &[damaged]).await;
+    assert!(find(&test.cluster.node(damaged).dir(), &payload).is_some(), "the file was not repaired");
 }
 
 #[tokio::test]
 async fn the_last_synced_entry_is_repaired_and_not_cut() {
     let mut test = ClusterTest::begin().await;
-    let hurt = test.follower().await;
-    let payload = stop_and_pick(&mut test, hurt, |entries| entries[entries.len() - 1].clone()).await;
-    let (file, at) = find(&test.cluster.node(hurt).dir(), &payload).expect("the payload is in a file, unchanged");
+    let damaged = test.follower().await;
+    let payload = stop_and_pick(&mut test, damaged, |entries| entries[entries.len() - 1].clone()).await;
+    let (file, at) = find(&test.cluster.node(damaged).dir(), &payload).expect("the payload is in a file, unchanged");
     flip(&file, at + 100);
-    comes_back_whole(&test, &[hurt]).await;
+    assert_repaired(&test, &[damaged]).await;
 }
 
 /// Each node needs entries from the other before it can run, so both must answer repair requests while they wait for
@@ -55,32 +55,32 @@ async fn the_last_synced_entry_is_repaired_and_not_cut() {
 #[tokio::test]
 async fn two_damaged_nodes_repair_each_other() {
     let mut test = ClusterTest::begin().await;
-    let hurt: Vec<usize> = test.cluster.others(test.leader().await).map(|(number, _)| number).collect();
+    let damaged: Vec<usize> = test.cluster.others(test.leader().await).map(|(number, _)| number).collect();
     test.end().await;
     let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
     sleep(Duration::from_millis(300)).await;
     for number in 0..3 {
         test.cluster.node(number).kill9();
     }
-    for (i, number) in hurt.iter().enumerate() {
+    for (i, number) in damaged.iter().enumerate() {
         let (_, payload) = &entries[entries.len() * (i + 1) / 4];
         let (file, at) = find(&test.cluster.node(*number).dir(), payload).expect("the payload is in a file, unchanged");
         flip(&file, at + 100);
     }
     // The third node, which has all entries, stays down, so that the two damaged nodes depend on each other.
-    for number in &hurt {
+    for number in &damaged {
         test.cluster.node(*number).start().unwrap();
     }
-    comes_back_whole(&test, &hurt).await;
+    assert_repaired(&test, &damaged).await;
 }
 
 #[tokio::test]
 async fn a_damaged_catalogue_is_repaired_before_the_node_runs() {
     let mut test = ClusterTest::begin().await;
-    let hurt = test.follower().await;
+    let damaged = test.follower().await;
     test.end().await;
     sleep(Duration::from_millis(300)).await;
-    let node = test.cluster.node(hurt);
+    let node = test.cluster.node(damaged);
     node.kill9();
     let file = node.dir().join("groups/0/0000000000000001.seg");
     let bytes = std::fs::read(&file).unwrap();
@@ -89,38 +89,38 @@ async fn a_damaged_catalogue_is_repaired_before_the_node_runs() {
     let frames: Vec<usize> = (8192..bytes.len() - 192).step_by(8).filter(entries).collect();
     assert!(frames.len() > 2, "the catalogue has too few frames");
     flip(&file, frames[1] as u64 + IN_HEADER);
-    comes_back_whole(&test, &[hurt]).await;
+    assert_repaired(&test, &[damaged]).await;
 }
 
 /// While no other node can help, the node reports which positions it lacks, and serves none of them.
 #[tokio::test]
 async fn a_node_without_peers_reports_its_damage_and_waits() {
     let mut test = ClusterTest::begin().await;
-    let hurt = test.follower().await;
-    let payload = stop_and_pick(&mut test, hurt, |entries| entries[entries.len() / 2].clone()).await;
-    let (file, at) = find(&test.cluster.node(hurt).dir(), &payload).expect("the payload is in a file, unchanged");
+    let damaged = test.follower().await;
+    let payload = stop_and_pick(&mut test, damaged, |entries| entries[entries.len() / 2].clone()).await;
+    let (file, at) = find(&test.cluster.node(damaged).dir(), &payload).expect("the payload is in a file, unchanged");
     flip(&file, at + 100);
-    let others: Vec<usize> = test.cluster.others(hurt).map(|(number, _)| number).collect();
+    let others: Vec<usize> = test.cluster.others(damaged).map(|(number, _)| number).collect();
     for number in &others {
         test.cluster.node(*number).kill9();
     }
-    let node = test.cluster.node(hurt);
+    let node = test.cluster.node(damaged);
     node.start().unwrap();
     let reports = async || node.ready().await.is_err_and(|why| why.contains("damaged") && why.contains("positions"));
     eventually("the node reports the damaged positions", Duration::from_secs(10), reports).await;
     for number in &others {
         test.cluster.node(*number).start().unwrap();
     }
-    comes_back_whole(&test, &[hurt]).await;
+    assert_repaired(&test, &[damaged]).await;
 }
 
 /// Ends the load, kills the node, and returns the payload that `pick` chooses. Before the kill it waits for the node's
 /// idle mark, the frame that proves that all earlier frames were synced.
-async fn stop_and_pick(test: &mut ClusterTest, hurt: usize, pick: impl Fn(&[Bytes]) -> Bytes) -> Bytes {
+async fn stop_and_pick(test: &mut ClusterTest, damaged: usize, pick: impl Fn(&[Bytes]) -> Bytes) -> Bytes {
     test.end().await;
     let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
     sleep(Duration::from_millis(300)).await;
-    test.cluster.node(hurt).kill9();
+    test.cluster.node(damaged).kill9();
     let payloads: Vec<Bytes> = entries.into_iter().map(|(_, payload)| payload).collect();
     let payload = pick(&payloads);
     assert!(EntryId::of(&payload).is_some(), "not an entry of the load");
@@ -129,17 +129,17 @@ async fn stop_and_pick(test: &mut ClusterTest, hurt: usize, pick: impl Fn(&[Byte
 
 /// Starts the nodes if necessary, and checks that each repairs itself, counts the repair, and serves the same
 /// entries as the others.
-async fn comes_back_whole(test: &ClusterTest, hurt: &[usize]) {
-    for number in hurt {
+async fn assert_repaired(test: &ClusterTest, damaged: &[usize]) {
+    for number in damaged {
         let node = test.cluster.node(*number);
         if !node.runs() {
             node.start().unwrap();
         }
     }
-    for number in hurt {
+    for number in damaged {
         let node = test.cluster.node(*number);
         eventually("the node is repaired", Duration::from_secs(30), async || node.ready().await.is_ok()).await;
-        test.same_on(*number).await;
+        test.assert_same_entries_on(*number).await;
         let disk = test.cluster.status(*number).await.unwrap().disk.unwrap();
         assert!(disk.frames_repaired > 0, "no repair was counted");
         assert_eq!(disk.segments_damaged, 0, "segments are still damaged");

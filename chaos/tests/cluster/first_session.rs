@@ -214,7 +214,7 @@ async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
     let ports = Ports::claim().unwrap();
     let port = ports.of(0, 0).to_string();
     let flags = ["--adapters", "1", "--client-port", &port];
-    let (mut chaos, ready) = start(dir.path(), &flags);
+    let (mut launcher, ready) = start(dir.path(), &flags);
     let endpoints = endpoints(&ready);
     let adapter = format!("127.0.0.1:{port}");
     assert_eq!(ready["adapters"][0]["endpoint"], adapter);
@@ -224,11 +224,11 @@ async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
     tool.stdout(&["create", "kept"]);
     tool.stdout(&["append", "kept", "over a restart"]);
     run_the_examples(&endpoints);
-    signal(chaos.id(), "INT");
-    assert!(chaos.wait().unwrap().success());
+    signal(launcher.id(), "INT");
+    assert!(launcher.wait().unwrap().success());
     assert!(pids(&ready).iter().all(|pid| !alive(*pid)), "a process outlived its cluster");
 
-    let (mut chaos, mut output) = begin(dir.path(), &flags);
+    let (mut launcher, mut output) = begin(dir.path(), &flags);
     let mut text = String::new();
     while !text.contains("Ctrl-C stops it") {
         assert!(output.read_line(&mut text).unwrap() > 0, "the program ended before it was ready: {text}");
@@ -241,16 +241,16 @@ async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
     ];
     assert!(suggestions.iter().all(|line| text.contains(line)), "{text}");
     assert_eq!(tool.stdout(&["tail", "kept", "--raw"]), "over a restart\n");
-    signal(chaos.id(), "TERM");
-    assert!(chaos.wait().unwrap().success());
+    signal(launcher.id(), "TERM");
+    assert!(launcher.wait().unwrap().success());
 }
 
 #[test]
 fn nodes_end_with_the_program_that_started_them() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut chaos, ready) = start(dir.path(), &[]);
-    signal(chaos.id(), "KILL");
-    chaos.wait().unwrap();
+    let (mut launcher, ready) = start(dir.path(), &[]);
+    signal(launcher.id(), "KILL");
+    launcher.wait().unwrap();
     let deadline = Instant::now() + Duration::from_secs(5);
     while pids(&ready).iter().any(|pid| alive(*pid)) {
         assert!(Instant::now() < deadline, "a node outlived the program that started it");

@@ -37,7 +37,7 @@ async fn filled(options: Options) -> ClusterTest {
 
 /// Flips a bit of an early entry on a node. The entry is in a sealed segment, and no longer in memory.
 /// Returns the file and the offset.
-async fn hurt(test: &ClusterTest, number: usize) -> (PathBuf, u64) {
+async fn damage_early_entry(test: &ClusterTest, number: usize) -> (PathBuf, u64) {
     let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
     let (_, payload) = &entries[20];
     let (file, at) = find(&test.cluster.node(number).dir(), payload).expect("the payload is in a file, unchanged");
@@ -55,9 +55,9 @@ async fn damage_found_by_a_reader_is_repaired_before_it_is_served() {
     let test = filled(small(&["--scrub-rate=0"])).await;
     let follower = test.follower().await;
     let pid = test.cluster.node(follower).pid();
-    hurt(&test, follower).await;
+    damage_early_entry(&test, follower).await;
     assert_eq!(repaired(&test, follower).await, 0, "the entry has not been read yet");
-    test.same_on(follower).await;
+    test.assert_same_entries_on(follower).await;
     assert_eq!(repaired(&test, follower).await, 1);
     assert_eq!(test.cluster.node(follower).pid(), pid, "the node was restarted");
 }
@@ -66,12 +66,12 @@ async fn damage_found_by_a_reader_is_repaired_before_it_is_served() {
 async fn damage_in_unread_entries_is_found_by_the_scrubber() {
     let test = filled(small(&["--scrub-rate=64MiB", "--scrub-interval=1s"])).await;
     let follower = test.follower().await;
-    hurt(&test, follower).await;
+    damage_early_entry(&test, follower).await;
     eventually("the scrubber has found the damage, and it is repaired", Duration::from_secs(10), async || {
         repaired(&test, follower).await == 1
     })
     .await;
-    test.same_on(follower).await;
+    test.assert_same_entries_on(follower).await;
 }
 
 #[tokio::test]
@@ -81,7 +81,7 @@ async fn damage_without_peers_stops_the_journal_until_it_is_repaired() {
     let node = test.cluster.node(follower);
     let pid = node.pid();
     test.cluster.isolate(follower);
-    hurt(&test, follower).await;
+    damage_early_entry(&test, follower).await;
     eventually("the node reports that the journal stopped, and why", Duration::from_secs(60), async || {
         node.ready().await.is_err_and(|why| why.contains("damaged: test: stopped") && why.contains("positions"))
     })
@@ -89,7 +89,7 @@ async fn damage_without_peers_stops_the_journal_until_it_is_repaired() {
     test.cluster.heal();
     eventually("the journal runs again", Duration::from_secs(20), async || node.ready().await.is_ok()).await;
     assert_eq!(node.pid(), pid, "the node was restarted");
-    test.same_on(follower).await;
+    test.assert_same_entries_on(follower).await;
 }
 
 #[tokio::test]
@@ -98,7 +98,7 @@ async fn damage_that_disappears_is_forgotten() {
     let follower = test.follower().await;
     let node = test.cluster.node(follower);
     test.cluster.isolate(follower);
-    let (file, at) = hurt(&test, follower).await;
+    let (file, at) = damage_early_entry(&test, follower).await;
     eventually("the damage is found", Duration::from_secs(10), async || {
         test.cluster.status(follower).await.unwrap().disk.unwrap().segments_damaged == 1
     })
@@ -111,7 +111,7 @@ async fn damage_that_disappears_is_forgotten() {
     assert_eq!(repaired(&test, follower).await, 0, "nothing was repaired");
     test.cluster.heal();
     eventually("the node is ready", Duration::from_secs(20), async || node.ready().await.is_ok()).await;
-    test.same_on(follower).await;
+    test.assert_same_entries_on(follower).await;
 }
 
 /// To make the snapshot at the trim position, a node reads the entry right below that position. If that entry is
@@ -143,5 +143,5 @@ async fn damage_right_below_the_trim_position_is_trimmed() {
     append(&test.journal, "more").await.unwrap();
     assert!(node.ready().await.is_ok());
     assert_eq!(node.pid(), pid, "the node was restarted");
-    test.same_on(follower).await;
+    test.assert_same_entries_on(follower).await;
 }

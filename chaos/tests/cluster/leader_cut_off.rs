@@ -31,7 +31,7 @@ async fn a_leader_cut_off_from_its_followers_is_replaced() {
         test.cluster.node(old).ready().await.is_ok()
     })
     .await;
-    test.same_on(old).await;
+    test.assert_same_entries_on(old).await;
 }
 
 #[tokio::test]
@@ -41,8 +41,8 @@ async fn a_leader_that_can_only_send_is_replaced() {
     let cut = Instant::now();
     for other in (0..3).filter(|other| *other != deaf) {
         // Messages from the leader arrive. Messages to the leader are held, whichever side opened the connection.
-        test.cluster.link(deaf, other).set(|link| link.back.held = true);
-        test.cluster.link(other, deaf).set(|link| link.there.held = true);
+        test.cluster.link(deaf, other).set(|link| link.inbound.held = true);
+        test.cluster.link(other, deaf).set(|link| link.outbound.held = true);
     }
     sleep(3 * FAILOVER_MAX).await;
     test.cluster.heal();

@@ -26,6 +26,6 @@ async fn a_killed_leader_is_replaced_within_the_limit() {
         assert!(gap < FAILOVER_MAX, "{gap:?}");
     }
     for number in 0..3 {
-        test.same_on(number).await;
+        test.assert_same_entries_on(number).await;
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::support::{append, eventually, skipped};
 
 /// Widths of the screens in CSS pixels.
-const DESK: u32 = 1000;
+const DESKTOP: u32 = 1000;
 const PHONE: u32 = 390;
 
 /// The names of clients that tail the journal. The page shows each client by the name in its certificate.
@@ -36,7 +36,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     if program.is_empty() {
         return skipped("the page of a node: there is no browser");
     }
-    let options = Options { tls: true, people: ADAPTERS.map(str::to_owned).to_vec(), ..Options::default() };
+    let options = Options { tls: true, extra_clients: ADAPTERS.map(str::to_owned).to_vec(), ..Options::default() };
     let cluster = Cluster::start(options).await.unwrap();
     let _load = load(&cluster).await;
     let address = cluster.node(0).metrics_endpoint();
@@ -44,12 +44,12 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     eventually("the nodes have a history", Duration::from_secs(600), async || history(address).await >= samples).await;
 
     let mut browser = Browser::start(&program).await;
-    browser.open(address, DESK).await;
-    let shown = ["3 nodes, 1 journal", "no problems", "kubernetes", "sync p50", "append p50"];
-    browser.shows(&[&shown[..], &ADAPTERS, &[cluster.node(2).name()]].concat()).await;
+    browser.open(address, DESKTOP).await;
+    let expected = ["3 nodes, 1 journal", "no problems", "kubernetes", "sync p50", "append p50"];
+    browser.wait_for_texts(&[&expected[..], &ADAPTERS, &[cluster.node(2).name()]].concat()).await;
     let points = browser.evaluate("document.querySelector('polyline').points.length").await;
     assert!(points.as_u64() >= Some(samples), "a curve has {points} points");
-    assert_eq!(browser.too_wide(DESK).await, json!([]));
+    assert_eq!(browser.too_wide(DESKTOP).await, json!([]));
     browser.take_screenshot("page.png").await;
 
     let lost = cluster.node(2);
@@ -57,7 +57,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     let _ = cluster.client().unwrap().admin().transfer_all_leaders(&lost.endpoint().to_string(), None).await;
     lost.kill9();
     browser.open(address, PHONE).await;
-    browser.shows(&[&format!("node-down: {} does not answer", lost.name())]).await;
+    browser.wait_for_texts(&[&format!("node-down: {} does not answer", lost.name())]).await;
     assert_eq!(browser.too_wide(PHONE).await, json!([]));
     browser.take_screenshot("page-phone.png").await;
 }
@@ -158,7 +158,7 @@ impl Browser {
     }
 
     /// Waits until the page shows all these texts.
-    async fn shows(&mut self, texts: &[&str]) {
+    async fn wait_for_texts(&mut self, texts: &[&str]) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let page = self.evaluate("document.body.innerText").await;

@@ -7,7 +7,7 @@ use local_cluster::Options;
 use proto::NodeId;
 use tokio::time::Instant;
 
-use crate::support::{ClusterTest, FAILOVER_MAX, carried_out, eventually};
+use crate::support::{ClusterTest, FAILOVER_MAX, eventually, wait_for_change};
 
 #[tokio::test]
 async fn a_cluster_grows_and_shrinks_under_load() {
@@ -40,15 +40,15 @@ async fn a_cluster_grows_and_shrinks_under_load() {
     let gap = history.longest_gap(begun, begun + length);
     println!("    longest gap: {gap:?}");
     assert!(gap < FAILOVER_MAX, "{gap:?}");
-    test.same_on(3).await;
-    test.same_on(4).await;
+    test.assert_same_entries_on(3).await;
+    test.assert_same_entries_on(4).await;
 }
 
 /// Requests a change and waits until it is complete.
 async fn change(admin: &Admin, change: Change) {
     let what = format!("{change:?}");
     let change = admin.change_members(change).await.unwrap_or_else(|error| panic!("{what}: {error}"));
-    carried_out(admin, &change).await;
+    wait_for_change(admin, &change).await;
 }
 
 /// The voters of the test's journal.

@@ -31,7 +31,7 @@ const KINDS: [&str; 14] = [
 ];
 
 /// The current value of one series of a node.
-pub async fn shown(node: &Node, series: &str) -> Option<f64> {
+pub async fn metric_value(node: &Node, series: &str) -> Option<f64> {
     let page = node.page("/metrics").await.ok()?.body;
     page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '))?.parse().ok()
 }
@@ -57,7 +57,7 @@ async fn all_metrics_are_exported_and_documented() {
     let lag = format!("journal_peer_lag_positions{{{journal},peer=\"{}\"}}", follower.name());
     follower.pause();
     eventually("the metrics show the lag of a paused follower", Duration::from_secs(10), async || {
-        shown(test.cluster.node(leader), &lag).await.is_some_and(|lag| lag > 100.0)
+        metric_value(test.cluster.node(leader), &lag).await.is_some_and(|lag| lag > 100.0)
     })
     .await;
     follower.resume();

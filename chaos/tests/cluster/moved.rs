@@ -6,11 +6,11 @@ use journal_client::Change;
 use local_cluster::proxy::Proxy;
 use proto::NodeId;
 
-use crate::support::{append, carried_out, eventually, linked};
+use crate::support::{append, eventually, start_with_proxies, wait_for_change};
 
 #[tokio::test]
 async fn the_leader_uses_the_new_address_of_a_follower() {
-    let (cluster, journal, leader) = linked("moving").await;
+    let (cluster, journal, leader) = start_with_proxies("moving").await;
     let (moved, node) = cluster.others(leader).next().unwrap();
     let group = async || {
         let status = cluster.status(moved).await.unwrap();
@@ -23,7 +23,7 @@ async fn the_leader_uses_the_new_address_of_a_follower() {
     let id = NodeId(cluster.status(moved).await.unwrap().node_id);
     let change = Change::SetAddress { node: id, address: proxy.address().to_string() };
     let change = admin.change_members(change).await.unwrap();
-    carried_out(&admin, &change).await;
+    wait_for_change(&admin, &change).await;
     // From now on, nothing arrives at the old address.
     cluster.isolate(moved);
 

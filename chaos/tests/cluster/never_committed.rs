@@ -30,21 +30,21 @@ async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTe
     let node = test.cluster.node(old);
     node.kill9();
     // None of these entries is in the journal, because `test.end()` would have failed otherwise.
-    let mut unshared: Vec<_> = payloads.iter().filter_map(|payload| find(&node.dir(), payload)).collect();
-    unshared.sort();
-    assert!(!unshared.is_empty(), "the old leader has no entry that the others lack");
-    (test, old, unshared)
+    let mut unreplicated: Vec<_> = payloads.iter().filter_map(|payload| find(&node.dir(), payload)).collect();
+    unreplicated.sort();
+    assert!(!unreplicated.is_empty(), "the old leader has no entry that the others lack");
+    (test, old, unreplicated)
 }
 
 /// Damages the entry at this file and offset, and restarts the node. The entry cannot have been committed, so the node
 /// must truncate it and not wait for a repair. Returns the node's log output.
-async fn cuts_it(test: ClusterTest, old: usize, (file, at): &(PathBuf, u64)) -> String {
+async fn damage_and_expect_cut(test: ClusterTest, old: usize, (file, at): &(PathBuf, u64)) -> String {
     flip(file, at + 100);
     test.cluster.heal();
     let node = test.cluster.node(old);
     node.start().unwrap();
     eventually("the node is ready again", Duration::from_secs(60), async || node.ready().await.is_ok()).await;
-    test.same_on(old).await;
+    test.assert_same_entries_on(old).await;
     let log = std::fs::read_to_string(node.log()).unwrap();
     assert!(log.contains("truncated damaged entries that were never committed"), "nothing was cut");
     log
@@ -52,17 +52,17 @@ async fn cuts_it(test: ClusterTest, old: usize, (file, at): &(PathBuf, u64)) -> 
 
 #[tokio::test]
 async fn a_damaged_entry_that_was_never_committed_is_cut() {
-    let (test, old, unshared) = cut_off(Options::default(), 32, 256).await;
-    cuts_it(test, old, &unshared[0]).await;
+    let (test, old, unreplicated) = cut_off(Options::default(), 32, 256).await;
+    damage_and_expect_cut(test, old, &unreplicated[0]).await;
 }
 
 /// Opening the log trusts the footer of a sealed segment, so Raft is the first to read the damaged entry.
 #[tokio::test]
-async fn such_an_entry_is_cut_in_a_sealed_segment_too() {
+async fn a_damaged_uncommitted_entry_in_a_sealed_segment_is_cut() {
     let sizes = ["--entry-max=64KiB", "--segment-size=1MiB", "--ring-size=64KiB"];
     let options = Options { flags: sizes.map(str::to_owned).to_vec(), ..Options::default() };
-    let (test, old, unshared) = cut_off(options, 40, 60 << 10).await;
-    assert!(unshared.last().unwrap().0 > unshared[0].0, "all entries are in one segment: {unshared:?}");
-    let log = cuts_it(test, old, &unshared[0]).await;
+    let (test, old, unreplicated) = cut_off(options, 40, 60 << 10).await;
+    assert!(unreplicated.last().unwrap().0 > unreplicated[0].0, "all entries are in one segment: {unreplicated:?}");
+    let log = damage_and_expect_cut(test, old, &unreplicated[0]).await;
     assert!(log.contains("reopening with a full scan"), "the damage was found before Raft read it");
 }

@@ -8,7 +8,7 @@ use proto::NodeId;
 use tokio::time::sleep;
 
 use crate::first_session::Tool;
-use crate::support::{ClusterTest, carried_out, eventually};
+use crate::support::{ClusterTest, eventually, wait_for_change};
 
 #[tokio::test]
 async fn a_wiped_node_is_a_new_node_and_must_be_added_again() {
@@ -34,7 +34,7 @@ async fn a_wiped_node_is_a_new_node_and_must_be_added_again() {
 
     replace(&test, old, wiped).await;
     test.end().await;
-    test.same_on(wiped).await;
+    test.assert_same_entries_on(wiped).await;
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn a_dead_follower_is_replaced_by_a_new_node_at_another_address() {
     eventually("the new node listens", Duration::from_secs(20), async || test.cluster.status(3).await.is_ok()).await;
     replace(&test, old, 3).await;
     test.end().await;
-    test.same_on(3).await;
+    test.assert_same_entries_on(3).await;
 }
 
 /// Replaces node `old` by node `new`, and waits until that is complete.
@@ -80,7 +80,7 @@ async fn replace(test: &ClusterTest, old: NodeId, new: usize) {
     let node = test.cluster.node(new);
     let change = Change::Replace { old, new_address: node.endpoint().to_string() };
     let change = admin.change_members(change).await.unwrap();
-    carried_out(&admin, &change).await;
+    wait_for_change(&admin, &change).await;
     let new_id = test.cluster.status(new).await.unwrap().node_id;
     eventually("the new node votes in every group, the old one in none", Duration::from_secs(60), async || {
         let leader = test.leader().await;

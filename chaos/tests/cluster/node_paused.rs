@@ -20,7 +20,7 @@ async fn a_paused_leader_is_replaced_and_resumes_safely() {
     let gap = history.longest_gap(begun, begun + 2 * FAILOVER_MAX);
     println!("    longest gap: {gap:?}");
     assert!(gap < FAILOVER_MAX, "{gap:?}");
-    test.same_on(paused).await;
+    test.assert_same_entries_on(paused).await;
 }
 
 #[tokio::test]
@@ -37,5 +37,5 @@ async fn a_paused_follower_does_not_delay_appends() {
     let gap = history.longest_gap(begun, begun + Duration::from_secs(4));
     println!("    longest gap: {gap:?}");
     assert!(gap < Duration::from_secs(1), "{gap:?}");
-    test.same_on(paused).await;
+    test.assert_same_entries_on(paused).await;
 }

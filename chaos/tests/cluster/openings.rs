@@ -32,7 +32,7 @@ async fn opening_a_journal_is_retried() {
     write(&header);
     eventually("the journal is open", Duration::from_secs(20), async || node.ready().await.is_ok()).await;
     assert_eq!(node.pid(), pid, "the node was restarted");
-    test.same_on(number).await;
+    test.assert_same_entries_on(number).await;
 }
 
 /// Covers two cases: a journal was deleted while the node was down, and a crash interrupted the removal of a journal's
@@ -57,12 +57,15 @@ async fn files_of_deleted_journals_are_removed_at_startup() {
     let segment = dir(test.journal.id().to_string()).join("0000000000000001.seg");
     std::fs::copy(segment, forgotten.join("0000000000000001.seg")).unwrap();
     node.start().unwrap();
-    eventually("both directories are gone", Duration::from_secs(15), async || !doomed_dir.exists() && !forgotten.exists()).await;
+    eventually("both directories are gone", Duration::from_secs(15), async || {
+        !doomed_dir.exists() && !forgotten.exists()
+    })
+    .await;
     eventually("the node is ready", Duration::from_secs(10), async || node.ready().await.is_ok()).await;
     // The node must still be able to start.
     node.kill9();
     node.start().unwrap();
     eventually("the node is ready again", Duration::from_secs(10), async || node.ready().await.is_ok()).await;
     test.end().await;
-    test.same_on(number).await;
+    test.assert_same_entries_on(number).await;
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use journal_client::{Entry, Journal};
 
-use crate::support::{eventually, linked};
+use crate::support::{eventually, start_with_proxies};
 
 #[tokio::test]
 async fn a_follower_without_leader_contact_is_not_ready() {
-    let (cluster, _, leader) = linked("quiet").await;
+    let (cluster, _, leader) = start_with_proxies("quiet").await;
     let (number, follower) = cluster.others(leader).next().unwrap();
     cluster.isolate(number);
     eventually("the follower reports the reason", Duration::from_secs(10), async || {
@@ -27,20 +27,20 @@ const MISSED_BYTES: usize = 16 << 20;
 
 #[tokio::test]
 async fn a_restarted_node_is_ready_once_it_has_caught_up() {
-    let (cluster, journal, leader) = linked("busy").await;
-    let (away, node) = cluster.others(leader).next().unwrap();
+    let (cluster, journal, leader) = start_with_proxies("busy").await;
+    let (offline, node) = cluster.others(leader).next().unwrap();
     node.kill9();
     let payload = Bytes::from(vec![7; 64 << 10]);
     for _ in 0..MISSED_BYTES / payload.len() {
         journal.append(Entry::new(payload.clone())).await.unwrap();
     }
     let tail = journal.check_tail().await.unwrap().tail;
-    for other in (0..3).filter(|other| *other != away) {
-        cluster.link(other, away).set(|link| link.there.delay = ONE_WAY);
+    for other in (0..3).filter(|other| *other != offline) {
+        cluster.link(other, offline).set(|link| link.outbound.delay = ONE_WAY);
     }
 
     node.start().unwrap();
     eventually("the node is ready", Duration::from_secs(60), async || node.ready().await.is_ok()).await;
-    let held = cluster.status(away).await.unwrap().group(journal.id()).unwrap().tail;
+    let held = cluster.status(offline).await.unwrap().group(journal.id()).unwrap().tail;
     assert!(held >= tail.0, "the node is ready, but has only entries below {held} of {tail}");
 }

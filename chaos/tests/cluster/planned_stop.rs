@@ -71,7 +71,7 @@ async fn a_stopping_node_transfers_many_leaderships_in_time() {
     })
     .await;
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
-        cluster.link(from, to).set(|link| link.there.delay = ONE_WAY);
+        cluster.link(from, to).set(|link| link.outbound.delay = ONE_WAY);
     }
     // The followers must still count as reachable with this delay.
     sleep(Duration::from_secs(2)).await;

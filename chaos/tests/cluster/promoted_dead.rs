@@ -8,7 +8,7 @@ use local_cluster::{Cluster, Options};
 use proto::NodeId;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{append, carried_out, eventually};
+use crate::support::{append, eventually, wait_for_change};
 
 #[tokio::test]
 async fn a_dead_learner_becomes_a_voter_only_after_its_return() {
@@ -21,7 +21,7 @@ async fn a_dead_learner_becomes_a_voter_only_after_its_return() {
     eventually("the new node listens", Duration::from_secs(20), async || cluster.status(3).await.is_ok()).await;
     let id = NodeId(cluster.status(3).await.unwrap().node_id);
     let added = admin.change_members(Change::AddLearner { address: learner.endpoint().to_string() }).await.unwrap();
-    carried_out(&admin, &added).await;
+    wait_for_change(&admin, &added).await;
 
     // Kill the learner and one of the three voters. If the learner became a voter now, a majority would be three of
     // four nodes, and only two are up.
@@ -37,5 +37,5 @@ async fn a_dead_learner_becomes_a_voter_only_after_its_return() {
     append(&journal, "second").await.unwrap();
 
     learner.start().unwrap();
-    carried_out(&admin, &promoted).await;
+    wait_for_change(&admin, &promoted).await;
 }

@@ -9,12 +9,12 @@ use journal_client::{Change, Error, Journal, Settings, TailFrom, TrimPolicy};
 use local_cluster::{Cluster, Options};
 use proto::{JournalName, NodeId};
 
-use crate::support::{ClusterTest, append, carried_out, client_of, eventually};
+use crate::support::{ClusterTest, append, client_of, eventually, wait_for_change};
 
 #[tokio::test]
 async fn a_removed_node_reports_it_and_redirects_clients() {
     let load = Load { appenders: 4, streamers: 1, ..Load::default() };
-    let mut test = ClusterTest::begin_under(Options::default(), load).await;
+    let mut test = ClusterTest::begin_with_load(Options::default(), load).await;
     let gone = test.follower().await;
     let address = test.cluster.node(gone).endpoint().to_string();
     // Start a reader on this node. The removal must not interrupt it.
@@ -41,7 +41,7 @@ async fn a_node_removed_while_down_learns_of_it_and_can_rejoin() {
     cluster.node(gone).kill9();
     let admin = cluster.client().unwrap().admin();
     let change = admin.change_members(Change::Remove { node: id }).await.unwrap();
-    carried_out(&admin, &change).await;
+    wait_for_change(&admin, &change).await;
 
     cluster.node(gone).start().unwrap();
     reports_removal(&cluster, gone).await;
@@ -76,7 +76,7 @@ async fn remove(cluster: &Cluster, number: usize) {
     let id = NodeId(cluster.status(number).await.unwrap().node_id);
     let admin = cluster.client().unwrap().admin();
     let change = admin.change_members(Change::Remove { node: id }).await.unwrap();
-    carried_out(&admin, &change).await;
+    wait_for_change(&admin, &change).await;
 }
 
 async fn reports_removal(cluster: &Cluster, number: usize) {
@@ -91,23 +91,23 @@ async fn reports_removal(cluster: &Cluster, number: usize) {
 
 async fn refuses_everything(cluster: &Cluster, address: &str) {
     let settings = Settings { leader_timeout: Duration::from_secs(1), ..Settings::default() };
-    let there = client_of([address.to_owned()], settings);
+    let client = client_of([address.to_owned()], settings);
     let name: JournalName = "test".parse().unwrap();
-    let admin = there.admin();
+    let admin = client.admin();
     let id = cluster.journal("test").await.unwrap().id();
     let answers = [
-        ("open", there.journal(&name).await.err()),
+        ("open", client.journal(&name).await.err()),
         ("list", admin.list().await.err()),
         ("create", admin.create(&name, TrimPolicy::Free, 0).await.err()),
         ("delete", admin.delete(&name).await.err()),
         ("members", admin.change_members(Change::Remove { node: NodeId(1) }).await.err()),
-        ("check the tail", there.journal_with_id(id).check_tail().await.err()),
-        ("tail", there.journal_with_id(id).tail(proto::Position(1)).await.err()),
+        ("check the tail", client.journal_with_id(id).check_tail().await.err()),
+        ("tail", client.journal_with_id(id).tail(proto::Position(1)).await.err()),
     ];
     for (what, error) in answers {
         let text = error.as_ref().map(Error::to_string).unwrap_or_default();
         assert!(text.contains("removed from the cluster"), "{what}: {error:?}");
     }
-    let appended = append(&there.journal_with_id(id), "x").await.unwrap_err();
+    let appended = append(&client.journal_with_id(id), "x").await.unwrap_err();
     assert!(appended.to_string().contains("removed from the cluster"), "{appended}");
 }

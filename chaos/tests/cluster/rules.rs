@@ -56,10 +56,10 @@ const USERS: [&str; 5] = ["writer", "reader", "janitor", "adapter", "guest"];
 async fn the_rules_allow_exactly_what_they_list() {
     let dir = tempfile::tempdir().unwrap();
     let rules = dir.path().join("rules.toml");
-    put(&rules, RULES);
+    write_atomically(&rules, RULES);
     let cluster = Cluster::start(Options {
         tls: true,
-        people: USERS.map(str::to_owned).to_vec(),
+        extra_clients: USERS.map(str::to_owned).to_vec(),
         flags: vec![format!("--rules={}", rules.display()), "--reload-interval=1s".into()],
         ..Options::default()
     })
@@ -135,7 +135,7 @@ async fn the_rules_allow_exactly_what_they_list() {
     denied("the reader begins a checkpoint", reader.begin_checkpoint(None, 1 << 20).await);
 
     // An invalid file changes nothing. A valid one takes effect without a restart.
-    put(&rules, "[[rule]]\nwho = [\"guest\"]\n");
+    write_atomically(&rules, "[[rule]]\nwho = [\"guest\"]\n");
     eventually("the node reports the invalid file", Duration::from_secs(10), async || {
         let page = cluster.node(0).page("/metrics").await.unwrap();
         page.body.lines().any(|line| line.starts_with("journal_reload_failures_total ") && !line.ends_with(" 0"))
@@ -143,7 +143,7 @@ async fn the_rules_allow_exactly_what_they_list() {
     .await;
     append(&writer, "the old rules stay").await.unwrap();
     denied("a guest after an invalid file", open("guest").await);
-    put(&rules, &RULES.replace("\"writer\"", "\"guest\""));
+    write_atomically(&rules, &RULES.replace("\"writer\"", "\"guest\""));
     eventually("the guest may append", Duration::from_secs(10), async || match open("guest").await {
         Ok(journal) => append(&journal, "by the guest").await.is_ok(),
         Err(_) => false,
@@ -166,20 +166,20 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
         status.push(admin.status(&node.endpoint().to_string()).await.unwrap());
     }
     let (here, other) = (NodeId(status[0].node_id), NodeId(status[1].node_id));
-    let right = Handshake { cluster: status[0].cluster_id.parse().unwrap(), from: other, to: here, level: 1 };
+    let valid = Handshake { cluster: status[0].cluster_id.parse().unwrap(), from: other, to: here, level: 1 };
 
     let node = cluster.node(1).name();
-    for (call, refused) in call_as_a_node(cluster, node, right).await {
+    for (call, refused) in call_as_a_node(cluster, node, valid).await {
         assert!(!matches!(refused, Some(Reason::Forbidden | Reason::WrongCluster)), "{call}: {refused:?}");
     }
-    for (call, refused) in call_as_a_node(cluster, "writer", right).await {
+    for (call, refused) in call_as_a_node(cluster, "writer", valid).await {
         assert_eq!(refused, Some(Reason::Forbidden), "{call}, with a client's certificate");
     }
     let wrong = [
-        ("of another cluster", Handshake { cluster: ClusterId(7), ..right }, Reason::WrongCluster),
-        ("for another node", Handshake { to: other, ..right }, Reason::WrongCluster),
-        ("of the node itself", Handshake { from: here, ..right }, Reason::WrongCluster),
-        ("of a release that is too old", Handshake { level: 0, ..right }, Reason::Invalid),
+        ("of another cluster", Handshake { cluster: ClusterId(7), ..valid }, Reason::WrongCluster),
+        ("for another node", Handshake { to: other, ..valid }, Reason::WrongCluster),
+        ("of the node itself", Handshake { from: here, ..valid }, Reason::WrongCluster),
+        ("of a release that is too old", Handshake { level: 0, ..valid }, Reason::Invalid),
     ];
     for (what, handshake, reason) in wrong {
         for (call, refused) in call_as_a_node(cluster, node, handshake).await {
@@ -231,7 +231,7 @@ fn client(cluster: &Cluster, who: &str) -> journal_client::Cluster {
 }
 
 /// Replaces the file atomically, as an operator should.
-fn put(at: &Path, text: &str) {
+fn write_atomically(at: &Path, text: &str) {
     let fresh = at.with_extension("fresh");
     std::fs::write(&fresh, text).unwrap();
     std::fs::rename(&fresh, at).unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use local_cluster::{Options, SlowDiskLibrary};
 use tokio::time::{Instant, sleep};
 
-use crate::metrics::shown;
+use crate::metrics::metric_value;
 use crate::support::{ClusterTest, append, eventually, skipped};
 
 /// The longest interruption that one bad disk may cause with the default configuration.
@@ -25,7 +25,7 @@ async fn a_leader_with_a_slow_disk_transfers_leadership() {
     println!("    leadership moved after {:?}", begun.elapsed());
     let moved = Instant::now();
     eventually("the metrics show the slow disk", Duration::from_secs(10), async || {
-        shown(test.cluster.node(slow), "journal_disk_health").await == Some(2.0)
+        metric_value(test.cluster.node(slow), "journal_disk_health").await == Some(2.0)
     })
     .await;
     sleep(Duration::from_secs(5)).await;

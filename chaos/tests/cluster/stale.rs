@@ -8,7 +8,7 @@ use proto::{JournalId, JournalName, Position};
 use crate::support::{append, client_of};
 
 #[tokio::test]
-async fn a_stale_node_does_not_deny_a_new_journal() {
+async fn a_stale_node_does_not_report_a_new_journal_as_missing() {
     let cluster = Cluster::start(Options { links: true, ..Options::default() }).await.unwrap();
     let leader = cluster.leader_of(JournalId::SYSTEM).await.unwrap();
     let stale = (leader + 1) % 3;

@@ -7,7 +7,7 @@ use journal_client::{AppendError, Entry, Journal, Settings};
 use local_cluster::{Cluster, Options};
 use tokio::time::{sleep, timeout};
 
-use crate::support::{append, linked};
+use crate::support::{append, start_with_proxies};
 
 #[tokio::test]
 async fn streams_continue_after_a_full_inflight_budget() {
@@ -38,9 +38,9 @@ async fn streams_continue_after_a_full_inflight_budget() {
 
 #[tokio::test]
 async fn an_append_during_a_failed_transfer_is_answered() {
-    let (cluster, journal, leader) = linked("moving").await;
-    let (_, away) = cluster.others(leader).next().unwrap();
-    away.kill9();
+    let (cluster, journal, leader) = start_with_proxies("moving").await;
+    let (_, offline) = cluster.others(leader).next().unwrap();
+    offline.kill9();
     append(&journal, "second").await.unwrap();
     cluster.isolate(leader);
     let admin = cluster.client().unwrap().admin();

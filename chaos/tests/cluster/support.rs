@@ -32,10 +32,10 @@ impl ClusterTest {
     }
 
     pub async fn begin_with(options: Options) -> ClusterTest {
-        ClusterTest::begin_under(options, Load::default()).await
+        ClusterTest::begin_with_load(options, Load::default()).await
     }
 
-    pub async fn begin_under(options: Options, load: Load) -> ClusterTest {
+    pub async fn begin_with_load(options: Options, load: Load) -> ClusterTest {
         let cluster = Cluster::start(options).await.unwrap();
         let journal = Arc::new(cluster.journal("test").await.unwrap());
         let traffic = Some(Traffic::start(journal.clone(), load, 1));
@@ -70,19 +70,19 @@ impl ClusterTest {
     }
 
     /// Checks that a node serves the same entries as the leader.
-    pub async fn same_on(&self, number: usize) {
+    pub async fn assert_same_entries_on(&self, number: usize) {
         let tail = self.journal.check_tail().await.unwrap();
         let prefer = TailFrom::Node(self.cluster.node(number).endpoint().to_string());
-        let there = self.journal.tail_at(tail.start, prefer).await.unwrap();
-        let there = read_to(there, tail.tail).await.unwrap();
+        let on_node = self.journal.tail_at(tail.start, prefer).await.unwrap();
+        let on_node = read_to(on_node, tail.tail).await.unwrap();
         let leader = read_to(self.journal.tail(tail.start).await.unwrap(), tail.tail).await.unwrap();
-        assert!(there == leader, "{} serves other entries than the leader", self.cluster.node(number).name());
+        assert!(on_node == leader, "{} serves other entries than the leader", self.cluster.node(number).name());
     }
 }
 
 /// Starts three nodes that connect through proxies, and creates a journal with one entry. Also returns the number of
 /// the journal's leader.
-pub async fn linked(name: &str) -> (Cluster, RemoteJournal, usize) {
+pub async fn start_with_proxies(name: &str) -> (Cluster, RemoteJournal, usize) {
     let cluster = Cluster::start(Options { links: true, ..Options::default() }).await.unwrap();
     let journal = cluster.journal(name).await.unwrap();
     append(&journal, "first").await.unwrap();
@@ -91,7 +91,7 @@ pub async fn linked(name: &str) -> (Cluster, RemoteJournal, usize) {
 }
 
 /// Waits until a membership change is complete.
-pub async fn carried_out(admin: &Admin, change: &RecordedChange) {
+pub async fn wait_for_change(admin: &Admin, change: &RecordedChange) {
     let done = async || matches!(admin.remaining(change).await, Ok(None));
     eventually(&change.message, Duration::from_secs(60), done).await;
 }

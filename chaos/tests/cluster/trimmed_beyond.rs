@@ -19,7 +19,7 @@ async fn fill(journal: &RemoteJournal, bytes: usize) -> proto::Position {
 }
 
 /// The disk usage of a journal on a node, in bytes.
-async fn held(cluster: &Cluster, number: usize, journal: &RemoteJournal) -> u64 {
+async fn disk_usage(cluster: &Cluster, number: usize, journal: &RemoteJournal) -> u64 {
     let status = cluster.status(number).await.unwrap();
     let group = status.groups.iter().find(|g| g.journal.as_ref().is_some_and(|j| j.id == journal.id().0)).cloned();
     group.expect("the node has the journal").disk_bytes
@@ -31,29 +31,29 @@ async fn a_node_behind_a_trim_gets_a_snapshot() {
     let mut test = ClusterTest::begin_with(Options { flags, ..Options::default() }).await;
     // Check the load's history before anything is trimmed.
     test.end().await;
-    let away = test.follower().await;
-    test.cluster.node(away).kill9();
+    let offline = test.follower().await;
+    test.cluster.node(offline).kill9();
     let last = fill(&test.journal, 6 << 20).await;
     let leader = test.leader().await;
-    let before = held(&test.cluster, leader, &test.journal).await;
+    let before = disk_usage(&test.cluster, leader, &test.journal).await;
     test.journal.trim(last).await.unwrap();
     eventually("the trimmed entries are deleted from disk", Duration::from_secs(20), async || {
-        held(&test.cluster, leader, &test.journal).await + (3 << 20) < before
+        disk_usage(&test.cluster, leader, &test.journal).await + (3 << 20) < before
     })
     .await;
 
-    test.cluster.node(away).start().unwrap();
+    test.cluster.node(offline).start().unwrap();
     test.cluster.wait_ready().await.unwrap();
     let next = append(&test.journal, "after the trim").await.unwrap();
     eventually("the node follows again", Duration::from_secs(20), async || {
-        let status = test.cluster.status(away).await.unwrap();
+        let status = test.cluster.status(offline).await.unwrap();
         let id = test.journal.id().0;
         let group = status.groups.iter().find(|g| g.journal.as_ref().is_some_and(|j| j.id == id)).cloned();
         group.is_some_and(|group| group.tail > next.0)
     })
     .await;
     assert_eq!(test.journal.check_tail().await.unwrap().start, last, "the trim position must not change");
-    test.same_on(away).await;
+    test.assert_same_entries_on(offline).await;
 
     // The node must be a full voter: appends continue with it, and without one of the other nodes.
     test.cluster.node(leader).kill9();

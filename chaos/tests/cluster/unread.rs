@@ -13,7 +13,7 @@ use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{FromAnotherAddress, append, linked};
+use crate::support::{FromAnotherAddress, append, start_with_proxies};
 
 /// A client whose flow-control window is full after two or three answers.
 async fn client_of(cluster: &Cluster, leader: usize) -> JournalClient<Channel> {
@@ -57,7 +57,7 @@ const MESSAGE_BYTES: usize = 4 << 20;
 
 #[tokio::test]
 async fn unread_answers_do_not_hold_the_shared_budget() {
-    let (cluster, journal, leader) = linked("shared").await;
+    let (cluster, journal, leader) = start_with_proxies("shared").await;
     // While nothing commits, the clients' first messages use up the node's inflight budget, and their second messages
     // wait for it.
     cluster.isolate(leader);

@@ -17,12 +17,12 @@ async fn api_servers_use_unix_sockets_and_tls() {
     let stack = Stack::start_with(1, |home, free_port| {
         let tls = home.join("tls");
         issue(&tls, &[ADAPTER]).unwrap();
-        let shown = certificate_files(&tls, ADAPTER);
+        let serving = certificate_files(&tls, ADAPTER);
         vec![
             format!("--listen-client-http-urls=unix://{},https://127.0.0.1:{free_port}", socket(home).display()),
-            format!("--cert-file={}", shown.cert.display()),
-            format!("--key-file={}", shown.key.display()),
-            format!("--trusted-ca-file={}", shown.ca.display()),
+            format!("--cert-file={}", serving.cert.display()),
+            format!("--key-file={}", serving.key.display()),
+            format!("--trusted-ca-file={}", serving.ca.display()),
             "--client-cert-auth".into(),
         ]
     })

@@ -63,7 +63,7 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     let etcd = Etcd::alone_at(ports, &program, new.as_ref()).await.unwrap();
     match load.finish().await {
         Ok(output) => print!("{output}"),
-        Err(error) => stack.explain(&[&server], error),
+        Err(error) => stack.panic_with_logs(&[&server], error),
     }
     stack.stop(vec![server]).await;
     etcd.stop().await;
@@ -103,7 +103,7 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     stack.drive(&[&server], "load", &["--for=4s", "--namespace=later"]).await;
     match client.finish().await {
         Ok(output) => print!("{output}"),
-        Err(error) => stack.explain(&[&server], error),
+        Err(error) => stack.panic_with_logs(&[&server], error),
     }
     stack.drive(&[&server], "caches", &[]).await;
     stack.stop(vec![server]).await;

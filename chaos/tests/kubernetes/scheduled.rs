@@ -16,7 +16,7 @@ async fn pods_are_scheduled_scaled_rolled_and_collected() {
     let manager = stack.plane.controller_manager(&server).unwrap();
     match stack.plane.drive(&[&server], "workload", &["--within=10m"]).await {
         Ok(output) => print!("{output}"),
-        Err(error) => stack.explain(&[&server, &scheduler, &manager], error),
+        Err(error) => stack.panic_with_logs(&[&server, &scheduler, &manager], error),
     }
     stack.drive(&[&server], "caches", &[]).await;
     drop(nodes);

@@ -71,14 +71,14 @@ impl Stack {
     }
 
     /// Runs the driver against these servers, and prints its output.
-    pub async fn drive(&self, servers: &[&Component], what: &str, args: &[&str]) {
-        match self.plane.drive(servers, what, args).await {
+    pub async fn drive(&self, servers: &[&Component], subcommand: &str, args: &[&str]) {
+        match self.plane.drive(servers, subcommand, args).await {
             Ok(output) => print!("{output}"),
-            Err(error) => self.explain(servers, error),
+            Err(error) => self.panic_with_logs(servers, error),
         }
     }
 
-    pub fn explain(&self, servers: &[&Component], error: anyhow::Error) -> ! {
+    pub fn panic_with_logs(&self, servers: &[&Component], error: anyhow::Error) -> ! {
         for server in servers {
             eprintln!("{}", server.log_end());
         }

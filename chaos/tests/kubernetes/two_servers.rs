@@ -39,7 +39,7 @@ async fn two_api_servers_survive_killed_adapters() {
     kill_and_restart(&stack.adapters[1], Duration::ZERO).await;
     match load.finish().await {
         Ok(output) => print!("{output}"),
-        Err(error) => stack.explain(&both, error),
+        Err(error) => stack.panic_with_logs(&both, error),
     }
     stack.drive(&both, "caches", &[]).await;
     stack.drive(&both, "smoke", &["--only=watch"]).await;
@@ -71,7 +71,7 @@ async fn an_api_server_fails_over_to_the_other_adapter() {
     }
     match load.finish().await {
         Ok(output) => print!("{output}"),
-        Err(error) => stack.explain(&both, error),
+        Err(error) => stack.panic_with_logs(&both, error),
     }
     stack.drive(&both, "caches", &[]).await;
     stack.stop(vec![first, second]).await;

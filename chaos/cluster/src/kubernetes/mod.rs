@@ -22,7 +22,7 @@ use crate::{CertificateFiles, Ports, certificate_files, issue};
 /// The token of a user who may do everything.
 const TOKEN: &str = "operator";
 /// The lifetime of Kubernetes events. It must equal `eventTTL` in the driver's `kinds.go`.
-const EVENTS_LIVE: Duration = Duration::from_secs(20);
+const EVENT_TTL: Duration = Duration::from_secs(20);
 
 /// Binaries built from Kubernetes' Go module.
 #[derive(Debug, Clone)]
@@ -119,19 +119,19 @@ impl ControlPlane {
         let name = format!("apiserver-{number}");
         let port = self.ports.of(number, 0);
         let file = |name: &str| self.dir.join(name).display().to_string();
-        let shown = certificate_files(&self.dir, "apiserver");
+        let serving = certificate_files(&self.dir, "apiserver");
         let mut flags = vec![
             format!("--etcd-servers={}", storage.endpoints.join(",")),
             format!("--etcd-compaction-interval={}s", intervals.compaction.as_secs()),
-            format!("--event-ttl={}s", EVENTS_LIVE.as_secs()),
+            format!("--event-ttl={}s", EVENT_TTL.as_secs()),
             "--storage-media-type=application/vnd.kubernetes.protobuf".into(),
             "--bind-address=127.0.0.1".into(),
             format!("--secure-port={port}"),
             // The address that other components see. Kubernetes refuses loopback addresses, so use an address that
             // belongs to no machine.
             format!("--advertise-address=192.0.2.{}", number + 1),
-            format!("--tls-cert-file={}", shown.cert.display()),
-            format!("--tls-private-key-file={}", shown.key.display()),
+            format!("--tls-cert-file={}", serving.cert.display()),
+            format!("--tls-private-key-file={}", serving.key.display()),
             "--service-cluster-ip-range=10.0.0.0/16".into(),
             "--authorization-mode=RBAC".into(),
             format!("--token-auth-file={}", file("tokens.csv")),
@@ -154,13 +154,13 @@ impl ControlPlane {
 
     /// Starts a scheduler that uses this API server.
     pub fn scheduler(&self, server: &Component) -> anyhow::Result<Component> {
-        let flags = self.callers_flags(server)?;
+        let flags = self.client_flags(server)?;
         Component::start("scheduler".into(), None, self.command("kube-scheduler", &flags), &self.dir)
     }
 
     /// Starts a controller manager that uses this API server.
     pub fn controller_manager(&self, server: &Component) -> anyhow::Result<Component> {
-        let mut flags = self.callers_flags(server)?;
+        let mut flags = self.client_flags(server)?;
         flags.push(format!("--service-account-private-key-file={}", self.dir.join("accounts.key").display()));
         flags.push(format!("--root-ca-file={}", certificate_files(&self.dir, "apiserver").ca.display()));
         let command = self.command("kube-controller-manager", &flags);
@@ -183,16 +183,16 @@ impl ControlPlane {
     }
 
     /// Starts the driver with a subcommand and its arguments. The driver exits by itself.
-    pub fn driver(&self, servers: &[&Component], what: &str, args: &[&str]) -> anyhow::Result<Driver> {
+    pub fn driver(&self, servers: &[&Component], subcommand: &str, args: &[&str]) -> anyhow::Result<Driver> {
         let mut command = Command::new(&self.programs.client);
         let urls: anyhow::Result<Vec<_>> = servers.iter().map(|server| server.url()).collect();
         command
-            .arg(what)
+            .arg(subcommand)
             .arg(format!("--servers={}", urls?.join(",")))
             .arg(format!("--ca={}", certificate_files(&self.dir, "apiserver").ca.display()))
             .arg(format!("--token={TOKEN}"))
             .args(args);
-        let name = format!("driver-{what}");
+        let name = format!("driver-{subcommand}");
         // Removes the output of an earlier run with the same name.
         let log = component::log(&self.dir, &name);
         std::fs::write(&log, "").with_context(|| format!("cannot write {}", log.display()))?;
@@ -200,8 +200,8 @@ impl ControlPlane {
     }
 
     /// Runs the driver until it exits, and returns its output.
-    pub async fn drive(&self, servers: &[&Component], what: &str, args: &[&str]) -> anyhow::Result<String> {
-        self.driver(servers, what, args)?.finish().await
+    pub async fn drive(&self, servers: &[&Component], subcommand: &str, args: &[&str]) -> anyhow::Result<String> {
+        self.driver(servers, subcommand, args)?.finish().await
     }
 
     /// Waits until a server is ready. Returns the time since its process was started.
@@ -210,7 +210,7 @@ impl ControlPlane {
         let ready = self.drive(&servers, "ready", &["--within=90s"]);
         tokio::select! {
             biased;
-            status = server.wait_end() => bail!("the API server exited during startup ({status}); {}", server.log_end()),
+            status = server.wait_end() => bail!("the server exited during startup ({status}); {}", server.log_end()),
             ready = ready => ready.with_context(|| server.log_end())?,
         };
         Ok(server.since_start())
@@ -222,7 +222,7 @@ impl ControlPlane {
         command
     }
 
-    fn callers_flags(&self, server: &Component) -> anyhow::Result<Vec<String>> {
+    fn client_flags(&self, server: &Component) -> anyhow::Result<Vec<String>> {
         let authority = certificate_files(&self.dir, "apiserver").ca;
         let text = serde_json::json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "here",

@@ -23,7 +23,7 @@ pub struct Machine {
     pub name: String,
     pub address: String,
     /// The host's pid of the machine's init process. `nsenter` enters the namespaces of this process.
-    first: u32,
+    init_pid: u32,
     _process: Process,
 }
 
@@ -56,11 +56,11 @@ impl Machines {
             assert!(process.ended().is_none(), "cannot make a machine of namespaces, which needs root: {log}");
             std::thread::sleep(Duration::from_millis(20));
         }
-        let first = procfs::children(process.pid())[0];
-        let machine = Machine { name, address: format!("10.0.0.1{number}"), first, _process: process };
+        let init_pid = procfs::children(process.pid())[0];
+        let machine = Machine { name, address: format!("10.0.0.1{number}"), init_pid, _process: process };
         let network = self.network.pid();
         let link = format!(
-            "ip link add cp{number} type veth peer name eth0 netns {first} && ip link set cp{number} master lan up"
+            "ip link add cp{number} type veth peer name eth0 netns {init_pid} && ip link set cp{number} master lan up"
         );
         let linked =
             Command::new("nsenter").args([&format!("--net=/proc/{network}/ns/net"), "sh", "-c", &link]).status();
@@ -100,8 +100,8 @@ impl Machine {
         let since = Instant::now();
         let (succeeded, output) = self.shell(commands);
         assert!(succeeded, "failed on {}:\n{commands}\n{output}", self.name);
-        let first = commands.trim().lines().next().unwrap_or_default();
-        println!("{:5.1} s  {}# {first}", since.elapsed().as_secs_f64(), self.name);
+        let first_line = commands.trim().lines().next().unwrap_or_default();
+        println!("{:5.1} s  {}# {first_line}", since.elapsed().as_secs_f64(), self.name);
         output
     }
 
@@ -120,7 +120,7 @@ impl Machine {
 
     fn shell(&self, commands: &str) -> (bool, String) {
         let mut command = Command::new("nsenter");
-        command.args(["--target", &self.first.to_string(), "--pid", "--mount", "--uts", "--net"]);
+        command.args(["--target", &self.init_pid.to_string(), "--pid", "--mount", "--uts", "--net"]);
         command.args(["timeout", "180", "sh", "-ec", &format!("exec 2>&1\ncd /run\n{commands}")]);
         command
             .env("HOME", "/run")

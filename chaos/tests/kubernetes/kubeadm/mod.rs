@@ -34,7 +34,8 @@ fn kubeadm_makes_and_upgrades_a_cluster_on_adapters() {
     // Declare an older version, so that there is something to upgrade. The binaries stay the same.
     first.write("kubeadm.yaml", &(page.code("kind: ClusterConfiguration") + "kubernetesVersion: v1.36.2"));
     let output = kubeadm(first, &page.code("kubeadm init --config"));
-    let join = output.split("\n\n").find(|text| text.contains("--certificate-key")).expect("kubeadm prints a join command");
+    let join =
+        output.split("\n\n").find(|text| text.contains("--certificate-key")).expect("kubeadm prints a join command");
     kubeadm(second, join);
     first.run("kubectl create configmap kept --from-literal=by=cp1");
     assert_eq!(second.run(&format!("kubectl --server https://10.0.0.12:6443 {READ}")), "cp1");
@@ -42,7 +43,7 @@ fn kubeadm_makes_and_upgrades_a_cluster_on_adapters() {
     for machine in [first, second] {
         machine.run(&page.code("systemctl disable --now etcd-adapter journal-server"));
         machine.write("/etc/kubernetes/manifests/journal-server.yaml", &document("journal-server.pod.yaml"));
-        let manifest = addressed(&document("etcd-adapter.pod.yaml"), machine);
+        let manifest = with_addresses(&document("etcd-adapter.pod.yaml"), machine);
         let file = "/etc/kubernetes/manifests/etcd-adapter.yaml";
         machine.write(file, &manifest);
         // The manifest contains the name of the first machine, so the adapter on another machine exits until the name
@@ -74,7 +75,7 @@ fn kubeadm_makes_and_upgrades_a_cluster_on_adapters() {
 
 #[test]
 #[ignore = "make test-kubernetes"]
-fn a_cluster_of_kubeadm_moves_from_etcd_to_an_adapter() {
+fn a_kubeadm_cluster_moves_from_etcd_to_an_adapter() {
     let site = Site::start();
     let Site { machines, page, authority } = &site;
     let first = &machines.all()[0];
@@ -115,7 +116,7 @@ fn kubeadm(machine: &Machine, command: &str) -> String {
 }
 
 /// Returns a unit or manifest with its addresses replaced by those of this machine.
-fn addressed(text: &str, machine: &Machine) -> String {
+fn with_addresses(text: &str, machine: &Machine) -> String {
     text.replace("urls=https://10.0.0.11", &format!("urls=https://{}", machine.address))
 }
 
@@ -195,7 +196,7 @@ impl Site {
         let flags = page.code("--listen-client-urls=https");
         let flags: Vec<&str> = flags.split_whitespace().collect();
         let replaced = |line: &&str| flags.iter().any(|flag| flag.split('=').next() == line.trim().split('=').next());
-        let unit = addressed(&document("etcd-adapter.service"), machine);
+        let unit = with_addresses(&document("etcd-adapter.service"), machine);
         let unit: Vec<&str> = unit.lines().filter(|line| !replaced(line)).collect();
         let unit = unit.join("\n").replace("--name=%H", &format!("--name=%H {}", flags.join(" ")));
         machine.write("/etc/systemd/system/etcd-adapter.service", &unit);
