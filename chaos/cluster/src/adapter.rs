@@ -48,7 +48,7 @@ const MEMORY_MIN: u64 = 1 << 30;
 
 /// Creates a temporary directory in memory for adapters' stores, or returns `None` if there is not enough space. The
 /// directory is removed when it is dropped.
-pub fn place_in_memory() -> Option<tempfile::TempDir> {
+pub fn tempdir_in_memory() -> Option<tempfile::TempDir> {
     let space = rustix::fs::statvfs(MEMORY_DIR).ok()?;
     if space.f_bavail * space.f_frsize < MEMORY_MIN {
         return None;

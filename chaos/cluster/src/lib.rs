@@ -28,7 +28,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use tokio::time::{Instant, sleep};
 
-pub use adapter::{Adapter, AdapterOptions, place_in_memory};
+pub use adapter::{Adapter, AdapterOptions, tempdir_in_memory};
 pub use http::{Page, get};
 use layout::ClusterLayout;
 pub use node::Node;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use local_cluster::{Adapter, AdapterOptions, Cluster, Options, is_free, place_in_memory, sibling_program};
+use local_cluster::{Adapter, AdapterOptions, Cluster, Options, is_free, sibling_program, tempdir_in_memory};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -95,7 +95,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         _ = terminate.recv() => return Ok(()),
         started = Cluster::start_reporting(options, |line| eprintln!("    {line}")) => started?,
     };
-    let memory = (args.adapters > 0).then(place_in_memory).flatten();
+    let memory = (args.adapters > 0).then(tempdir_in_memory).flatten();
     let memory = memory.as_ref().map(tempfile::TempDir::path);
     let adapters = tokio::select! {
         biased;

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::super::plan::{ADAPTER_WARM_UP, Plan};
 use crate::bench::load::{self, Commits, Outcome, Profile};
 use local_cluster::etcd::Etcd;
-use local_cluster::{Adapter, AdapterOptions, Cluster, Options, place_in_memory};
+use local_cluster::{Adapter, AdapterOptions, Cluster, Options, tempdir_in_memory};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const GRACE: Duration = Duration::from_secs(15);
@@ -53,7 +53,7 @@ pub enum Scene {
 impl Scene {
     pub async fn adapters(plan: &Plan, count: usize) -> anyhow::Result<Scene> {
         let disk = plan.fresh("adapters")?;
-        let memory = place_in_memory().context("not enough memory for the adapters' stores")?;
+        let memory = tempdir_in_memory().context("not enough memory for the adapters' stores")?;
         let cluster = Cluster::start(Options { dir: Some(disk.path().to_owned()), ..Options::default() }).await?;
         let mut adapters = Vec::new();
         for number in 0..count {
