@@ -12,6 +12,15 @@ use tokio::time::{Instant, sleep};
 use super::tls::{self, CertificateFiles, Renewal};
 use super::{Cluster, Node};
 
+fn connector(files: Option<CertificateFiles>) -> anyhow::Result<TcpConnector> {
+    let tls = files.map(|files| Tls {
+        ca: files.ca,
+        identity: files.cert.exists().then_some(Identity { cert: files.cert, key: files.key }),
+        server_name: None,
+    });
+    Ok(TcpConnector::new(tls, false)?)
+}
+
 impl Cluster {
     /// A client with its own connections.
     pub fn client(&self) -> anyhow::Result<journal_client::Cluster> {
@@ -19,8 +28,12 @@ impl Cluster {
     }
 
     pub fn client_with(&self, settings: Settings) -> anyhow::Result<journal_client::Cluster> {
-        let files = self.tls_dir().map(|dir| tls::certificate_files(&dir, tls::CLIENT));
-        self.client_with_certificate(files, settings)
+        Ok(journal_client::Cluster::new(self.endpoints(), Arc::new(self.connector()?), settings)?)
+    }
+
+    /// Connects to the nodes as an ordinary client.
+    pub fn connector(&self) -> anyhow::Result<TcpConnector> {
+        connector(self.tls_dir().map(|dir| tls::certificate_files(&dir, tls::CLIENT)))
     }
 
     /// A client that uses TLS with these certificate files, or plaintext if `files` is `None`.
@@ -29,13 +42,7 @@ impl Cluster {
         files: Option<CertificateFiles>,
         settings: Settings,
     ) -> anyhow::Result<journal_client::Cluster> {
-        let tls = files.map(|files| Tls {
-            ca: files.ca,
-            identity: files.cert.exists().then_some(Identity { cert: files.cert, key: files.key }),
-            server_name: None,
-        });
-        let connector = Arc::new(TcpConnector::new(tls, false)?);
-        Ok(journal_client::Cluster::new(self.endpoints(), connector, settings)?)
+        Ok(journal_client::Cluster::new(self.endpoints(), Arc::new(connector(files)?), settings)?)
     }
 
     /// Opens a journal with the trim policy `Free`, and creates it if it does not exist.

@@ -72,11 +72,30 @@ impl ClusterTest {
     /// Checks that a node serves the same entries as the leader.
     pub async fn assert_same_entries_on(&self, number: usize) {
         let tail = self.journal.check_tail().await.unwrap();
-        let prefer = TailFrom::Node(self.cluster.node(number).endpoint().to_string());
-        let on_node = self.journal.tail_at(tail.start, prefer).await.unwrap();
+        let address = self.cluster.node(number).endpoint().to_string();
+        let connector = Arc::new(OnlyTo { address: address.clone(), connector: self.cluster.connector().unwrap() });
+        let client = journal_client::Cluster::new(vec![address.clone()], connector, Settings::default()).unwrap();
+        let journal = client.journal_with_id(self.journal.id());
+        let on_node = journal.tail_at(tail.start, TailFrom::Node(address)).await.unwrap();
         let on_node = read_to(on_node, tail.tail).await.unwrap();
         let leader = read_to(self.journal.tail(tail.start).await.unwrap(), tail.tail).await.unwrap();
         assert!(on_node == leader, "{} serves other entries than the leader", self.cluster.node(number).name());
+    }
+}
+
+/// Connects to one node only, so that a reader cannot fail over to another.
+struct OnlyTo {
+    address: String,
+    connector: TcpConnector,
+}
+
+#[async_trait]
+impl Connector for OnlyTo {
+    async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
+        if address != self.address {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        self.connector.connect(address).await
     }
 }
 
