@@ -13,6 +13,7 @@ import io.etcd.jetcd.op.Cmp;
 import io.etcd.jetcd.op.CmpTarget;
 import io.etcd.jetcd.op.Op;
 import io.etcd.jetcd.options.PutOption;
+import io.etcd.jetcd.options.WatchOption;
 import io.etcd.jetcd.watch.WatchResponse;
 import io.grpc.ManagedChannel;
 import io.grpc.okhttp.OkHttpChannelBuilder;
@@ -32,7 +33,9 @@ public final class Clients {
             KV kv = client.getKVClient();
             ByteSequence key = bytes("java/key");
             BlockingQueue<WatchResponse> events = new LinkedBlockingQueue<>();
-            client.getWatchClient().watch(key, events::add);
+            // With a start revision the watch sees the put even if it is created after it.
+            long next = kv.get(key).get().getHeader().getRevision() + 1;
+            client.getWatchClient().watch(key, WatchOption.newBuilder().withRevision(next).build(), events::add);
             kv.put(key, bytes("one")).get();
             check("a watch sees a put", events.poll(10, SECONDS).getEvents().get(0).getKeyValue().getValue().equals(bytes("one")));
             boolean swapped = kv.txn().If(new Cmp(key, Cmp.Op.EQUAL, CmpTarget.value(bytes("one"))))

@@ -184,9 +184,8 @@ fn interrupt(running: &RunningCommand) {
 
 fn maintenance(ctl: &Etcdctl) {
     assert!(ctl.stdout(&["member", "list"]).contains("started"));
-    assert!(
-        ctl.stdout(&["endpoint", "health"]).is_empty() || ctl.stdout(&["endpoint", "health"]).contains("is healthy")
-    );
+    let health: Value = serde_json::from_str(&ctl.stdout(&["endpoint", "health", "-w", "json"])).unwrap();
+    assert_eq!(health[0]["health"], true);
     let status: Value = serde_json::from_str(&ctl.stdout(&["endpoint", "status", "-w", "json"])).unwrap();
     let status = &status[0]["Status"];
     assert_eq!(status["version"], "3.7.3");
