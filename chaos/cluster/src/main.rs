@@ -68,8 +68,10 @@ fn main() -> std::process::ExitCode {
 #[tokio::main(flavor = "current_thread")]
 async fn run(args: Args) -> anyhow::Result<()> {
     for number in 0..args.adapters {
-        let port = client_port(&args, number);
-        ensure!(is_free(port), "port {port} is in use: choose another with --client-port");
+        // An adapter has three ports: for clients, for other adapters, and for metrics.
+        for port in (0..3).map(|offset| client_port(&args, number) + offset) {
+            ensure!(is_free(port), "port {port} is in use: choose other ports with --client-port");
+        }
     }
     let request = args.clone();
     let mut interrupt = signal(SignalKind::interrupt())?;
