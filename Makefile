@@ -5,7 +5,7 @@
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run test test-kubernetes soak figures verify fix prepare
+.PHONY: help run release test test-kubernetes soak figures verify fix prepare
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -32,6 +32,10 @@ run: ## build, start three nodes and an adapter on this machine, stop them with 
 	@echo "==> starting a cluster of three nodes, and an adapter on port 2379; its data stays in $(DIR)"
 	@exec "$(TARGET)/quick/local-cluster" --adapters 1 --dir "$(DIR)" $(ARGS)
 
+release: prepare ## build the optimised programs, to install them on other machines
+	@echo "==> building the optimised programs in $(TARGET)/release"
+	@$(CARGO) build --release --locked --bins
+
 test: prepare ## everything that a change must pass: format, lints, tests, cluster tests
 	@.ci/test
 
@@ -43,9 +47,7 @@ test-kubernetes: prepare ## Kubernetes' own control plane on adapters (needs Go;
 soak: prepare ## the same claims, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/soak
 
-figures: prepare ## run every benchmark that has a target, against etcd on the same disk
-	@echo "==> building (release)"
-	@$(CARGO) build --release --locked --bins
+figures: release ## run every benchmark that has a target, against etcd on the same disk
 	@chaos/peers/etcd/build
 	@exec "$(TARGET)/release/chaos" figures $(ARGS)
 
