@@ -1,7 +1,7 @@
-# The house's commands. `make` alone lists them.
+# The project's commands. `make` alone lists them.
 #
-# What is built goes to CARGO_TARGET_DIR where that is set, else to ./target. Nothing here writes
-# anywhere else but to the caches named below and to the cluster's own directory.
+# Build output goes to CARGO_TARGET_DIR if that is set, else to ./target. Apart from that, these commands write only to
+# the caches that the scripts in .ci name, and to the cluster's own directory (DIR).
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
@@ -9,7 +9,7 @@ SHELL := /bin/sh
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
-# rustup looks for its toolchains in HOME; an empty one is not where they were installed.
+# rustup looks for its toolchains in HOME. If HOME has none, use those in the account's real home directory.
 ifeq ($(RUSTUP_HOME)$(wildcard $(HOME)/.rustup),)
 installed := $(wildcard $(shell getent passwd $$(id -u) | cut -d: -f6)/.rustup)
 ifneq ($(installed),)
@@ -39,24 +39,24 @@ release: prepare ## build the optimised programs, to install them on other machi
 test: prepare ## everything that a change must pass: format, lints, tests, cluster tests
 	@.ci/test
 
-test-kubernetes: prepare ## Kubernetes' own control plane on adapters (needs Go; the first time it is built, for minutes)
+test-kubernetes: prepare ## Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
 	@chaos/peers/kubernetes/build >/dev/null
 	@$(CARGO) build --workspace --locked --bins --test kubernetes
 	@exec $(CARGO) test --workspace --locked --test kubernetes -- --ignored --test-threads=1 --nocapture
 
-soak: prepare ## the same claims, for hours: crash cases, simulation seeds, cluster faults
+soak: prepare ## the randomized tests, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/soak
 
 figures: release ## run every benchmark that has a target, against etcd on the same disk
 	@chaos/peers/etcd/build
 	@exec "$(TARGET)/release/chaos" figures $(ARGS)
 
-verify: ## what CI checks of the text: format, lints, documentation; writes nothing to the tree
+verify: ## CI's static checks: format, lints, documentation; changes no file
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --locked
 
-fix: ## what `make verify` complains of, as far as tools can mend it
+fix: ## fix the findings of `make verify` that tools can fix
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --locked --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
