@@ -40,8 +40,8 @@ spec:
     - --trusted-ca-file=/etc/etcd-adapter/ca.crt
     - --listen-metrics-urls=http://127.0.0.1:2381
     - --watch-progress-notify-interval=5s
-    # Both answer from the start. There is no startupProbe, because a replay of the journal may take longer than
-    # any limit, and /livez succeeds during it.
+    # Both probes are answered from the start. There is no startupProbe, because a replay of the journal may take longer
+    # than any limit, and /livez succeeds during it.
     livenessProbe:
       httpGet: {host: 127.0.0.1, port: 2381, path: /livez}
       periodSeconds: 10
@@ -60,6 +60,6 @@ spec:
   volumes:
   - name: certificates
     hostPath: {path: /etc/etcd-adapter, type: Directory}
-  # In memory, and kept for the next pod. What is missing there is replayed from the journal.
+  # The store is in memory and outlives the pod. Anything that it lacks is replayed from the journal.
   - name: store
     hostPath: {path: /run/etcd-adapter, type: DirectoryOrCreate}

@@ -1,5 +1,6 @@
-# A journal node as a static pod: /etc/kubernetes/manifests/journal-server.yaml. It has the configuration, certificates and
-# data of the service (operations/install.md). Set an image that has the program; there is no published one.
+# A journal node as a static pod: /etc/kubernetes/manifests/journal-server.yaml. It uses the same configuration,
+# certificates and data as the systemd service (operations/install.md). Set an image that has the program; there is no
+# published one.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -11,7 +12,7 @@ metadata:
 spec:
   hostNetwork: true
   priorityClassName: system-node-critical
-  # Longer than --drain-timeout, in which clients move to another node.
+  # Longer than --drain-timeout, the time that clients get to move to another node.
   terminationGracePeriodSeconds: 60
   containers:
   - name: journal-server
@@ -19,7 +20,7 @@ spec:
     command:
     - journal-server
     - --config=/etc/journal/journal.toml
-    # It succeeds while a node waits for its cluster, repairs a log, or has no leader.
+    # /livez also succeeds while a node waits for its cluster, repairs a log, or has no leader.
     livenessProbe:
       httpGet: {host: 127.0.0.1, port: 7401, path: /livez}
       periodSeconds: 10
@@ -37,6 +38,6 @@ spec:
   volumes:
   - name: configuration
     hostPath: {path: /etc/journal, type: Directory}
-  # On a disk of its own, ext4 or xfs. This is the only copy on this machine.
+  # The node's durable data. Put it on a disk of its own, with ext4 or xfs.
   - name: data
     hostPath: {path: /var/lib/journal, type: DirectoryOrCreate}

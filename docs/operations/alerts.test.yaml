@@ -194,7 +194,7 @@ tests:
       - {eval_time: 10m, alertname: EtcdAdapterNoStandby, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a2:2381", severity: warning},
            exp_annotations: {summary: "a2:2381: no other adapter could take over its clients"}}]}
-      # One of two is enough, where etcd would have lost its majority.
+      # One adapter of two is enough, whereas etcd would have lost its majority.
       - {eval_time: 15m30s, alertname: EtcdNoAdapter, exp_alerts: []}
       - {eval_time: 16m, alertname: EtcdNoAdapter, exp_alerts: [
           {exp_labels: {severity: critical},

@@ -2,8 +2,9 @@
 # They expect the scrape jobs `journal` (metrics-listen of journal-server), `etcd-adapter` (--listen-metrics-urls) and,
 # if there is an archive, `etcd-archive` (--listen-metrics).
 #
-# `increase(x[1d]) > 0` needs a sample from before the event. A process that was down for long, or that exports a counter
-# only once it counts, shows none. So some rules also have `x > 0 unless x offset 1d`: the counter is new, and not 0.
+# `increase(x[1d]) > 0` needs a sample from before the event. A process that was down for long, or that exports a
+# counter only after its first increment, has no such sample. So some rules also have `x > 0 unless x offset 1d`: the
+# counter is new, and not 0.
 groups:
   - name: journal
     rules:
@@ -30,7 +31,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }}: disk space low, entries are refused there"}
       - alert: JournalWritesRefused
-        # Nodes that do not answer do not count, as for the leaders.
+        # Fires when at least half of the nodes that answer are short of space.
         expr: sum(journal_space_level > bool 0) * 2 >= count(journal_space_level)
         labels: {severity: critical}
         annotations: {summary: "too few nodes have free disk space: writes are refused"}
@@ -103,7 +104,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "no adapter answers: clients can neither read nor write"}
       - alert: EtcdAdapterNoJournal
-        # Also while an adapter starts, when it has none of etcd's metrics yet.
+        # Uses the adapter's own metric, because etcd's metrics do not exist yet while an adapter starts.
         expr: adapter_trouble{trouble="no-journal"} > 0
         for: 1m
         labels: {severity: critical}
@@ -119,7 +120,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: 80 % of the quota is used"}
       - alert: EtcdAdapterNoStandby
-        # Without the journal no adapter is a standby, and another alert says so.
+        # Silent while the journal is unreachable: then no adapter can be a standby, and EtcdAdapterNoJournal fires.
         expr: adapter_standby_adapters == 0 and etcd_server_has_leader == 1
         for: 5m
         labels: {severity: warning}
