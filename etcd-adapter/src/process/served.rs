@@ -52,7 +52,7 @@ impl ServedPosition {
 
     /// Records a new served position. Must be called before clients can see the entries below `position`. A position
     /// below the recorded one is ignored, because a restarted adapter passes such positions until it has caught up.
-    pub fn show(&mut self, position: Position) -> io::Result<()> {
+    pub fn advance(&mut self, position: Position) -> io::Result<()> {
         if position > self.position {
             self.position = position;
             self.write()?;
@@ -95,13 +95,13 @@ mod tests {
         assert_eq!(read(dir.path()), None);
         let mut here = open(7, Writer::Adapter);
         assert_eq!(read(dir.path()), Some((7, Position::NONE)));
-        here.show(Position(500)).unwrap();
+        here.advance(Position(500)).unwrap();
         let mut here = open(7, Writer::Adapter);
-        here.show(Position(3)).unwrap();
+        here.advance(Position(3)).unwrap();
         assert_eq!(read(dir.path()), Some((7, Position(500))));
         let mut elsewhere = open(7, Writer::Supervisor);
-        elsewhere.show(Position(900)).unwrap();
-        here.show(Position(600)).unwrap();
+        elsewhere.advance(Position(900)).unwrap();
+        here.advance(Position(600)).unwrap();
         assert_eq!(read(dir.path()), Some((7, Position(900))), "neither writer undoes what the other one wrote");
         open(8, Writer::Adapter);
         assert_eq!(read(dir.path()), Some((8, Position::NONE)));

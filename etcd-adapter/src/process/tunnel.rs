@@ -111,14 +111,14 @@ impl Tunnel {
         let _ = self.0.read_u8().await;
     }
 
-    /// Forwards a client until either side closes. The client sees a state that is at least as new as position `shown`,
-    /// and `show` is called before the client sees a newer state. When `recall` is cancelled, the client is recalled
-    /// and has `RECALL_MAX` to finish.
+    /// Forwards a client until either side closes. The client sees a state that is at least as new as the position
+    /// `served`, and `advance` is called before the client sees a newer state. When `recall` is cancelled, the client is
+    /// recalled and has `RECALL_MAX` to finish.
     pub async fn forward(
         self,
         client: Client,
-        shown: Position,
-        show: impl Fn(Position) -> io::Result<()>,
+        served: Position,
+        advance: impl Fn(Position) -> io::Result<()>,
         recall: &CancellationToken,
     ) -> io::Result<()> {
         let (mut from_client, mut to_client) = split(client.io);
@@ -126,7 +126,7 @@ impl Tunnel {
         let mut requests = pin!(async {
             let name = client.name.as_deref().filter(|name| name.len() <= NAME_BYTES_MAX).unwrap_or_default();
             let length = name.len() as u16;
-            let head = [&shown.0.to_be_bytes()[..], &length.to_be_bytes(), name.as_bytes()].concat();
+            let head = [&served.0.to_be_bytes()[..], &length.to_be_bytes(), name.as_bytes()].concat();
             to_standby.write_all(&head).await?;
             let mut piece = vec![0; 4 + PIECE_BYTES];
             let mut recalled = false;
@@ -155,7 +155,7 @@ impl Tunnel {
                 let piece = piece.get_mut(..length as usize).ok_or(io::ErrorKind::InvalidData)?;
                 let applied = from_standby.read_u64().await?;
                 from_standby.read_exact(piece).await?;
-                show(Position(applied))?;
+                advance(Position(applied))?;
                 to_client.write_all(piece).await?;
                 to_client.flush().await?;
             }
@@ -437,17 +437,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reads_never_go_back_over_two_failovers() {
         let dir = tempfile::tempdir().unwrap();
-        ServedPosition::open(dir.path(), REQUEST.journal, Writer::Adapter).unwrap().show(Position(850)).unwrap();
+        ServedPosition::open(dir.path(), REQUEST.journal, Writer::Adapter).unwrap().advance(Position(850)).unwrap();
         let elsewhere = ServedPosition::open(dir.path(), REQUEST.journal, Writer::Supervisor).unwrap();
         let elsewhere = Arc::new(parking_lot::Mutex::new(elsewhere));
         let begin = |host: &At| {
             let ((near, far), (user, ours)) = (duplex(1000), duplex(1000));
-            let (_, shown) = served::read(dir.path()).unwrap();
+            let (_, served) = served::read(dir.path()).unwrap();
             let elsewhere = elsewhere.clone();
             tokio::spawn(async move {
                 let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
-                let show = |position| elsewhere.lock().show(position);
-                tunnel.forward(client(ours), shown, show, &CancellationToken::new()).await
+                let advance = |position| elsewhere.lock().advance(position);
+                tunnel.forward(client(ours), served, advance, &CancellationToken::new()).await
             });
             (user, receive(far, host.clone(), Drain::default()))
         };

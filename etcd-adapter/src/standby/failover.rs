@@ -131,10 +131,10 @@ impl Failover {
     fn record_served(&self, journal: u64, position: Position) -> io::Result<()> {
         let mut served_position = self.served_position.lock();
         match &mut *served_position {
-            Some(last) if last.journal == journal => last.show(position),
+            Some(last) if last.journal == journal => last.advance(position),
             _ => served_position
                 .insert(ServedPosition::open(&self.data_dir, journal, Writer::Supervisor)?)
-                .show(position),
+                .advance(position),
         }
     }
 }

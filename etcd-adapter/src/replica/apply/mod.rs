@@ -426,7 +426,7 @@ impl Applier {
             self.compactions.push_back((Instant::now(), published.compact_revision));
         }
         if let Some(last) = &mut self.served_position {
-            last.show(applied).map_err(|error| StoreError::Engine(format!("the data directory: {error}")))?;
+            last.advance(applied).map_err(|error| StoreError::Engine(format!("the data directory: {error}")))?;
         }
         self.view.publish(published);
         if !all.is_empty() {
