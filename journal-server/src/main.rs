@@ -68,7 +68,7 @@ fn main() -> ExitCode {
             exit
         }
         Err(error) => {
-            tracing::error!("no runtime: {error}");
+            tracing::error!("cannot start the async runtime: {error}");
             ExitReason::Start
         }
     };
@@ -122,7 +122,7 @@ async fn run(config: Config) -> ExitReason {
         tokio::select! {
             biased;
             _ = server.fatal_error().failed() => {}
-            _ = terminate.recv() => tracing::info!("told to stop"),
+            _ = terminate.recv() => tracing::info!("stop requested, shutting down"),
             _ = interrupt.recv() => tracing::info!("interrupted"),
         }
         Ok::<_, Failure>(server)

@@ -167,7 +167,7 @@ fn main() -> ExitCode {
     let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| level.into());
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let done = runtime.context("no runtime").and_then(|runtime| {
+    let done = runtime.context("cannot start the async runtime").and_then(|runtime| {
         let done = runtime.block_on(run(cli.command, flags));
         runtime.shutdown_background();
         done

@@ -75,7 +75,7 @@ where
             () = overdue.cancelled() => {
                 tracing::warn!(
                     trouble = %Trouble::ANSWERS_DROPPED,
-                    "a client did not take its answer, and others needed the memory"
+                    "ended a call whose client does not read, because others need the memory"
                 );
                 Err(io::ErrorKind::TimedOut.into())
             }

@@ -314,7 +314,7 @@ impl<A: Handler> Session<A> {
         for (id, receiving) in lost {
             tracing::warn!(
                 trouble = %Trouble::ANSWERS_DROPPED,
-                "a client did not take its answer, and others needed the memory"
+                "ended a call whose client does not read, because others need the memory"
             );
             // etcd's clients resume a watch that ended with an internal error.
             self.reset(id, if receiving { Reason::Internal } else { Reason::EnhanceYourCalm });

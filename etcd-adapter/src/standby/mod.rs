@@ -333,7 +333,7 @@ impl Supervisor {
     /// Stops gracefully: this adapter and the standby adapters finish the calls in progress. A second signal stops the
     /// supervisor at once.
     async fn stop(&mut self, mut child: Option<&mut AdapterProcess>, signals: &mut Signals) {
-        tracing::info!("told to stop");
+        tracing::info!("stop requested, shutting down");
         self.manager.stopping();
         self.forwarding = None;
         let here = async {

@@ -31,7 +31,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         match failed {
             Some(error) => adapter.replace_store(&config, error).await?,
             None => {
-                tracing::info!("told to stop");
+                tracing::info!("stop requested, shutting down");
                 manager.stopping();
                 tokio::select! {
                     biased;

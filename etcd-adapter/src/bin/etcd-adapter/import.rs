@@ -49,7 +49,9 @@ pub fn run(kind: Kind, args: impl Iterator<Item = OsString>) -> ExitCode {
     };
     // Reading the source briefly blocks this thread, so the connections need a worker thread.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let done = runtime.context("no runtime").and_then(|runtime| runtime.block_on(import(kind, &matches, journal)));
+    let done = runtime
+        .context("cannot start the async runtime")
+        .and_then(|runtime| runtime.block_on(import(kind, &matches, journal)));
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
