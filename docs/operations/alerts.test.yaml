@@ -337,6 +337,26 @@ tests:
       - {series: 'journal_space_level{job="journal",instance="n1:7401"}', values: 0x40}
       - {series: 'journal_space_level{job="journal",instance="n2:7401"}', values: 0x19 1x20}
       - {series: 'journal_space_level{job="journal",instance="n3:7401"}', values: 0x9 1x30}
+      - {series: 'up{job="journal",instance="n1:7401"}', values: 1x40}
+      - {series: 'up{job="journal",instance="n2:7401"}', values: 1x40}
+      - {series: 'up{job="journal",instance="n3:7401"}', values: 1x40}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: JournalWritesRefused, exp_alerts: []}
+      - {eval_time: 11m, alertname: JournalWritesRefused, exp_alerts: [
+          {exp_labels: {severity: critical},
+           exp_annotations: {summary: "too few nodes have free disk space: writes are refused"}}]}
+
+  - name: two nodes of five are down, then the disk of a third is nearly full
+    interval: 30s
+    input_series:
+      - {series: 'journal_space_level{job="journal",instance="n1:7401"}', values: 0x40}
+      - {series: 'journal_space_level{job="journal",instance="n2:7401"}', values: 0x40}
+      - {series: 'journal_space_level{job="journal",instance="n3:7401"}', values: 0x19 1x20}
+      - {series: 'up{job="journal",instance="n1:7401"}', values: 1x40}
+      - {series: 'up{job="journal",instance="n2:7401"}', values: 1x40}
+      - {series: 'up{job="journal",instance="n3:7401"}', values: 1x40}
+      - {series: 'up{job="journal",instance="n4:7401"}', values: 0x40}
+      - {series: 'up{job="journal",instance="n5:7401"}', values: 0x40}
     alert_rule_test:
       - {eval_time: 9m, alertname: JournalWritesRefused, exp_alerts: []}
       - {eval_time: 11m, alertname: JournalWritesRefused, exp_alerts: [

@@ -31,8 +31,10 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }}: disk space low, entries are refused there"}
       - alert: JournalWritesRefused
-        # Fires when at least half of the nodes that answer are short of space.
-        expr: sum(journal_space_level > bool 0) * 2 >= count(journal_space_level)
+        # Fires when a node is short of space, and the nodes that are up and have space are no majority.
+        expr: >-
+          sum(journal_space_level > bool 0) > 0
+          and sum(journal_space_level == bool 0) * 2 <= count(up{job="journal"})
         labels: {severity: critical}
         annotations: {summary: "too few nodes have free disk space: writes are refused"}
       - alert: JournalDiskSlow
