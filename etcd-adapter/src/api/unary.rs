@@ -4,6 +4,7 @@
 //! Semantics, metrics and errors are the same as in [`Services::call`]. Any unusual call is handled there instead.
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,7 +154,8 @@ where
         shared.calls.clients.unary(call.client);
         let deadline = started.deadline();
         let answer = match decode(&shared, call, message) {
-            Ok(request) => within(deadline, run(shared, request)).await.and_then(encode),
+            // Pinned here, because `within` would otherwise hold and move three copies of this large future.
+            Ok(request) => within(deadline, pin!(run(shared, request))).await.and_then(encode),
             Err(status) => Err(status),
         };
         started.ended(answer.as_ref().map_or_else(Status::code, |_| Code::Ok));
