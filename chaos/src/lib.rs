@@ -4,14 +4,14 @@
 //! clients saw, and compares it with the journal. [`sim`] runs whole clusters in one thread, with simulated time,
 //! network and disks. [`mod@bench`] generates load, and measures the figures in `docs/performance`.
 //!
-//! Nothing here is part of a production system. Everything here runs the same code as production.
+//! This crate is not part of a production system, but the servers that it tests run the production code.
 
 pub mod bench;
 pub mod check;
 pub mod sim;
 
-/// Reports that something could not be tested here, so that a passing test is not mistaken for a result. Also
-/// adds a line to the file from which `make test` counts skipped tests.
+/// Reports that a check was skipped on this machine, because the test passes anyway and would otherwise look like a
+/// success. Also adds a line to the file from which `make test` counts skipped tests.
 pub fn skipped(why: &str) {
     use std::io::Write;
 

@@ -100,7 +100,7 @@ async fn main() {
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", dir.path().to_str().unwrap()];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
     let config = Config::load(args, Default::default()).unwrap();
-    // Let the background work of `Checkpoints` finish, because it still holds memory.
+    // Wait for the background work of `Checkpoints` to finish, because that work still holds memory.
     tokio::time::sleep(Duration::from_millis(100)).await;
     let before = resident();
     let peak = Arc::new(AtomicU64::new(0));

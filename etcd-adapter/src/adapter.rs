@@ -43,14 +43,15 @@ use etcd_state::command::{Command, StatusReport};
 
 /// Timeout at shutdown for connections to finish their calls, and then again for the background tasks to exit.
 const GRACE: Duration = Duration::from_secs(5);
-/// Timeout for catching up with the state that this adapter's clients have seen on standby adapters. After it, the
-/// adapter accepts its clients anyway, unless a standby adapter is serving them.
+/// At the end of a failover, the adapter catches up with the state that its clients have seen on standby adapters. This
+/// is the timeout for catching up. After the timeout, the adapter accepts its clients anyway, unless a standby adapter
+/// is serving them.
 const FOLLOW_MAX: Duration = Duration::from_secs(2);
 /// Timeout for appending the last entry, which ends this adapter's producer.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 /// Timeout at startup for appending the status report which announces that this adapter is serving.
 const REPORT_MAX: Duration = Duration::from_secs(2);
-/// How long the journal may take to accept the adapter's `Hello` before the adapter serves reads without it.
+/// How long the adapter waits for the journal to accept its `Hello`. After that, the adapter serves reads anyway.
 const HELLO_MAX: Duration = Duration::from_secs(1);
 
 /// A running adapter.
@@ -228,8 +229,9 @@ impl Adapter {
     }
 
     /// Ends a failover: accepts this adapter's own clients again, once it has applied everything that they may have
-    /// seen on standby adapters. If catching up fails or times out, it still accepts them, unless `served_elsewhere`
-    /// says that a standby adapter is serving them. Returns whether it accepts them.
+    /// seen on standby adapters. If catching up fails or times out, `served_elsewhere` decides: the clients stay on a
+    /// standby adapter if one is serving them, and are accepted here otherwise. Returns whether this adapter accepts
+    /// its clients now.
     pub async fn take_back(&mut self, served_elsewhere: bool) -> bool {
         self.shared.reads.set_failed_over(false);
         let confirmed = tokio::time::timeout(FOLLOW_MAX, self.shared.reads.confirm()).await;
@@ -273,9 +275,9 @@ impl Adapter {
         first_failure(&mut self.tasks).await
     }
 
-    /// Handles a failure. Returns `Ok` if the store has diverged or is too old: the caller must then start another
-    /// adapter, which rebuilds the store. Any other error is returned and ends the process. An error is also returned
-    /// if a diverged store cannot be dropped.
+    /// Handles a failure. Returns `Ok` if the store has diverged from those of the other adapters, or needs entries
+    /// that the journal has trimmed. The caller must then start another adapter, which rebuilds the store. Any other
+    /// error is returned and ends the process. An error is also returned if a diverged store cannot be dropped.
     pub async fn replace_store(self, config: &Config, error: anyhow::Error) -> anyhow::Result<()> {
         match error.downcast_ref() {
             Some(Fatal::Diverged { position }) => {
@@ -338,8 +340,9 @@ impl Adapter {
     }
 }
 
-/// Whether this adapter must not be restarted, because another adapter has its name or its member was removed. A
-/// restart would either fail again or take the name away from the other adapter.
+/// Whether the error is final, so that this adapter must stay down. That is the case if another adapter has taken this
+/// adapter's name, or if this adapter was removed from the members. A restart would either fail again or take the name
+/// away from the other adapter.
 pub fn is_for_good(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(EndReason::Replaced))
         || matches!(error.downcast_ref(), Some(Fatal::Removed))
@@ -440,7 +443,8 @@ async fn begin(
     let hub = Hub::new(view.clone(), memory.watches.clone());
     let leases = Arc::new(Mutex::new(LeaseClock::new(Instant::now(), config.silence)));
     {
-        // The lease clock has just started, so only a later change of the journal's leader counts as an interruption.
+        // The lease clock has just started, so only a later change of the journal's leader counts as an interruption (a
+        // time in which lease renewals may have been lost).
         let mut apply_status = apply_status.lock();
         apply_status.last_term = apply_status.last_term.max(tail.term);
     }
@@ -539,15 +543,16 @@ async fn begin(
         error = first_failure(tasks) => return Err(error),
     }
     health.ready.store(true, Ordering::Release);
-    // Send the status report before the health checks pass, because from then on an operator may promote this learner
-    // through any adapter.
+    // Send the status report before the health checks pass, because once they pass, an operator may promote this
+    // adapter (if it is a learner) through any other adapter, and the promotion needs that report.
     let _ = tokio::time::timeout(REPORT_MAX, proposer.report()).await;
     let _ = health.shared.set(shared.clone());
     Ok(shared)
 }
 
-/// Returns once this adapter may serve reads although the journal has not accepted its `Hello`, for example because the
-/// disks are full. The member must already exist in the state, because the `Hello` of a removed member is refused.
+/// The journal may be unable to accept this adapter's `Hello`, for example because its disks are full. This function
+/// returns once the adapter may serve reads without the `Hello`. That requires that the adapter is already a member in
+/// the state, because a removed member, whose `Hello` is refused, must not serve.
 async fn hello_is_late(shared: &Shared) {
     loop {
         tokio::time::sleep(HELLO_MAX).await;

@@ -11,7 +11,7 @@
 //! process infrastructure that is independent of etcd's semantics.
 //!
 //! The process that an operator starts is a supervisor ([`standby`]). It owns the sockets, runs the adapter as its
-//! child, and fails clients over to another machine's adapter while its own adapter cannot serve them.
+//! child, and fails clients over to another machine's adapter while the local adapter cannot serve them.
 //!
 //! Imports go one way: `adapter → front → gateway → api → replica → {memory, metrics, config} → process`.
 

@@ -107,8 +107,8 @@ pub async fn auto_disarm(shared: Arc<Shared>) {
         if shared.view.logical_bytes() > quota / 10 * 9 || shared.is_below_reserve() {
             continue;
         }
-        // Disarm only the alarms of this member and of members without a live adapter, because any other live adapter
-        // must judge its own disk space.
+        // Each live adapter must judge its own disk space. So disarm only this member's alarms, and the alarms of
+        // members that have no live adapter.
         let raised: Vec<_> = shared.view.with_state(|state| {
             let lives = |id: u64| state.member(id).is_some_and(|member| member.producer.is_some());
             let is_ours = |id: u64| shared.member_id.get() == Some(&id) || !lives(id);
@@ -166,8 +166,8 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
                 if shared.snapshots.revoke_oldest() {
                     tracing::warn!("closed the oldest snapshot, because it kept the store from dropping old rows");
                 }
-                // While the store is still deleting compacted rows, which frees space soon, delay the alarm until half
-                // of the reserve is used.
+                // If the store is still deleting compacted rows, space will be free soon. In that case, delay the alarm
+                // until half of the reserve is used.
                 if shared.view.is_swept() || store_space.falls_short(2).unwrap_or(true) {
                     shared.raise_no_space();
                 }

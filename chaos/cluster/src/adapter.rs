@@ -17,7 +17,8 @@ use crate::procfs;
 #[derive(Debug, Clone)]
 pub struct AdapterOptions {
     pub name: String,
-    /// The adapter's directory. It contains the file `log`, and also `data/` unless `store` is set.
+    /// The adapter's directory. It contains the file `log`. If `store` is `None`, it also contains the store, in
+    /// `data/`.
     pub home: PathBuf,
     pub store: Option<PathBuf>,
     /// The port for clients. As in kubeadm's layout, this port + 1 is for other adapters, and this port + 2 is for
@@ -42,8 +43,8 @@ pub struct Adapter {
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The directory for adapters' stores. Stores need not survive a restart of the machine and are never synced.
 const MEMORY_DIR: &str = "/dev/shm";
-/// The free bytes that `MEMORY_DIR` must have to be used. A container's /dev/shm often has only 64 MiB, which is too
-/// small for a store.
+/// `MEMORY_DIR` is used only if it has at least this many free bytes. A container's /dev/shm often has only 64 MiB,
+/// which is too small for a store.
 const MEMORY_MIN: u64 = 1 << 30;
 
 /// Creates a temporary directory in memory for adapters' stores, or returns `None` if there is not enough space. The
@@ -75,7 +76,7 @@ impl Adapter {
         local(self.options.client_port)
     }
 
-    /// The address of its health and metrics.
+    /// The address of the adapter's health and metrics pages.
     pub fn metrics_endpoint(&self) -> SocketAddr {
         local(self.options.client_port + 2)
     }

@@ -67,8 +67,8 @@ impl Cluster {
         Ok(self.client()?.admin().status(&address).await?)
     }
 
-    /// The number of the node that leads a journal. If several nodes report that they lead, the newest term decides.
-    /// Waits up to `ready_timeout` for a leader.
+    /// The number of the node that leads a journal. If several nodes report that they lead, returns the node with the
+    /// highest term. Waits up to `ready_timeout` for a leader.
     pub async fn leader_of(&self, journal: JournalId) -> anyhow::Result<usize> {
         let admin = self.client()?.admin();
         let deadline = Instant::now() + self.ready_timeout;
@@ -98,8 +98,8 @@ impl Cluster {
         tls::forge(&self.tls_dir().context("the cluster does not use TLS")?, name)
     }
 
-    /// Begins a rotation of the authority and all certificates. The rotation changes only files, and signals no
-    /// process.
+    /// Begins to replace the certificate authority and all certificates. The renewal only changes files; it sends no
+    /// signal to any process.
     pub fn renew_certificates(&self) -> anyhow::Result<Renewal> {
         let names: Vec<_> = self.nodes().iter().map(Node::name).collect();
         Renewal::begin(&self.tls_dir().context("the cluster does not use TLS")?, &names)

@@ -26,7 +26,8 @@ impl Etcd {
         Etcd::alone_at(Ports::claim()?, program, dir).await
     }
 
-    /// Like `alone`, on the ports of a member that was killed. `dir` may hold the data of a restored member `m0`.
+    /// Like `alone`, but reuses the ports of a member that was killed. The member is named `m0`, and starts from
+    /// `dir/m0/data` if the caller has restored data there.
     pub async fn alone_at(ports: Ports, program: &Path, dir: &Path) -> anyhow::Result<Etcd> {
         Etcd::start_members(program, dir, 1, ports).await
     }
@@ -62,7 +63,7 @@ impl Etcd {
         endpoints.collect::<Vec<_>>().join(",")
     }
 
-    /// The address of the leader. The others only forward writes to it.
+    /// The address of the leader. The other members only forward writes to the leader.
     pub async fn leader(&self) -> anyhow::Result<String> {
         for number in 0..self.members.len() {
             let address = ([127, 0, 0, 1], self.ports.of(number, 0)).into();
@@ -108,8 +109,8 @@ impl Etcd {
     }
 }
 
-/// Returns the path of the etcd binary, and builds the binary first if necessary. Returns `None` if it cannot be built
-/// on this machine; the build script then prints the reason.
+/// Returns the path of the etcd binary, and builds the binary first if necessary. Returns `None` if etcd cannot be
+/// built on this machine; the build script then prints the reason.
 pub fn program(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     run_build_script(&repository.join("chaos/peers/etcd/build"))
 }
@@ -129,7 +130,7 @@ pub fn benchmark(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     run_build_script(&repository.join("chaos/peers/benchmark/build"))
 }
 
-/// Like `program`, for the test program that uses etcd's Go client and the packages built on it.
+/// Like `program`, for a test program in Go. That program uses etcd's Go client, and packages that build on the client.
 pub fn clients(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     run_build_script(&repository.join("chaos/peers/clients/build"))
 }

@@ -25,7 +25,7 @@ pub async fn get(address: SocketAddr, path: &str, max_wait: Duration) -> io::Res
 
 async fn fetch(address: SocketAddr, path: &str) -> io::Result<Page> {
     let mut stream = TcpStream::connect(address).await?;
-    // HTTP/1.0, so that the response is neither chunked nor followed by another one.
+    // Use HTTP/1.0, so that the server sends one unchunked response and then closes the connection.
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();

@@ -1,8 +1,8 @@
 //! A cluster of real journal-server processes on this machine.
 //!
 //! A [`Cluster`] owns the directories, ports, logs and processes of its nodes, and kills the processes when it is
-//! dropped. If the caller chose the directory, its content is kept, and the same cluster can restart from it on the
-//! same ports.
+//! dropped. A directory that the caller chose is kept, so the same cluster can restart from that directory on the same
+//! ports.
 //!
 //! This crate sends no Raft messages. It touches the files of a running node only if a test explicitly asks for that.
 
@@ -89,7 +89,7 @@ impl Default for Options {
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Node>,
-    /// The proxies, keyed by the numbers of the node that dials and the node that listens.
+    /// The proxies. Each key is a pair of node numbers: (the node that dials, the node that listens).
     links: BTreeMap<(usize, usize), Proxy>,
     dir: PathBuf,
     tls: bool,
@@ -180,7 +180,7 @@ impl Cluster {
         })
     }
 
-    /// Node `number`, counted from 0. Nodes that wait to be added come last.
+    /// Node `number`, counted from 0. The initial members come first, then the extra nodes.
     pub fn node(&self, number: usize) -> &Node {
         &self.nodes[number]
     }
@@ -194,8 +194,8 @@ impl Cluster {
         &self.dir
     }
 
-    /// A port for adapter `number`. `which` is 0 for clients, 1 for other adapters, and 2 for metrics. Ports 3 and 4
-    /// are spare.
+    /// A port for adapter `number`. `which` is 0 for clients, 1 for other adapters, and 2 for metrics. The values 3 and
+    /// 4 give spare ports.
     pub fn adapter_port(&self, number: usize, which: u16) -> u16 {
         self._ports.of(number, 5 + which)
     }
@@ -227,8 +227,7 @@ impl Cluster {
         self.wait_ready_reporting(|_| {}).await
     }
 
-    /// Asks every node to stop, and kills those that do not stop in time. Returns the names of the killed
-    /// ones.
+    /// Asks every node to stop, and kills those that do not stop in time. Returns the names of the killed nodes.
     pub async fn stop(&self) -> Vec<String> {
         self.stop_within(GRACE).await
     }
@@ -306,8 +305,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Finds the program `name` in this program's directory, or in the parent directory, because test binaries are in a
-/// subdirectory.
+/// Finds the program `name` in the directory of the running program. Also looks in the parent directory, because cargo
+/// puts test binaries one level below the other binaries.
 pub fn sibling_program(name: &str) -> anyhow::Result<PathBuf> {
     let this = std::env::current_exe().context("cannot find the path of this program")?;
     let found = this.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|path| path.is_file());

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// How long an adapter may take to stop before it is killed.
 const GRACE: Duration = Duration::from_secs(15);
-/// The server's own default port.
+/// The default port of `journal-server`.
 const DEFAULT_PORT: u16 = 7400;
 
 /// Runs journal nodes and adapters on this machine until Ctrl-C.

@@ -1,8 +1,8 @@
 //! Assigns ports, so that several clusters can run on one machine at the same time, and each keeps its ports when nodes
 //! restart.
 //!
-//! The ports are below the kernel's range for outgoing connections, because another program could get a port in that
-//! range between a node's exit and its restart.
+//! The ports are below the kernel's range for outgoing connections. Within that range, the kernel could give a node's
+//! port to another program while the node restarts.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
@@ -22,7 +22,8 @@ const BLOCKS: u16 = 200;
 #[derive(Debug)]
 pub struct Ports {
     first: u16,
-    /// An abstract socket name, which the kernel releases when this process ends, for whatever reason.
+    /// The reservation: an abstract Unix socket that is named after the block. The kernel releases the name when this
+    /// process ends, even after a crash.
     _claim: Option<UnixListener>,
 }
 

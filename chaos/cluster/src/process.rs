@@ -1,5 +1,5 @@
 //! Child processes. Each runs in its own process group, is killed when its parent dies, and is never left as a zombie.
-//! Processes that a child starts belong to its group, and are killed with it.
+//! If a child starts further processes, they belong to the child's group and are killed with the child.
 //!
 //! With `PR_SET_PDEATHSIG`, the kernel kills a child when the *thread* that created it exits, and threads of an async
 //! runtime may exit at any time. So all children are created by one thread that lives as long as this process.
@@ -25,7 +25,7 @@ pub enum Signal {
     Continue,
 }
 
-/// A running child process. Dropping it kills it.
+/// A running child process, which is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -63,12 +63,13 @@ impl Drop for Process {
     }
 }
 
-/// Holds the current process of a node or an adapter; each start replaces it. Any task may use the slot at any time.
+/// Holds the current process of a node or an adapter. Each start puts a new process into the slot. Any task may use the
+/// slot at any time.
 #[derive(Debug, Default)]
 pub(super) struct ProcessSlot(Mutex<Option<Process>>);
 
 impl ProcessSlot {
-    /// Starts `command`, unless the last process still runs. Error messages refer to the process as `name`.
+    /// Starts `command`. Fails if the previous process still runs. Error messages refer to the process as `name`.
     pub fn start(&self, name: &str, command: Command, log: &Path) -> anyhow::Result<()> {
         let mut process = self.0.lock();
         if let Some(running) = process.as_mut() {
@@ -196,8 +197,8 @@ mod sys {
             Signal::Continue => (libc::SIGCONT, true),
         };
         let pid = pid as libc::pid_t;
-        // SAFETY: kill does not access memory. The pid is that of a child that was not waited for yet, or of
-        // its group, so the kernel cannot have given it to another process.
+        // SAFETY: kill does not access memory. The pid names a child or the child's group. The child has not been
+        // reaped yet, so the kernel cannot have reused the pid.
         unsafe { libc::kill(if whole_group { -pid } else { pid }, number) };
     }
 }

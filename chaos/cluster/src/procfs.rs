@@ -2,8 +2,9 @@
 
 use std::fs;
 
-/// CPU time of the current threads of a process in seconds, with nanosecond resolution. The kernel's figure for the
-/// whole process is not used, because it is sampled at timer ticks, and so overstates threads that wake at each tick.
+/// CPU time of the current threads of a process in seconds, with nanosecond resolution. Adds up the times of the
+/// threads, because the kernel's total for the process is sampled at timer ticks. That total overstates the time of
+/// threads that wake at each tick.
 pub fn cpu_seconds(pid: u32) -> Option<f64> {
     let mut nanoseconds = 0u64;
     for task in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
@@ -38,7 +39,7 @@ pub fn peak_bytes(pid: u32) -> Option<u64> {
     memory(pid, "status", "VmHWM:")
 }
 
-/// Proportional set size of a process, in bytes: shared pages are divided among their users.
+/// Proportional set size of a process, in bytes: each shared page is divided among the processes that map it.
 pub fn proportional_bytes(pid: u32) -> Option<u64> {
     memory(pid, "smaps_rollup", "Pss:")
 }

@@ -2,8 +2,8 @@
 //!
 //! There are three faults. The first two can be set separately for each direction of the traffic:
 //!
-//! - *held*: nothing gets through and nothing is lost, as on a link that drops packets. When it heals, TCP
-//!   delivers what was sent meanwhile, if the receiver still listens;
+//! - *held*: bytes wait until the link heals, and then arrive if the receiver still listens. A TCP connection behaves
+//!   like this when the network drops packets, because TCP retransmits them;
 //! - *delayed*: everything arrives later, in order, with unchanged throughput;
 //! - *cut* (both directions): existing connections are reset, and new ones too.
 //!
@@ -40,7 +40,7 @@ pub struct Link {
     pub cut: bool,
 }
 
-/// A listening socket that forwards connections to another address. Dropping it resets them.
+/// A listening socket that forwards connections to another address. Dropping the proxy resets the connections.
 #[derive(Debug)]
 pub struct Proxy {
     address: SocketAddr,
@@ -102,7 +102,7 @@ impl Drop for Proxy {
 }
 
 async fn accept(listener: TcpListener, target: SocketAddr, link: Arc<watch::Sender<Link>>) {
-    // The set is dropped together with this task, which closes all connections.
+    // When this task ends, it drops the set and so closes all connections.
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {

@@ -1,5 +1,5 @@
-//! Makes disks slow, hang or fail on demand. A small library is preloaded into each node, and intercepts the node's
-//! `fsync` and `fdatasync` calls.
+//! Simulates a disk that is slow, hangs or fails, on demand. A small library is preloaded into each node, and
+//! intercepts the node's `fsync` and `fdatasync` calls.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

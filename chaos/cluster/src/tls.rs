@@ -34,7 +34,8 @@ pub fn issue(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 }
 
 /// Creates a certificate with the name of a node or client, issued by an unknown authority. The returned `ca` is the
-/// real authority in `dir`, so a process with these files trusts the nodes, but the nodes do not trust it.
+/// real authority in `dir`. A process with these files therefore trusts the nodes, but the nodes reject its
+/// certificate.
 pub fn forge(dir: &Path, name: &str) -> anyhow::Result<CertificateFiles> {
     let mut forged = certificate_files(dir, &format!("forged-{name}"));
     forged.ca = dir.join("ca.pem");

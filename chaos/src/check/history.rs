@@ -24,7 +24,8 @@ impl EntryId {
         payload.freeze()
     }
 
-    /// The id in a payload, or `None` if the payload is not exactly what [`EntryId::payload`] makes for that id.
+    /// The id in a payload. Returns `None` if any byte differs from the payload that [`EntryId::payload`] makes for
+    /// that id.
     pub fn of(payload: &[u8]) -> Option<EntryId> {
         let (magic, rest) = payload.split_at_checked(MAGIC.len())?;
         let appender = u32::from_be_bytes(rest.get(..4)?.try_into().ok()?);

@@ -5,8 +5,8 @@
 //! - unknown: it is there at most once;
 //! - if append A was answered before append B was called, A has the lower position;
 //! - entries that one appender appended one after the other are in that order;
-//! - a linearizable tail is above everything acknowledged before the call, and not below a tail that was
-//!   answered before the call;
+//! - a linearizable read of the tail returns a position above all entries that were acknowledged before the read began.
+//!   The position is also at least as high as every tail that was returned before the read began;
 //! - positions rise, and every entry was sent by a client and is unchanged.
 
 pub mod history;
@@ -37,7 +37,8 @@ pub enum Violation {
         position: Position,
         why: String,
     },
-    /// Append B got a lower position than append A, although A was acknowledged before B was called.
+    /// The entry `id` is at or below the position `acknowledged`, although that position was acknowledged before the
+    /// append of `id` began.
     RealTimeOrder {
         id: EntryId,
         position: Position,
@@ -82,8 +83,8 @@ pub struct Verdict {
 /// Limit on reported violations. One is enough to fail the test, a few more help to see a pattern.
 const LISTED_MAX: usize = 20;
 
-/// Checks a history. `entries` is the whole journal, read from its start to its linearizable tail after the
-/// last append of the history was answered.
+/// Checks a history. `entries` must be the whole journal, from its start to its linearizable tail. Read the journal
+/// only after all appends of the history have been answered.
 pub fn check(history: &History, entries: &[(Position, impl AsRef<[u8]>)]) -> Result<Verdict, Vec<Violation>> {
     check_from(history, Position::NONE, entries)
 }
@@ -191,7 +192,8 @@ fn check_times(history: &History, places: &BTreeMap<EntryId, Vec<Position>>, vio
     }
 }
 
-/// Checks that no tail read returns less than a read that was answered before it began.
+/// Checks that the tail never goes back: each read must return at least the highest tail that was returned before that
+/// read began.
 fn check_tails(history: &History, violations: &mut Vec<Violation>) {
     let mut checks = history.tail_checks.clone();
     checks.sort_by_key(|check| check.answered);
@@ -213,7 +215,7 @@ fn check_tails(history: &History, violations: &mut Vec<Violation>) {
     }
 }
 
-/// Checks that the acknowledged entries of each appender are in the order of its numbers.
+/// Checks, for each appender, that the positions of its acknowledged entries rise with the entries' numbers.
 fn check_order(history: &History, violations: &mut Vec<Violation>) {
     let acknowledged: BTreeMap<EntryId, Position> = history
         .appends

@@ -47,8 +47,8 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Starts the appenders. Their ids begin with `first`, so that later traffic on the same journal can use
-    /// other ids.
+    /// Starts the appenders. Their ids count up from `first`, so that later traffic on the same journal can use other
+    /// ids.
     pub fn start(journal: Arc<dyn Journal>, load: Load, first: u32) -> Traffic {
         let stop = CancellationToken::new();
         let mut workers = JoinSet::new();
@@ -92,7 +92,7 @@ impl OpenLoop {
         OpenLoop { stop, pacer }
     }
 
-    /// Waits for the remaining answers.
+    /// Stops sending, waits for the remaining answers, and returns the history.
     pub async fn stop(self) -> History {
         self.stop.cancel();
         self.pacer.await.expect("the pacer does not panic, and is not aborted")

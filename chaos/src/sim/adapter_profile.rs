@@ -21,7 +21,7 @@ pub enum Kind {
     Cut,
     /// One direction of a link between the adapter and a node is cut.
     CutOneWay,
-    /// The adapter reaches no node, but clients reach it.
+    /// The adapter is cut off from all nodes, but clients still reach the adapter.
     Isolate,
     /// The adapter's connections to a node are reset.
     Reset,
@@ -59,7 +59,7 @@ pub struct AdapterProfile {
     pub think_time: Duration,
     pub keys: u64,
     pub watchers: u32,
-    /// The number of clients that each keep one lease alive.
+    /// The number of keepers. A keeper is a client that keeps one lease alive.
     pub keepers: u32,
     /// On average, one in this many client calls is a compaction.
     pub compact_in: u32,

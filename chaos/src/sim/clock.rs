@@ -1,8 +1,8 @@
 //! Time and randomness for the whole process while it simulates.
 //!
-//! Our own code uses injected random generators and tokio's paused clock. The libraries that it depends on do not:
-//! `HashMap` keys come from `getrandom`, `std::time::Instant` from `clock_gettime`. The `chaos` program overrides both
-//! C functions, in `interpose.rs`. After [`begin`], the overrides return this module's values, so that one seed decides
+//! Our own code uses injected random generators and tokio's paused clock. Libraries bypass both: `HashMap` seeds its
+//! hasher from `getrandom`, and `std::time::Instant` calls `clock_gettime`. The `chaos` program overrides both C
+//! functions, in `interpose.rs`. After [`begin`], the overrides return this module's values, so that one seed decides
 //! everything in the process.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,7 +17,7 @@ pub fn begin(seed: u64) {
     CALIBRATING.store(true, Ordering::Relaxed);
     SIMULATING.store(true, Ordering::Relaxed);
     // Creating the metrics handle calibrates the processor's clock against the system clock, and so waits for the
-    // system clock to advance. While `CALIBRATING` is set, each read of the clock therefore advances it.
+    // system clock to advance. While `CALIBRATING` is set, each read therefore advances the simulated system clock.
     journal_server::process::metrics::handle();
     CALIBRATING.store(false, Ordering::Relaxed);
     NOW_MS.store(0, Ordering::Relaxed);

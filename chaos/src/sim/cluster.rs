@@ -132,12 +132,13 @@ impl TestCluster {
         Ok(verdict)
     }
 
-    /// The state of a node with a bad disk, judged only by the node's own status, as an operator would judge it.
+    /// Judges whether a node has recovered from its bad disk. Like an operator, this uses only the status that the node
+    /// reports.
     fn disk_state(&self, host: Host) -> DiskState {
         let Some(groups) = self.world.node(host).server().and_then(|server| server.groups()) else {
             return DiskState::Unknown;
         };
-        // No other node still has the data that this node needs.
+        // The data that this node needs for the repair is gone from all other nodes.
         if groups.closed().values().any(|reason| reason.contains("must be replaced")) {
             return DiskState::Unrepairable;
         }
@@ -147,13 +148,14 @@ impl TestCluster {
         }
     }
 
-    /// Waits until no member change is in progress and no node waits for data that no other node has.
+    /// Waits until all member changes have finished and the node with the bad disk, if there is one, is healthy again.
+    /// Replaces that node if it is fenced or cannot be repaired.
     async fn settled(&self, deadline: Instant) -> anyhow::Result<()> {
         loop {
             let members = self.world.members();
             if !self.operator.is_busy() && !members.changing {
-                // If a disk lost synced data and nothing on the disk proves that the data existed, the node is fenced
-                // for having lost acknowledged entries. This is correct behaviour, so replace the node as an operator
+                // A bad disk can lose synced data without leaving a trace of it. The node is then fenced, because it
+                // has lost entries that it acknowledged. This is correct behaviour, so replace the node as an operator
                 // would.
                 let bad = *self.world.bad_disk.lock();
                 let fenced = |(id, host, _): &&(_, Host, _)| members.fenced.contains(id) && bad == Some(*host);
@@ -188,7 +190,8 @@ fn own_payload(id: EntryId) -> Bytes {
     id.payload(200)
 }
 
-/// One reader that follows the leader and two that follow a fixed node, spread over both clients' hosts.
+/// Starts three readers, spread over the two client hosts. One reads from the leader, and the other two each read from
+/// a fixed node.
 fn readers(world: &World, journals: &[Arc<RemoteJournal>], stop: &CancellationToken) -> Vec<JoinHandle<Position>> {
     let from = |host: usize| TailFrom::Node(world.nodes[host].host.address());
     let plans = [("r-leader", 0, TailFrom::Leader), ("r-n1", 0, from(0)), ("r-n3", 1, from(2))];
@@ -216,7 +219,7 @@ async fn wait_for_append(journal: &RemoteJournal, deadline: Instant) -> anyhow::
     Ok(())
 }
 
-/// Checks that every member holds the same entries and that these match what the clients were told.
+/// Checks that all members hold the same entries, and that the entries match the answers that the clients got.
 async fn compare(
     world: &World,
     operator: &Operator,
@@ -250,8 +253,8 @@ async fn compare(
                 }
                 Err(error) => {
                     ensure!(Instant::now() < deadline, "{} at {at}: {error}", node.name);
-                    // Damage in the middle of the log is found by reading, and repaired from peers while the
-                    // reader waits.
+                    // The log may be damaged at this position. Read through a tail stream, because the node then finds
+                    // the damage and repairs it from peers while the stream waits.
                     let _ = timeout(RECOVERY / 4, group.tail(at).next()).await;
                     sleep(Duration::from_millis(50)).await;
                     continue;

@@ -1,5 +1,5 @@
-//! Injects faults into the cluster, one after the other, drawn from the seed. Some overlap. Every fault can
-//! be undone, and at the end all are.
+//! Injects faults into the cluster. The seed chooses them. They begin one after the other, but may overlap. Every fault
+//! can be undone, and all are undone at the end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -216,8 +216,8 @@ impl Faults {
         self.after(outage, move |world| world.node(host).set_enabled(true));
     }
 
-    /// Ends all processes at once. Each machine restarts after its own random delay. Some are stopped in the middle of
-    /// a disk operation.
+    /// Ends all processes at once. Each machine restarts after its own random delay. Some machines instead stop in the
+    /// middle of one of their next disk operations.
     fn end_all(&mut self, kind: Kind, outage: Duration) {
         self.log(format_args!("{kind:?}"));
         for host in self.operator.used() {
@@ -238,8 +238,8 @@ impl Faults {
         self.after(outage, move |world| links.iter().for_each(|(a, b)| world.wire.restore_link(*a, *b)));
     }
 
-    /// Simulates a paused machine by delaying its disk operations and holding back its traffic in both directions.
-    /// Unlike in a real pause, its timers keep running, because paused timers would all fire at once afterwards.
+    /// Simulates a paused machine by delaying its disk operations and holding back its traffic in both directions. The
+    /// machine's timers keep running, unlike in a real pause, because paused timers would all fire at once afterwards.
     fn freeze(&mut self, outage: Duration) {
         let host = self.any();
         self.log(format_args!("{host} is paused for {outage:?}"));

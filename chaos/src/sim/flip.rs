@@ -1,9 +1,9 @@
 //! Bit flips on a bad disk.
 //!
 //! After a kill, the disk may hold no proof that the last write batch was synced. Damage in that batch then looks like
-//! a torn write, and recovery cuts the batch from the log. The node has lost entries that it acknowledged, and depends
-//! on the other nodes for them. Combined with the other faults of a simulation, this could lose every copy, so
-//! [`anywhere`] never damages that batch. A scenario tests the case separately with [`last`].
+//! a torn write, and recovery cuts the batch from the log. The node has lost entries that it acknowledged, and must get
+//! them from the other nodes. The simulation's other faults could destroy those remaining copies, so [`anywhere`] never
+//! damages that batch. A scenario tests the case separately with [`last`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -64,7 +64,7 @@ pub fn last(disk: &FaultDisk, data_dir: &Path, group: u64, rng: &mut StdRng) -> 
     Ok(torn(disk, data_dir, &[dir])? == torn_before)
 }
 
-/// Damages a bit of an entry and then cuts the log before it, as `journal repair --accept-loss` does.
+/// Flips one bit in an entry and then cuts the log before that entry, as `journal repair --accept-loss` does.
 pub fn damage_and_cut(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[u8]) -> anyhow::Result<()> {
     let dir = data_dir.join("groups").join(group.to_string());
     let holds = |path: &PathBuf| {
@@ -83,7 +83,8 @@ pub fn damage_and_cut(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[
     }
 }
 
-/// The length of a file without the zeros after its last frame, which are never read.
+/// The length of a file up to the end of its last frame. The zeros after that frame are left out, because they are
+/// never read.
 fn written(disk: &FaultDisk, path: &Path) -> u64 {
     let bytes = disk.durable_bytes(path).unwrap_or_default();
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)

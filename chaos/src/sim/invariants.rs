@@ -28,7 +28,7 @@ struct Inner {
 
 #[derive(Default)]
 struct State {
-    /// What readers received, by position. `None` means that there is no entry.
+    /// What readers received, by position. `None` means that a reader found the position to hold no entry.
     received: BTreeMap<u64, Option<TailEntry>>,
     /// The term of each position that some node reported as committed, by group and position.
     committed: BTreeMap<(u64, u64), u64>,

@@ -2,9 +2,9 @@
 //! by one random seed.
 //!
 //! The production code runs unchanged, and only its injected interfaces are replaced. The module `wire` replaces
-//! sockets, the fault-injecting disk of `journal-server`'s crash tests replaces files, and tasks replace threads. One
-//! process runs one seed (`chaos sim --seed N`), because third-party libraries get time and randomness from `clock`,
-//! whose state is global to the process. `docs/TESTING.md` lists what is checked.
+//! sockets, and tasks replace threads. Files live on the same fault-injecting disk that `journal-server`'s crash tests
+//! use. One process runs one seed (`chaos sim --seed N`), because third-party libraries get time and randomness from
+//! `clock`, whose state is global to the process. `docs/TESTING.md` lists what is checked.
 
 mod adapter_profile;
 pub mod clock;

@@ -1,9 +1,9 @@
 //! One node of the simulated cluster: a machine with a disk, and the server processes that run on it one after the
 //! other.
 //!
-//! The server is the production code. A process stops cleanly, exits with a fatal error, or is killed. If it is killed,
-//! its disk handle and its network stop working at the same moment, so that its remaining tasks can have no effect.
-//! Those tasks are then shut down, and a supervisor starts the next process.
+//! The server is the production code. A process stops cleanly, exits with a fatal error, or is killed. A killed process
+//! loses its disk handle and its network at the same moment, so that its remaining tasks can have no effect. Those
+//! tasks are then shut down, and `SimNode::supervise` starts the next process.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ struct State {
 /// A process that exited by itself is started again after this time.
 const RESTART: Duration = Duration::from_millis(200);
 const DATA_DIR: &str = "/data";
-/// The directory with one directory for each journal.
+/// The directory that holds one subdirectory for each journal.
 pub const GROUPS_DIR: &str = "/data/groups";
 
 /// The parameters of a node.
@@ -196,7 +196,7 @@ impl SimNode {
         }
     }
 
-    /// A machine that lost power takes longer to come back than a process.
+    /// The random delay before the next start. It tends to be longer after a power failure than after a kill.
     fn boot_time(&self, end: End) -> Duration {
         let up_to = if matches!(end, End::Kill) { 20 } else { 400 };
         Duration::from_millis(self.state.lock().rng.random_range(0..up_to))
@@ -217,7 +217,7 @@ impl SimNode {
             rng: Rng::from_seed(seed),
             drive: Drive::Tasks,
             pace: Pace::new(move || speed.lock().next()),
-            // Each start sets the node's clock to a new time that is wrong by up to an hour.
+            // At each start, the node's wall clock gets a new random offset of up to an hour.
             wall_clock: WallClock::new({
                 let (started, at) = (Instant::now(), 1_800_000_000_000 + seed % 3_600_000);
                 move || at + started.elapsed().as_millis() as u64
@@ -295,7 +295,7 @@ impl SimNode {
     }
 
     /// Begins a clean stop and cuts the power after `steps` disk operations. If the stop needs fewer operations, the
-    /// power is cut right after it.
+    /// power is cut as soon as the stop has finished.
     pub async fn stop_and_power_off(&self, steps: u64, end: End) {
         let server = {
             let mut state = self.state.lock();
@@ -332,8 +332,8 @@ impl SimNode {
         }
     }
 
-    /// Flips a bit of a group's last write, and returns whether anything on the disk proves that the write was synced.
-    /// Call only while no process uses the disk.
+    /// Flips one bit in a group's last write, and returns whether anything on the disk proves that the write was
+    /// synced. Call only while no process uses the disk.
     pub fn flip_last(&self, group: u64) -> anyhow::Result<bool> {
         let mut rng = StdRng::seed_from_u64(self.state.lock().rng.next_u64());
         let proven = flip::last(&self.disk(), Path::new(DATA_DIR), group, &mut rng)?;
@@ -341,8 +341,8 @@ impl SimNode {
         Ok(proven)
     }
 
-    /// Damages an entry and then, as an operator would by hand, cuts the log before it. Call only while no process uses
-    /// the disk.
+    /// Damages an entry and then, as an operator would by hand, cuts the log before that entry. Call only while no
+    /// process uses the disk.
     pub fn damage_and_cut(&self, group: u64, payload: &[u8]) -> anyhow::Result<()> {
         flip::damage_and_cut(&self.disk(), Path::new(DATA_DIR), group, payload)?;
         self.trace.event(format_args!("{}: the end of group {group} is cut by hand", self.name));
@@ -354,7 +354,7 @@ impl SimNode {
         self.wire.power(self.host);
     }
 
-    /// Replaces the disk by an empty one as soon as no process runs on it.
+    /// Replaces the disk with an empty one once the current process, if any, has ended.
     pub fn wipe_when_ended(&self) {
         self.state.lock().wipe_due = true;
     }

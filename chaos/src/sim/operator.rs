@@ -1,6 +1,6 @@
 //! The simulated operator: adds, promotes, removes and replaces nodes, one change after the other, and puts new disks
-//! into machines whose disk was lost. It retries every change until it is done, and never wipes a second disk before
-//! the first node is replaced.
+//! into machines whose disk was lost. The operator retries each change until the change is done. After wiping a disk,
+//! it replaces that disk's node before it wipes another.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ enum Task {
     /// Adds a machine as a voter.
     Grow(Host),
     Remove(Host),
-    /// Replaces the node on the first machine with a new node on the second. The two machines are the same if only the
-    /// disk was lost.
+    /// Replaces the node on the first `Host` with a new node on the second `Host`. The two machines are the same if
+    /// only the disk was lost.
     Replace(NodeId, Host, Host),
 }
 
@@ -193,7 +193,7 @@ impl Operator {
         self.world.members().list.iter().find(|(_, member, _)| *member == host).map(|(id, _, _)| *id)
     }
 
-    /// Requests the change again and again until it is done.
+    /// Requests the change repeatedly until `done` returns true.
     async fn repeat<D, C>(&self, done: impl Fn() -> D, change: impl Fn() -> C)
     where
         D: Future<Output = bool>,

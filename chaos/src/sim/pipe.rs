@@ -120,8 +120,8 @@ impl Drop for End {
     fn drop(&mut self) {
         let mut switch = self.wire.lock();
         let alive = switch.pipes.get(&self.writes).is_some_and(|pipe| switch.runs(pipe.from));
-        // Send a FIN only if the process is alive. If it is dead, its machine has either reset the connection already,
-        // or has no power and sends nothing.
+        // Send a FIN only if the process is alive. The machine of a dead process either has reset the connection
+        // already, or has no power and sends nothing.
         if alive && let Some(pipe) = switch.pipes.get_mut(&self.writes) {
             pipe.fin = true;
             wake(&mut pipe.reader);

@@ -1,5 +1,5 @@
-//! Deliberate bugs that prove that the simulation can find bugs. Most are disks that report a sync as done without
-//! doing it, as real disks and storage software have done.
+//! Deliberate bugs, planted to prove that the simulation can find bugs. Most make a disk skip a sync and still report
+//! success, as real disks and storage software have done.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use journal_log::disk::{File, Fs, Space};
 pub enum PlantedBug {
     /// A file sync reports success and does nothing.
     NothingSynced,
-    /// Like `NothingSynced`, but only for segments, so that the node keeps its identity.
+    /// Like `NothingSynced`, but only for segments. The node file is still synced, so the node keeps its identity.
     SegmentsNotSynced,
     /// Data found in the page cache at startup is treated as synced.
     CacheTrusted,
@@ -27,7 +27,7 @@ pub enum PlantedBug {
     Renumbered,
     /// An adapter skips one entry that it reads from the journal.
     LostEntry,
-    /// Adapters assume that all other adapters reported the same content hash as they did.
+    /// Each adapter assumes that the content hashes of all other adapters equal its own.
     ContentUnchecked,
 }
 

@@ -32,7 +32,7 @@ pub enum Kind {
     Flip,
     /// Two machines cannot reach each other.
     Cut,
-    /// One machine cannot reach the other, but the other can reach it.
+    /// The link between two machines is cut in one direction only.
     CutOneWay,
     /// One machine cannot reach any other node, but clients still reach it.
     Isolate,
@@ -150,7 +150,7 @@ impl Profile {
     }
 
     /// Adjusts the profile so that the planted bug can be detected. `FailuresHidden` needs many disk failures, because
-    /// the peers repair a single one, and few random profiles have that many.
+    /// the peers repair the damage of a single failure. Few random profiles have enough failures.
     pub fn expose(&mut self, bug: PlantedBug) {
         if bug == PlantedBug::FailuresHidden {
             self.kinds = vec![Kind::WriteFails, Kind::SyncFails, Kind::Power, Kind::PowerOfAll];

@@ -44,7 +44,7 @@ pub struct Options {
 
 const ADAPTERS_SEED_MASK: u64 = 0x6164_6170_7465_7273;
 
-/// Runs the simulation of a seed. In a program that overrides the system's time and random calls (see
+/// Runs the simulation of a seed. If the program overrides the system calls for time and randomness (see
 /// [`super::clock`]), the process keeps the simulated clock even after this function returns.
 pub fn run(seed: u64, options: Options) -> Outcome {
     clock::begin(seed);

@@ -29,21 +29,22 @@ use crate::check::history::Outcome;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
-    /// A deposed leader loses power while the new leader overwrites its uncommitted entries. With some seeds, the
-    /// failure hits the sync that writes the new entries together with the commit hint.
+    /// A deposed leader loses power while the new leader overwrites its uncommitted entries. With some seeds, the power
+    /// fails during the sync of the new entries and their commit hint (the last committed position, as recorded in a
+    /// frame's header).
     CommitHint,
-    /// A voter loses its disk and restarts with its old flags while the only other node with an acknowledged
-    /// entry is cut off.
+    /// Only the leader and one other voter hold an acknowledged entry. That voter loses its disk and restarts with its
+    /// old flags, while the leader is cut off.
     WipedVoter,
-    /// A process is killed after it wrote an entry and before it synced it. The next process finds the entry
-    /// in the page cache, and then the power fails.
+    /// A process is killed between writing an entry and syncing it. The next process finds the entry in the page cache,
+    /// and then the power fails.
     PageCache,
     /// All nodes lose power under load, repeatedly, and have to recover by themselves.
     PowerCutOfAll,
     /// The leader's sync of an entry fails. Its followers have stored the entry, but their acknowledgements do not
     /// reach the leader.
     LeaderSyncFails,
-    /// The leader is replaced while one of its two possible successors has a slow disk.
+    /// The operator replaces the leader's node while one of the two possible successors has a slow disk.
     ReplacedLeader,
     /// The leadership is transferred to a node that has just been cut off.
     SilentSuccessor,
@@ -57,14 +58,14 @@ pub enum Scenario {
     LostVoter,
     /// The current leader is fenced, as if it had lost acknowledged entries.
     LostLeader,
-    /// On all disks a sync takes longer than an election timeout, and the leader loses power.
+    /// The leader loses power while every disk needs longer than an election timeout for a sync.
     SlowDisks,
     /// A follower is unreachable while the journal is trimmed past the end of the follower's log. When the follower
-    /// returns, it gets a snapshot, on a slow disk and over connections that break.
+    /// returns, it gets a snapshot. Meanwhile its disk is slow, and its connections keep breaking.
     BehindATrim,
-    /// A process is killed right after it acknowledged an entry, and a bit at the end of its log flips.
+    /// A process is killed right after it acknowledged an entry, and one bit is flipped at the end of its log.
     LastFlip,
-    /// An entry that no node understands stops the state machine of a journal.
+    /// A journal's state machine stops at an entry whose feature level is too high for every node.
     AboveLevel,
     /// The nodes are upgraded one after the other, and the feature level rises once the last node is upgraded.
     Upgrade,
@@ -119,7 +120,8 @@ impl Scenario {
         }
     }
 
-    /// Sets a profile without random faults, so that only the scenario's own faults happen.
+    /// Adjusts the profile for this scenario. Removes the random latency spikes of links and disks, so that only the
+    /// scenario's own faults happen.
     pub fn set(self, profile: &mut Profile) {
         profile.nodes = 3;
         if let Some(adapters) = &mut profile.adapters {
@@ -175,7 +177,7 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
             committed += 1;
         }
     }
-    // Reconnect the old leader. It loses power within its next ten disk operations, which include the replacement of
+    // Reconnect the old leader. It loses power within its next ten disk operations. Some of these operations overwrite
     // its uncommitted entries.
     cluster.world.node(leader).stop_within(rng.random_range(0..10), End::Power);
     cut_off(cluster, leader, false);
@@ -188,7 +190,7 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
         sleep(ms(1)).await;
     }
     // The old leader restarts in isolation, so that no other node corrects its log. The invariant checks fail the run
-    // if it reports one of its stale entries as committed.
+    // if the old leader reports one of its stale entries as committed.
     cut_off(cluster, leader, true);
     eventually("the old leader restarts", || node.starts() > starts && node.server().is_some()).await?;
     sleep(ms(1000)).await;
@@ -201,7 +203,8 @@ async fn wiped_voter(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let outcome = cluster.append().await;
     ensure!(matches!(outcome, Outcome::Committed(_)), "two of three nodes refused an entry: {outcome:?}");
     let before = server_id(cluster, a).context("node `a` is not running")?;
-    // Only the leader still has the entry. Cut it off, and reconnect the node that never had it.
+    // After the wipe of `a`, only the leader has the entry. Cut the leader off, and connect `a` to `b`, which never had
+    // the entry.
     ensure!(cluster.operator.wipe(a), "the disk cannot be wiped now");
     cut_off(cluster, leader, true);
     cut(cluster, a, b, false);
@@ -226,8 +229,8 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let node = cluster.world.node(a).clone();
     let starts = node.starts();
     node.stop_within(rng.random_range(0..3), End::Kill);
-    // Slow down the disk once the node restarts. If the new process acknowledges the entry without syncing it first,
-    // the power failure below then comes before any later sync can save the entry.
+    // Slow down the disk once the node restarts. A buggy new process might acknowledge the entry without syncing it.
+    // The slow disk ensures that the power failure below comes before a later sync can save the entry.
     let slowed = tokio::spawn({
         let node = node.clone();
         async move {
@@ -301,7 +304,7 @@ async fn leader_sync_fails(cluster: &mut TestCluster, rng: &mut StdRng) -> anyho
     node.set_speed(cluster.world.profile.disk);
     cluster.world.wire.restore_all_links();
     cluster.recovers().await?;
-    // Every possible new leader had the entry, so it was committed.
+    // The entry must have been committed, because every possible new leader had it.
     eventually("all nodes have the entry", || [leader, a, b].iter().all(|host| has_entry(cluster, *host, &entry))).await
 }
 
@@ -436,7 +439,8 @@ async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
         .and_then(|server| server.groups())
         .context("the catalogue's leader does not run")?;
     catalogue.system().command(&Command::Fence { node: lost.0 }).await?;
-    // The fenced node must give up its leaderships, because a group that it leads cannot commit its replacement.
+    // The fenced node must give up its leaderships, because a group cannot commit the replacement of that node while
+    // the node leads it.
     let groups = [cluster.journals[0].id(), JournalId::SYSTEM];
     let led_elsewhere = |group: &JournalId| cluster.world.leader(group.0).is_some_and(|host| host != leader);
     eventually("other nodes lead", || groups.iter().all(led_elsewhere)).await?;
@@ -531,7 +535,8 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
 }
 
 async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    // Use a separate journal, because the unknown entry makes its journal unusable for these nodes.
+    // Use a separate journal, because these nodes cannot use a journal once it holds an entry that they do not
+    // understand.
     let name: JournalName = "later".parse()?;
     let admin = cluster.operator.admin();
     let (later, _) = admin.create(&name, TrimPolicy::Free, 0).await?;
@@ -593,7 +598,7 @@ fn has_entry(cluster: &TestCluster, host: Host, payload: &[u8]) -> bool {
     entries.iter().any(|entry| entry.body == payload)
 }
 
-/// The journal's leader, followed by its two followers.
+/// Returns the journal's leader first, then its two followers.
 fn roles(cluster: &TestCluster) -> anyhow::Result<[Host; 3]> {
     let leader = cluster.world.leader(cluster.journals[0].id().0).context("the journal has no leader")?;
     let others: Vec<Host> = cluster.operator.used().into_iter().filter(|host| *host != leader).collect();
@@ -610,7 +615,7 @@ fn cut(cluster: &TestCluster, a: Host, b: Host, cut: bool) {
     }
 }
 
-/// Cuts the links between a node and all other nodes, or restores them. Clients still reach it.
+/// Cuts the links between a node and all other nodes, or restores them. Clients still reach the node.
 fn cut_off(cluster: &TestCluster, host: Host, off: bool) {
     for other in cluster.operator.used().into_iter().filter(|other| *other != host) {
         cut(cluster, host, other, off);

@@ -1,7 +1,7 @@
 //! The trace of a simulation: all events in order, folded into one hash and optionally printed.
 //!
 //! Two runs of the same seed must produce the same hash. The hash covers everything that could reveal nondeterminism,
-//! including every delivered byte. It leaves out anything that may differ between runs.
+//! including every delivered byte. It leaves out only what is allowed to differ between runs.
 
 use std::fmt::Display;
 use std::sync::Arc;

@@ -107,7 +107,7 @@ pub(super) struct Pipe {
     pub to: (Host, u32),
     pub chunks: VecDeque<(Instant, Bytes)>,
     pub bytes: usize,
-    /// The arrival time of the last chunk, so that no later chunk arrives before it.
+    /// The arrival time of the last chunk, used to keep the chunks in order.
     last_arrival: Instant,
     /// The writer closed the connection. The reader sees this after the chunks.
     pub fin: bool,
@@ -117,7 +117,7 @@ pub(super) struct Pipe {
     pub reset: bool,
     pub reader: Option<Waker>,
     pub writer: Option<Waker>,
-    /// The number of ends that still exist. The pipe is removed with the last one.
+    /// How many of the connection's two ends still exist. The pipe is removed when this reaches 0.
     pub ends: u8,
 }
 
@@ -312,8 +312,8 @@ impl Switch {
             pipe.last_arrival = pipe.last_arrival.max(at);
             wake(&mut pipe.reader);
         }
-        // Wake the writers of the opposite direction, because the restored link may now tell them that their reader has
-        // closed the connection.
+        // Wake the writers of the opposite direction, because they may now learn over the restored link that their
+        // reader has closed the connection.
         for pipe in self.pipes.values_mut().filter(|pipe| pipe.from.0 == to && pipe.to.0 == from) {
             wake(&mut pipe.writer);
         }

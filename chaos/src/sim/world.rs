@@ -19,7 +19,7 @@ use super::wire::{Host, HostNet, Wire};
 
 pub struct World {
     pub profile: Profile,
-    /// The one machine whose disk loses synced data, if there is one.
+    /// The machine that gets all bit flips, and so loses synced data. `None` until the first flip.
     pub bad_disk: parking_lot::Mutex<Option<Host>>,
     /// A bug that the simulation should find.
     pub bug: Option<PlantedBug>,
@@ -94,8 +94,8 @@ impl World {
         &self.nodes[usize::from(host.0) - 1]
     }
 
-    /// The leader of a group, according to the nodes themselves. If several claim to lead, the newest term
-    /// wins.
+    /// The leader of a group, according to the nodes themselves. If several claim to lead, returns the node with the
+    /// highest term.
     pub fn leader(&self, group: u64) -> Option<Host> {
         let mut best = None;
         for node in &self.nodes {
@@ -148,7 +148,8 @@ impl World {
                 for group in groups.all() {
                     self.invariants.check_group(&node.name, &group);
                     let (id, log) = (groups.shared().node(), group.replica().log());
-                    // Check the vote once after each start. It is the vote that recovery found, or a newer one.
+                    // Check the vote once after each start. The log now holds the vote that recovery found, or a newer
+                    // vote.
                     if seen.insert((node.host, group.id()), starts) != Some(starts) {
                         self.invariants.check_vote(&node.name, id, group.id(), log.vote());
                     }

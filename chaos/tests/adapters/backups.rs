@@ -66,14 +66,14 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         let page = get(address, "/metrics", TIMEOUT).await.map(|page| page.body).unwrap_or_default();
         page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
     };
-    // The archiver verifies the archive with a trial restore once a day, but runs the first one at once.
+    // The archiver verifies the archive with a trial restore: immediately at first, and then once a day.
     wait_until("the archive is verified", async || metric("archive_last_verified_timestamp_seconds").await > 0).await;
     let listed = run("etcd-archive", &["list", "--from", &archive], &[]).unwrap();
     assert!(listed.contains("kubernetes"), "{listed}");
     let verified = run("etcd-archive", &["verify", "--from", &archive], &[]).unwrap();
     assert!(verified.contains("The archive restores the right state"), "{verified}");
 
-    // An existing file is refused before the archive is read, because reading may take long.
+    // `restore` must refuse an existing output file before it reads the archive, because reading may take long.
     let exists = run("etcd-archive", &["restore", "--from=/nowhere", "--file", &snapshot], &[]).unwrap_err();
     assert!(exists.contains("backup.db exists already"), "{exists}");
 
@@ -165,8 +165,8 @@ async fn a_running_journal_is_restored_into_another_cluster() {
     new.stop().await;
 }
 
-/// Returns the current revision, and the data that must survive a backup. That data is all keys with their revisions
-/// and lease ids, and the granted TTL and attached keys of `lease`.
+/// Returns the current revision, and the data that must survive a backup. That data has two parts: all keys, with their
+/// revisions and lease ids; and the granted TTL and the attached keys of `lease`.
 fn served(ctl: &Etcdctl, lease: &str) -> (i64, (Value, Vec<String>)) {
     let mut all: Value = serde_json::from_str(&ctl.stdout(&["get", "", "--prefix", "-w", "json"])).unwrap();
     let lease = ctl.stdout(&["lease", "timetolive", lease, "--keys"]);

@@ -29,8 +29,8 @@ async fn an_adapter_uses_renewed_certificates_without_a_restart() {
     renewal.trust_both().unwrap();
     renewal.sign_all().unwrap();
     renewal.trust_new_only().unwrap();
-    // Killing a node closes the connections to it. New connections use the certificates that are in the files at that
-    // time.
+    // Killing a node closes the connections to it. Each new connection uses the current content of the certificate
+    // files.
     for node in cluster.nodes() {
         node.kill9();
         node.start().unwrap();

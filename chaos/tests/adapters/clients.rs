@@ -41,13 +41,13 @@ async fn java_clients_work_on_a_real_journal() {
     .await;
 }
 
-/// aetcd over gRPC, and etcd3gw over JSON.
+/// Tests the Python clients aetcd (gRPC) and etcd3gw (JSON).
 #[tokio::test]
 async fn python_clients_work_on_a_real_journal() {
     try_peer("python", Command::new).await;
 }
 
-/// etcd3 over gRPC, and `fetch` over JSON.
+/// Tests the Node.js clients etcd3 (gRPC) and `fetch` (JSON).
 #[tokio::test]
 async fn node_clients_work_on_a_real_journal() {
     try_peer("node", Command::new).await;

@@ -23,7 +23,7 @@ async fn etcdctl_works_on_a_real_journal() {
     deployment.stop().await;
 }
 
-/// Users have no passwords here: the common name of a client's certificate is its user.
+/// Users have no passwords here: the common name in a client's certificate is the user name.
 #[tokio::test]
 async fn etcdctl_works_with_certificates_as_users() {
     let dir = tempfile::tempdir().unwrap();
@@ -226,6 +226,6 @@ fn snapshot(ctl: &Etcdctl) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("snapshot");
     ctl.stdout(&["snapshot", "save", file.to_str().unwrap()]);
-    // Whole pages, followed by a SHA-256.
+    // The file consists of whole 4 KiB pages, followed by a SHA-256 hash of 32 bytes.
     assert_eq!(std::fs::metadata(&file).unwrap().len() % 4096, 32);
 }

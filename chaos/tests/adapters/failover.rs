@@ -1,4 +1,4 @@
-//! Failover of an adapter's clients to a standby adapter, as seen by etcd's own client, which knows only one
+//! Failover of an adapter's clients to a standby adapter. The tests use etcd's own client, and give it only one
 //! address.
 
 use std::io::{BufRead, BufReader};
@@ -15,7 +15,7 @@ use crate::support::{Deployment, Etcdctl, TIMEOUT, wait_until, with_certificate_
 /// Number of writers of a steady load. Each has one write in flight.
 const WRITERS: u64 = 4;
 
-/// Clients of the first adapter that read, write, watch and keep a lease for a fixed time.
+/// Clients of the first adapter. For a fixed time they read, write, watch, and keep a lease alive.
 struct SteadyLoad(Child, BufReader<std::process::ChildStdout>);
 
 impl SteadyLoad {
@@ -37,7 +37,7 @@ impl SteadyLoad {
     }
 
     /// Waits until the clients finish, and returns their report. The clients themselves check that nothing was lost,
-    /// repeated, missing or out of order. No read may have failed.
+    /// repeated, missing or out of order. This function also asserts that all reads succeeded.
     async fn end(mut self) -> Value {
         let ended = tokio::task::spawn_blocking(move || {
             let mut line = String::new();
@@ -53,7 +53,7 @@ impl SteadyLoad {
     }
 }
 
-/// The value of a metric of an adapter, or 0 if there is none.
+/// The value of an adapter's metric, or 0 if the metric cannot be read.
 async fn metric_value(adapter: &Adapter, metric: &str) -> u64 {
     let Ok(page) = get(adapter.metrics_endpoint(), "/metrics", TIMEOUT).await else { return 0 };
     let line = page.body.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
@@ -117,7 +117,7 @@ async fn a_frozen_adapter_is_killed_and_its_clients_fail_over() {
     deployment.stop().await;
 }
 
-/// Nothing replaces a frozen supervisor, so an operator must learn of it before the supervisor is needed.
+/// Nothing replaces a frozen supervisor, so an operator must learn of the freeze before the supervisor is needed.
 #[tokio::test]
 async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
     let deployment = Deployment::on_a_journal(1).await;
@@ -132,7 +132,7 @@ async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
     deployment.stop().await;
 }
 
-/// Writes access rules that allow everything to all users except one.
+/// Writes access rules that allow everything to all users except `excluded`.
 fn write_rules(path: &Path, excluded: Option<&str>) {
     let users = ["a1", "a2", "operator"].into_iter().filter(|who| Some(*who) != excluded);
     let who: Vec<_> = users.map(|who| format!("{who:?}")).collect();
@@ -202,8 +202,8 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
     deployment.stop().await;
 }
 
-/// A client's TLS session terminates at its own adapter, so the standby adapter must be sent the client's authenticated
-/// name.
+/// A client's TLS session terminates at the adapter that the client connected to. That adapter must therefore pass the
+/// client's authenticated name to the standby adapter.
 #[tokio::test]
 async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
     let dir = tempfile::tempdir().unwrap();
@@ -281,7 +281,7 @@ async fn sighup_reloads_valid_configuration_only() {
         let log = || std::fs::read_to_string(first.log()).unwrap();
         wait_until(error_text, async || log().contains(error_text)).await;
     }
-    // The old configuration also survives a crash of the adapter process before the file is corrected.
+    // If the adapter process crashes while the file is still invalid, the next process must use the old configuration.
     kill_child(first);
     wait_until("the next process is ready", async || first.child() != child && first.wait_ready(TIMEOUT).await.is_ok())
         .await;

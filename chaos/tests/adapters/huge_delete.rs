@@ -123,7 +123,7 @@ async fn slowest_get(mut client: Client, serializable: bool) -> (usize, Duration
             continue;
         };
         (gets, slowest) = (gets + 1, slowest.max(began.elapsed()));
-        // An adapter may still be behind the writes of another one.
+        // The key may be missing, because this adapter may not have applied another adapter's write yet.
         if answer.into_inner().kvs.first().is_some_and(|kv| kv.value == "deleted") {
             return (gets, slowest);
         }

@@ -11,9 +11,9 @@ use crate::support::Deployment;
 
 const RATE: u64 = 500;
 
-/// The server pauses for 400 ms. A closed loop sends nothing new meanwhile, so only one operation of each client is
-/// slow. An open loop has a fixed rate, so every operation that is due during the pause is slow (no coordinated
-/// omission).
+/// The server pauses for 400 ms. In a closed loop, each client waits for an answer before it sends again, so only one
+/// operation per client is slow. An open loop sends at a fixed rate, so every operation that is due during the pause is
+/// slow (no coordinated omission).
 #[tokio::test]
 async fn an_open_loop_measures_the_whole_cost_of_a_pause() {
     let deployment = Deployment::ephemeral().await;

@@ -30,8 +30,8 @@ async fn a_restored_journal_keeps_all_revisions() {
         written.insert(key, (Bytes::from(value), revision));
     }
     let journal = cluster.journal("kubernetes").await.unwrap();
-    // Trim beyond position 100, because a restored journal begins up to 64 positions before the old journal's start,
-    // and must still begin above position 1.
+    // This test needs a restored journal that begins above position 1. A restored journal begins up to 64 positions
+    // before the old journal's start, so trim beyond position 100.
     wait_until("the journal is trimmed", async || {
         client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
         journal.describe().await.unwrap().start > Position(100)

@@ -64,7 +64,7 @@ impl Database {
     /// Kills Patroni and PostgreSQL, as a crash of their machine would.
     fn kill(&mut self) {
         let pid = std::fs::read_to_string(self.data.join("postmaster.pid")).unwrap_or_default();
-        // Kill the children directly, because `runuser` cannot forward SIGKILL.
+        // Kill the child processes of `runuser` directly, because `runuser` cannot forward SIGKILL.
         let children = procfs::children(self.patroni.id()).into_iter().map(|pid| pid.to_string());
         let pids = children.chain(pid.lines().next().map(str::to_owned));
         let _ = Command::new("kill").arg("-9").args(pids).stderr(Stdio::null()).status();

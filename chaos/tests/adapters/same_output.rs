@@ -83,7 +83,8 @@ impl Side {
     }
 }
 
-/// Values that differ between the two sides, and the placeholder that replaces each before comparing.
+/// Values that differ between the two sides, each paired with a placeholder. The placeholders replace the values before
+/// outputs are compared.
 #[derive(Default)]
 struct Placeholders(Vec<(String, String)>);
 
@@ -92,8 +93,8 @@ impl Placeholders {
         self.0.push((actual.to_owned(), placeholder.to_owned()));
     }
 
-    /// An id may be printed in hexadecimal or decimal, with or without leading zeros or blanks, and as a
-    /// signed number.
+    /// Adds every form in which etcdctl may print an id: hexadecimal (plain, or padded with zeros or blanks) and
+    /// decimal (unsigned or signed).
     fn number(&mut self, actual: u64, placeholder: &str) {
         self.text(&format!("{actual:016x}"), placeholder);
         self.text(&format!(" {actual:>16x}"), &format!(" {placeholder}"));
@@ -127,7 +128,7 @@ fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Removes durations and remaining lease times from a line, and sorts the keys of a lease, because etcd lists them in
+/// Removes durations and remaining lease times from a line. Also sorts the keys of a lease, because etcd lists them in
 /// random order.
 fn without_times(line: &str) -> String {
     let mut line = line.to_owned();
@@ -318,8 +319,8 @@ fn members(pair: &mut Pair) {
     pair.same(&["member", "promote", "MEMBER"]);
     pair.same(&["member", "update", "1234", "--peer-urls", "http://127.0.0.1:1"]);
     pair.same(&["member", "add", "another", "--peer-urls", "nonsense"]);
-    // Sort the output before comparing, because it lists the members in the order of their ids, which differ between
-    // the sides.
+    // Sort the output before comparing, because etcdctl lists the members in the order of their ids, and the ids differ
+    // between the sides.
     let outcomes = pair.sides.each_mut().map(|side| {
         let add = ["member", "add", "another", "--learner", "--peer-urls", "http://127.0.0.1:1"];
         let (code, out, _) = side.outcome(&add, "");

@@ -39,7 +39,7 @@ impl Deployment {
         Deployment { adapters, cluster: None, _ports: Some(ports), dir }
     }
 
-    /// `adapters` adapters over three journal nodes.
+    /// Starts three journal nodes and the given number of adapters.
     pub async fn on_a_journal(adapters: usize) -> Deployment {
         Deployment::on(Options::default(), adapters, |_| Vec::new()).await
     }
@@ -69,7 +69,7 @@ impl Deployment {
         Deployment { adapters, cluster: Some(cluster), _ports: None, dir }
     }
 
-    /// Starts one more adapter on the same journal, with only these flags. Does not wait for it.
+    /// Starts one more adapter on the same journal, with only these flags. Does not wait until the adapter is ready.
     pub fn another(&self, flags: Vec<String>) -> Adapter {
         let cluster = self.cluster.as_ref().unwrap();
         let number = self.adapters.len();

@@ -71,7 +71,8 @@ async fn concurrent_compare_and_swap_loses_no_increment() {
     deployment.stop().await;
 }
 
-/// Increments the counter, unless another client changed it since it was read. Returns whether the increment succeeded.
+/// Increments the counter, unless another client changes it between this function's read and write. Returns whether the
+/// increment succeeded.
 async fn increment(client: &mut Client) -> bool {
     let (value, mod_revision) = client.get("counter").await.unwrap().unwrap();
     let value: u64 = std::str::from_utf8(&value).unwrap().parse().unwrap();

@@ -26,8 +26,9 @@ const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations");
 /// Alerts about events of the last minutes or hours. Once they fire, they keep firing until this test ends.
 const LASTING: [&str; 3] = ["EtcdAdapterRestarts", "JournalDiskLosesData", "JournalLeaderChanges"];
 
-/// This alert may keep firing for half a minute after an outage, because that is the interval at which adapters ask
-/// each other whether they could take over. The shipped rule waits five minutes before it fires.
+/// This alert may keep firing for half a minute after an outage, because adapters ask each other only that often
+/// whether they could take over. In production this delay is harmless, because the rule waits five minutes before it
+/// fires.
 const SLOW_TO_RESOLVE: &str = "EtcdAdapterNoStandby";
 
 /// Logical size in bytes at which the adapters refuse writes.
@@ -55,7 +56,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     adapters[1].start().unwrap();
     prometheus.expect_firing("nothing is wrong", &[]).await;
 
-    // The node that gets the faults leads no journal, so that the faults cause no elections.
+    // Move all leaderships away from the node that gets the faults, so that the faults cause no elections.
     let faulty = cluster.node(2);
     let admin = cluster.client().unwrap().admin();
     let leads_nothing = async || {
@@ -91,8 +92,8 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     prometheus.expect_firing("an adapter process crashed, and leaders changed often", &changes).await;
 
     eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
-    // Append two entries. The second proves that the first was synced, so that the node later treats a flipped bit in
-    // the first as damage, and not as a torn write.
+    // Append two entries. The second entry proves that the first was synced. The node will therefore treat a flipped
+    // bit in the first entry as damage, not as a torn write.
     let marked = [0xa7, 0xa8].map(|byte| Bytes::from(vec![byte; 4096]));
     for payload in &marked {
         journal.append(Entry::new(payload.clone())).await.unwrap();
@@ -123,7 +124,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     prometheus.check_dashboards().await;
 }
 
-/// Whether this line of a node's metrics says that it leads a journal.
+/// Whether this line of a node's metrics says that the node leads a journal.
 fn is_leader(line: &str) -> bool {
     line.starts_with("journal_leads{") && line.ends_with(" 1")
 }
@@ -214,7 +215,7 @@ fn load(journal: &Arc<RemoteJournal>, adapters: &[Adapter]) -> JoinSet<()> {
     load
 }
 
-/// A Prometheus that scrapes everything every second. Dropping it kills it.
+/// A Prometheus that scrapes everything every second. Dropping this value kills the process.
 struct Prometheus {
     address: SocketAddr,
     started: f64,
@@ -266,7 +267,8 @@ impl Prometheus {
         alerts.map(|alert| alert["labels"]["alertname"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Waits until exactly these alerts fire, apart from those in `lasting`. Prints how the alerts change meanwhile.
+    /// Waits until exactly these alerts and those in `lasting` fire. `SLOW_TO_RESOLVE` may fire as well. Prints how the
+    /// alerts change meanwhile.
     async fn expect_firing(&mut self, fault: &str, alerts: &[&str]) {
         let begun = Instant::now();
         let mut expected = self.lasting.clone();
@@ -288,7 +290,8 @@ impl Prometheus {
         self.lasting = expected.into_iter().filter(|alert| LASTING.contains(&alert.as_str())).collect();
     }
 
-    /// Runs every query of every dashboard over the whole test. Each must have had a value at some moment.
+    /// Runs every query of every dashboard over the whole test. Each query must return a value for at least one point
+    /// in time.
     async fn check_dashboards(&self) {
         let (start, end) = (self.started.to_string(), now().to_string());
         let mut empty = Vec::new();

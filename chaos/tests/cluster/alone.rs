@@ -14,7 +14,7 @@ async fn a_single_node_serves_and_can_be_extended() {
     let journal = cluster.journal("alone").await.unwrap();
     append(&journal, "at once").await.unwrap();
     // A leader steps down if no follower answers for a while. Wait several times that long, to show that a leader
-    // without followers does not.
+    // without followers stays leader.
     sleep(Duration::from_secs(4)).await;
     append(&journal, "later").await.unwrap();
 

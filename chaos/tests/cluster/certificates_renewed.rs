@@ -75,7 +75,8 @@ async fn invalid_certificates_are_reported_and_not_used() {
     // New connections still use the old certificate.
     cluster.status(0).await.unwrap();
     append(&journal, "still at work").await.unwrap();
-    // The failure is counted twice if the node also connects to another node meanwhile.
+    // Accept any count above zero, because the node counts the failure twice if it also connects to another node
+    // meanwhile.
     eventually("the node reports the failure", Duration::from_secs(10), async || {
         metric_value(cluster.node(0), "journal_reload_failures_total").await.is_some_and(|count| count > 0.0)
     })

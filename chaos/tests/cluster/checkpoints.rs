@@ -16,7 +16,7 @@ use crate::support::{append, client_of, eventually, wait_for_change};
 const FLAGS: [&str; 2] = ["--segment-size=4MiB", "--entry-max=2MiB"];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A registered checkpoint. Its whole content is one entry, with the text `state`.
+/// A registered checkpoint. Its whole content is one entry, which holds the text of the field `state`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     pub id: JournalId,
@@ -84,7 +84,7 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
     let second = checkpoint(&journal, "second").await;
     wait_for_start(&journal, first.position).await;
-    // The metrics describe the newest checkpoint, although the journal still has the entries before it.
+    // The metrics describe the newest checkpoint, although the journal is trimmed only up to the older checkpoint.
     let size = second.state.len() as f64;
     wait_for_gauge(cluster.node(leader), journal.id(), "bytes", size..=size).await;
     wait_for_gauge(cluster.node(leader), journal.id(), "tail_bytes", 0.0..=0.2e6).await;
@@ -113,7 +113,8 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     wait_for_start(&journal, third.position).await;
     wait_for_checkpoints(&cluster, 3, &[&third, &fourth]).await;
 
-    // The new node holds everything that a reader of the journal needs to start, even with the other nodes down.
+    // The new node holds everything that a reader of the journal needs in order to start, even with the other nodes
+    // down.
     cluster.nodes()[..3].iter().for_each(|node| node.kill9());
     let endpoint = new.endpoint().to_string();
     let alone = client_of([endpoint.clone()], Settings::default());

@@ -34,8 +34,8 @@ async fn one_full_disk_does_not_stop_appends() {
     })
     .await;
 
-    // Once another node is down, every commit needs the node whose disk is full. Appends must then be refused and not
-    // hang, and a trim must still be possible.
+    // Once another node is down, every commit needs the node whose disk is full. Appends must then be refused instead
+    // of hanging, and a trim must still be possible.
     cluster.node(third).kill9();
     eventually("ordinary entries are refused", Duration::from_secs(20), async || {
         let answer = timeout(Duration::from_secs(5), append(&journal, "too much")).await;
@@ -44,7 +44,7 @@ async fn one_full_disk_does_not_stop_appends() {
     .await;
     journal.trim(journal.check_tail().await.unwrap().tail).await.unwrap();
 
-    // A node that starts without any free space exits with a code that makes its supervisor restart it.
+    // A node that starts without any free space exits. Its exit code tells the service manager to restart the node.
     disks[third].fill_completely();
     cluster.node(third).start().unwrap();
     let end = cluster.node(third).wait_end(Duration::from_secs(20)).await;
@@ -70,8 +70,8 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
 
     disks.iter().for_each(SmallDisk::fill);
     eventually("appends are refused with a definite answer", Duration::from_secs(20), async || {
-        // An entry that the leader accepted before it learned of the full disks stays undecided until there
-        // is space, together with all later entries of its stream. So each attempt uses a new stream.
+        // The leader may accept an entry before it learns that the disks are full. That entry, and all later entries of
+        // the same stream, stay undecided until there is space. So each attempt uses a new stream.
         let short_timeout = journal_client::Settings { leader_timeout: Duration::from_secs(1), ..Default::default() };
         let journal = cluster.client_with(short_timeout).unwrap().journal(&"small".parse().unwrap()).await.unwrap();
         let answer = timeout(Duration::from_secs(2), append(&journal, "too much")).await;
@@ -89,8 +89,8 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
         .await;
 }
 
-/// Ordinary entries fill the disks. Then only a checkpoint can free space, so it must be admitted although the disks
-/// are full.
+/// Ordinary entries fill the disks. Then only a checkpoint can free space, so the checkpoint must be admitted although
+/// the disks are full.
 #[tokio::test]
 async fn a_checkpoint_frees_disks_that_a_journal_filled() {
     let Some(OnSmallDisks { cluster, .. }) = &cluster_on_small_disks().await else { return };
@@ -155,7 +155,7 @@ pub async fn on_small_disks(mut options: Options, entry_max: &str) -> Option<OnS
     Some(OnSmallDisks { cluster, disks, _dir: dir })
 }
 
-/// A file system in memory. Dropping it unmounts it.
+/// A file system in memory. It is unmounted when this value is dropped.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {

@@ -1,5 +1,5 @@
 //! Bit flips in the files of nodes. If a damaged entry is known to have been synced, the node must repair it from other
-//! nodes. It must never serve the damaged bytes, and never truncate the entry as a torn write.
+//! nodes. The node must never serve the damaged bytes, and never truncate the entry as a torn write.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -114,8 +114,8 @@ async fn a_node_without_peers_reports_its_damage_and_waits() {
     assert_repaired(&test, &[damaged]).await;
 }
 
-/// Ends the load, kills the node, and returns the payload that `pick` chooses. Before the kill it waits for the node's
-/// idle mark, the frame that proves that all earlier frames were synced.
+/// Ends the load, kills the node, and returns the payload that `pick` chooses. Before the kill, waits until the node
+/// has written its idle mark. The idle mark is a frame that proves that all earlier frames were synced.
 async fn stop_and_pick(test: &mut ClusterTest, damaged: usize, pick: impl Fn(&[Bytes]) -> Bytes) -> Bytes {
     test.end().await;
     let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();

@@ -99,7 +99,7 @@ async fn the_commands_of_the_tool_match_their_help() {
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3);
     assert_eq!(status["nodes"][0]["disk"]["path"], cluster.node(0).dir().display().to_string());
     assert!(status["journals"].as_array().unwrap().iter().any(|journal| journal["name"] == "audit"));
-    // `status --check` keeps reporting a disk for some seconds after it was briefly slow.
+    // `status --check` fails for some seconds after a disk was briefly slow, so retry.
     let since = Instant::now();
     while tool.code(&["status", "--check"]) != 0 {
         assert!(since.elapsed() < Duration::from_secs(30), "{}", tool.stdout(&["status"]));

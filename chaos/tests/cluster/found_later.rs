@@ -35,8 +35,8 @@ async fn filled(options: Options) -> ClusterTest {
     test
 }
 
-/// Flips a bit of an early entry on a node. The entry is in a sealed segment, and no longer in memory.
-/// Returns the file and the offset.
+/// Flips one bit in an early entry on a node. The entry is in a sealed segment, and no longer in memory. Returns the
+/// file and the offset.
 async fn damage_early_entry(test: &ClusterTest, number: usize) -> (PathBuf, u64) {
     let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
     let (_, payload) = &entries[20];
@@ -114,9 +114,9 @@ async fn damage_that_disappears_is_forgotten() {
     test.assert_same_entries_on(follower).await;
 }
 
-/// To make the snapshot at the trim position, a node reads the entry right below that position. If that entry is
-/// damaged, the other nodes have already trimmed it, so they cannot send it. The trim must still succeed, because they
-/// still know the metadata of the entry that the snapshot needs.
+/// To make the snapshot at the trim position, a node reads the entry right below that position. Here that entry is
+/// damaged, and the other nodes cannot send a copy because they have already trimmed it. The trim must succeed anyway,
+/// because the snapshot needs only the entry's metadata, which the other nodes still know.
 #[tokio::test]
 async fn damage_right_below_the_trim_position_is_trimmed() {
     let test = filled(small(&["--scrub-rate=0"])).await;

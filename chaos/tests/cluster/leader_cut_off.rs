@@ -50,6 +50,6 @@ async fn a_leader_that_can_only_send_is_replaced() {
     let (history, _) = test.end().await;
     let gap = history.longest_gap(cut, cut + 3 * FAILOVER_MAX);
     println!("    longest gap: {gap:?}");
-    // The old leader's heartbeats delay the election until it steps down by itself.
+    // The old leader's heartbeats still arrive, so the election starts only after that leader steps down by itself.
     assert!(gap < 2 * FAILOVER_MAX, "{gap:?}");
 }

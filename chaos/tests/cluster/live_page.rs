@@ -62,7 +62,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     browser.take_screenshot("page-phone.png").await;
 }
 
-/// Appends to a journal and follows it, until the returned tasks are dropped.
+/// Appends to a journal and tails it, until the returned tasks are dropped.
 async fn load(cluster: &Cluster) -> JoinSet<()> {
     let mut load = JoinSet::new();
     let journal = cluster.journal("kubernetes").await.unwrap();
@@ -90,7 +90,7 @@ async fn history(address: SocketAddr) -> u64 {
     nodes.map(|node| node["sync_p99_us"].as_array().map_or(0, Vec::len) as u64).min().unwrap_or(0)
 }
 
-/// Chromium with one tab, driven by the DevTools protocol. Dropping it kills it.
+/// Chromium with one tab, driven by the DevTools protocol. Dropping this value kills the browser.
 struct Browser {
     /// The DevTools session of the tab, once the tab is open.
     session: Option<Value>,
@@ -169,7 +169,7 @@ impl Browser {
         }
     }
 
-    /// The texts of all elements that are not visible without scrolling sideways.
+    /// The texts of all elements that extend beyond the right edge of the screen.
     async fn too_wide(&mut self, width: u32) -> Value {
         let is_too_wide = format!("it => it.getBoundingClientRect().right > {width}");
         let script =

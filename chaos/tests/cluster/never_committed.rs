@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::file_flipped::{find, flip};
 use crate::support::{ClusterTest, eventually};
 
-/// Cuts off a leader, and appends `count` entries to it, which reach no other node. The others continue in a later
+/// Isolates the leader, and sends it `count` entries that it cannot replicate. The other nodes continue in a later
 /// term, and the old leader is killed. Returns the test, the old leader's number, and the file and offset of each
 /// unreplicated entry, in order.
 async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTest, usize, Vec<(PathBuf, u64)>) {
@@ -37,7 +37,7 @@ async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTe
 }
 
 /// Damages the entry at this file and offset, and restarts the node. The entry cannot have been committed, so the node
-/// must truncate it and not wait for a repair. Returns the node's log output.
+/// must truncate it instead of waiting for a repair. Returns the node's log output.
 async fn damage_and_expect_cut(test: ClusterTest, old: usize, (file, at): &(PathBuf, u64)) -> String {
     flip(file, at + 100);
     test.cluster.heal();
@@ -56,7 +56,8 @@ async fn a_damaged_entry_that_was_never_committed_is_cut() {
     damage_and_expect_cut(test, old, &unreplicated[0]).await;
 }
 
-/// Opening the log trusts the footer of a sealed segment, so Raft is the first to read the damaged entry.
+/// When the node opens the log, it trusts the footer of a sealed segment and skips the segment's entries. So Raft is
+/// the first to read the damaged entry.
 #[tokio::test]
 async fn a_damaged_uncommitted_entry_in_a_sealed_segment_is_cut() {
     let sizes = ["--entry-max=64KiB", "--segment-size=1MiB", "--ring-size=64KiB"];

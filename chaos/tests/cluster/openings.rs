@@ -7,8 +7,8 @@ use tokio::time::sleep;
 
 use crate::support::{ClusterTest, append, eventually};
 
-/// The header of the journal's first segment is zeroed. Once it is written back, the node must open the journal without
-/// a restart.
+/// The test overwrites the header of the journal's first segment with zeros. Once the header is restored, the node must
+/// open the journal without a restart.
 #[tokio::test]
 async fn opening_a_journal_is_retried() {
     let mut test = ClusterTest::begin().await;
@@ -50,8 +50,9 @@ async fn files_of_deleted_journals_are_removed_at_startup() {
     sleep(Duration::from_millis(300)).await;
     node.kill9();
     test.cluster.client().unwrap().admin().delete(&"doomed".parse().unwrap()).await.unwrap();
-    // Simulate the interrupted removal with a directory that the node file does not list. The id 1 is unused, because a
-    // journal's id is the position of its creation in the catalogue, and none was created at position 1.
+    // Simulate the interrupted removal with a directory that the node file does not list. The id 1 is unused: a
+    // journal's id is the position of the catalogue entry that created it, and the entry at position 1 creates no
+    // journal.
     let forgotten = dir("1".into());
     std::fs::create_dir(&forgotten).unwrap();
     let segment = dir(test.journal.id().to_string()).join("0000000000000001.seg");

@@ -1,5 +1,4 @@
-//! A follower that has no contact with its leader, or has not caught up yet, is not ready. A rolling restart
-//! depends on this.
+//! A follower is ready only if it is in contact with its leader and has caught up. A rolling restart depends on this.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ async fn a_follower_without_leader_contact_is_not_ready() {
     eventually("the follower is ready again", Duration::from_secs(10), async || follower.ready().await.is_ok()).await;
 }
 
-/// One-way delay of the links to the node, and the bytes that it must catch up on.
+/// One-way delay of the links to the node, and the number of bytes that the node misses while it is down.
 const ONE_WAY: Duration = Duration::from_millis(150);
 const MISSED_BYTES: usize = 16 << 20;
 

@@ -46,8 +46,8 @@ async fn a_rolling_restart_loses_no_entry() {
     assert!(gap < FAILOVER_MAX, "{gap:?}");
 }
 
-/// With a delay of `ONE_WAY` on each link, a node cannot transfer this many leaderships one after the other within its
-/// drain timeout. It must transfer them concurrently.
+/// With a delay of `ONE_WAY` on each link, transferring this many leaderships one after the other would exceed a node's
+/// drain timeout. So the node must transfer them concurrently.
 const JOURNALS: usize = 40;
 const ONE_WAY: Duration = Duration::from_millis(150);
 
@@ -63,7 +63,7 @@ async fn a_stopping_node_transfers_many_leaderships_in_time() {
     eventually("one node leads all journals", Duration::from_secs(30), async || {
         for number in 1..3 {
             let address = cluster.node(number).endpoint().to_string();
-            // Transfers that are not possible yet are repeated.
+            // Ignore errors, because the next round retries the transfers that are not possible yet.
             let _ = admin.transfer_all_leaders(&address, Some(first)).await;
         }
         let status = cluster.status(0).await.unwrap();

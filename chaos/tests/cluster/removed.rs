@@ -1,5 +1,5 @@
-//! A node that runs after its removal: it learns of the removal, even if it was down at that time, and does
-//! not delay any client.
+//! A node runs after it was removed from the cluster. It must learn of the removal even if it was down at the time, and
+//! must not delay any client.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ async fn a_removed_node_reports_it_and_redirects_clients() {
     let mut test = ClusterTest::begin_with_load(Options::default(), load).await;
     let gone = test.follower().await;
     let address = test.cluster.node(gone).endpoint().to_string();
-    // Start a reader on this node. The removal must not interrupt it.
+    // Start a reader on this node. The node's removal must not interrupt the reader.
     let from = test.journal.check_tail().await.unwrap().tail;
     let mut tail = test.journal.tail_at(from, TailFrom::Node(address.clone())).await.unwrap();
     remove(&test.cluster, gone).await;

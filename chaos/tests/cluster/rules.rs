@@ -70,7 +70,7 @@ async fn the_rules_allow_exactly_what_they_list() {
     let audit: JournalName = "audit".parse().unwrap();
     let open = async |who: &str| client(&cluster, who).journal(&audit).await;
 
-    // A user with any right on a journal can open it, and use exactly that right.
+    // Any right on a journal lets a user open it. The user can then do only what that right allows.
     let writer = open("writer").await.unwrap();
     let first = append(&writer, "by the writer").await.unwrap();
     append(&writer, "and again").await.unwrap();
@@ -92,7 +92,7 @@ async fn the_rules_allow_exactly_what_they_list() {
     let private: JournalName = "private".parse().unwrap();
     denied("the writer opens another journal", client(&cluster, "writer").journal(&private).await);
 
-    // Each user sees only the journals of its rules, and only an administrator may change anything.
+    // Each user sees only the journals that its rules name, and only an administrator may change anything.
     let listed = async |who: &str| {
         let journals = client(&cluster, who).admin().list().await.unwrap();
         journals.into_iter().map(|journal| journal.name).collect::<Vec<_>>()
@@ -125,7 +125,8 @@ async fn the_rules_allow_exactly_what_they_list() {
     client(&cluster, "operator").admin().set_quota(&audit, 1 << 30).await.unwrap();
     only_nodes_may_use_the_peer_protocol(&cluster).await;
 
-    // A checkpoint has the rules of its journal. Beginning one needs the right to trim, because it leads to a trim.
+    // A journal's rules also apply to its checkpoints. Beginning a checkpoint needs the right to trim, because a
+    // checkpoint leads to a trim.
     let written = checkpoint(&open("adapter").await.unwrap(), "state").await;
     let pieces = |who: &str| client(&cluster, who).journal_with_id(written.id);
     assert_eq!(read_one(&pieces("reader"), Position(1)).await.unwrap(), "state");
@@ -158,7 +159,7 @@ async fn the_rules_allow_exactly_what_they_list() {
     assert!(denials.contains("journal_denied_total "), "denials are not counted");
 }
 
-/// A client that could use the peer protocol could vote, write into journals, and change the membership.
+/// With access to the peer protocol, a client could vote, write into journals, and change the membership.
 async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     let admin = client(cluster, "operator").admin();
     let mut status = Vec::new();
@@ -188,8 +189,8 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     }
 }
 
-/// Sends each call of the peer protocol to the first node, and returns the reasons of its refusals. The
-/// requests are empty.
+/// Sends each call of the peer protocol to the first node, with an empty request. Returns each call's name, and the
+/// reason if the node refused the call.
 async fn call_as_a_node(cluster: &Cluster, who: &str, handshake: Handshake) -> [(&'static str, Option<Reason>); 5] {
     fn stamped<T>(handshake: Handshake, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);

@@ -11,8 +11,8 @@ use crate::support::{ClusterTest, append, eventually, skipped};
 /// The longest interruption that one bad disk may cause with the default configuration.
 const INTERRUPTION_MAX: Duration = Duration::from_secs(15);
 
-/// Raises the sync time at which a disk counts as degraded. The three nodes share one real disk that is sometimes slow
-/// itself, and only the injected delays must trigger the fault handling.
+/// Raises the sync time at which a disk counts as degraded. The three nodes share one real disk, which is sometimes
+/// slow by itself. Only the injected delays should trigger the fault handling.
 const TOLERANT: [&str; 1] = ["--disk-degraded=700ms"];
 
 #[tokio::test]
@@ -90,8 +90,8 @@ async fn a_node_with_a_hung_disk_exits() {
 #[tokio::test]
 async fn when_all_disks_hang_no_node_exits() {
     let Some((disks, mut test)) = with_slow_disks(&STRICT).await else { return };
-    // The disks stay slow for longer than a single node would tolerate, and long enough for each node to learn that the
-    // other disks are slow, too.
+    // The delay is so long that a node would exit if only its own disk hung. It also gives each node time to learn that
+    // the other disks are slow, too.
     (0..3).for_each(|number| disks.slow_down(&test, number, Duration::from_secs(8)));
     eventually("a disk counts as failed", Duration::from_secs(20), async || {
         let pages = test.cluster.nodes().iter().map(|node| node.page("/readyz?verbose"));

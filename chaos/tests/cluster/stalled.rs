@@ -11,7 +11,7 @@ use crate::support::{append, start_with_proxies};
 
 #[tokio::test]
 async fn streams_continue_after_a_full_inflight_budget() {
-    // Use a long election timeout, because an isolated leader accepts entries for only one such timeout.
+    // Use a long election timeout, because an isolated leader stops accepting entries after one election timeout.
     let flags = ["--inflight-max=96MiB", "--election-min=5s", "--election-max=10s"];
     let flags = flags.map(str::to_owned).into();
     let cluster = Cluster::start(Options { links: true, flags, ..Options::default() }).await.unwrap();

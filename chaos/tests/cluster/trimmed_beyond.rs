@@ -1,4 +1,4 @@
-//! A node that was down until the others had trimmed the entries that it lacks.
+//! A node is down, and meanwhile the other nodes trim entries that it has not received.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ async fn a_node_behind_a_trim_gets_a_snapshot() {
     assert_eq!(test.journal.check_tail().await.unwrap().start, last, "the trim position must not change");
     test.assert_same_entries_on(offline).await;
 
-    // The node must be a full voter: appends continue with it, and without one of the other nodes.
+    // The node must be a full voter: appends must continue when one of the two other nodes is killed.
     test.cluster.node(leader).kill9();
     eventually("appends continue", Duration::from_secs(10), async || {
         append(&test.journal, "with the restarted node").await.is_ok()

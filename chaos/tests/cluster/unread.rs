@@ -59,7 +59,7 @@ const MESSAGE_BYTES: usize = 4 << 20;
 async fn unread_answers_do_not_hold_the_shared_budget() {
     let (cluster, journal, leader) = start_with_proxies("shared").await;
     // While nothing commits, the clients' first messages use up the node's inflight budget, and their second messages
-    // wait for it.
+    // wait for free budget.
     cluster.isolate(leader);
     let payload = Bytes::from(vec![7; MESSAGE_BYTES - (64 << 10)]);
     let unread = (0..MESSAGES + 8).map(async |_| {

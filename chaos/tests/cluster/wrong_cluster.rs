@@ -1,5 +1,5 @@
-//! A node refuses calls that are meant for another cluster. A client sends such calls if the node has taken over an
-//! address from a node of that cluster.
+//! A node refuses calls that are meant for another cluster. Such calls arrive if the node's address used to belong to a
+//! node of the other cluster.
 
 use std::sync::Arc;
 

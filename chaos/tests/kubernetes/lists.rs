@@ -19,8 +19,8 @@ async fn a_consistent_list_after_a_write_is_fast() {
     let server = stack.plane.api_server(0, &stack.storage(0), &quiet()).unwrap();
     stack.plane.ready(&server).await.unwrap();
     println!("an adapter on three journal nodes:");
-    // The API server requests a progress notification only every 100 ms. The limit can be lower than that, because an
-    // adapter sends notifications without being asked.
+    // The API server requests a progress notification only every 100 ms. The test's p99 limit can be lower than that,
+    // because an adapter sends notifications without being asked.
     stack.drive(&[&server], "lists", &["--p99=50ms"]).await;
     stack.stop(vec![server]).await;
 }

@@ -26,8 +26,8 @@ fn run(program: &Path, args: &[&str]) -> Vec<u8> {
     output.stdout
 }
 
-/// Each storage takes over the address of the previous one. The load fails if an acknowledged write is lost, or if a
-/// watch skips a resource version.
+/// Each new storage (an adapter, then etcd again) listens at the address of the storage that it replaces. The load
+/// fails if an acknowledged write is lost, or if a watch skips a resource version.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
@@ -51,7 +51,7 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     stack.drive(&[&server], "caches", &[]).await;
 
     // Kill the adapter that the API server uses, so that the writes stop. A linearizable read then waits until the
-    // other adapter has applied all writes, so that the snapshot contains them.
+    // other adapter has applied all writes. This ensures that the snapshot contains them.
     drop(stack.adapters.remove(0));
     let other = stack.adapters[0].endpoint().to_string();
     run(&etcdctl, &["--endpoints", &other, "get", "any"]);
@@ -69,8 +69,8 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     etcd.stop().await;
 }
 
-/// After a restore, API servers and their clients have cached resource versions that the restored state does not have,
-/// so they must list again.
+/// After a restore, the caches of API servers and their clients hold resource versions that the restored state lacks.
+/// So servers and clients must list again.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn api_servers_and_their_clients_list_anew_after_a_restore() {
@@ -109,7 +109,7 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     stack.stop(vec![server]).await;
 }
 
-/// A second API server, backed by `etcd-archive serve`, runs beside the cluster's own.
+/// A second API server, backed by `etcd-archive serve`, runs beside the cluster's own API server.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn kubectl_shows_an_earlier_moment_beside_the_present() {

@@ -70,7 +70,7 @@ impl Stack {
         spare_port(&self.cluster, number)
     }
 
-    /// Runs the driver against these servers, and prints its output.
+    /// Runs the driver (the test client in `chaos/peers/kubernetes`) against these API servers, and prints its output.
     pub async fn drive(&self, servers: &[&Component], subcommand: &str, args: &[&str]) {
         match self.plane.drive(servers, subcommand, args).await {
             Ok(output) => print!("{output}"),
@@ -97,7 +97,8 @@ impl Stack {
             for bad in ["panic:", "consistency check failed"] {
                 assert!(!log.contains(bad), "{} logged {bad:?}", component.name());
             }
-            // An API server waits for its watchers for up to its longest request timeout, so it may have to be killed.
+            // An API server may have to be killed, because it waits for its watchers when it stops. That wait can last
+            // as long as the server's longest request timeout.
             component.stop(Duration::from_secs(20)).await;
         }
         for adapter in &self.adapters {

@@ -13,7 +13,7 @@ use crate::support::{Stack, TIMEOUT};
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn two_api_servers_survive_killed_adapters() {
-    // Write checkpoints as often as possible. With the default, the load is too short to cause any.
+    // Write checkpoints as often as possible. With the default, the load is too short to cause a checkpoint.
     let stack = Stack::start_with(2, |_, _| vec!["--checkpoint-tail-bytes=100000".into()]).await;
     let first = stack.plane.api_server(0, &stack.storage(0), &Intervals::default()).unwrap();
     stack.plane.ready(&first).await.unwrap();

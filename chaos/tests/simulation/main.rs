@@ -87,7 +87,7 @@ fn planted_bugs_are_found() {
     }
 }
 
-/// Checks that the page-cache scenario can fail: it must fail if a node syncs nothing at startup.
+/// Checks that the page-cache scenario detects its bug: a node that skips its syncs at startup.
 #[test]
 fn a_start_without_a_sync_is_found() {
     let output = sim(&["--scenario", "page-cache", "--seeds", "0..60", "--bug", "cache-trusted", "--timeout", "30"]);

@@ -1,7 +1,7 @@
 //! A journal as it was at an earlier position, continued by a separate journal in memory.
 //!
 //! An adapter on such a journal serves the cluster as it was then. Writes are accepted, because a Kubernetes API server
-//! cannot start without writing, but they are kept only in this process's memory.
+//! must write in order to start. These writes are kept only in this process's memory.
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 //! The copier keeps no state of its own: after an interruption it lists the archive and continues where the archive
 //! ends. If the journal was trimmed beyond that point meanwhile, the archive has a gap, and restores are possible again
 //! from the next checkpoint that is copied. The journal keeps the entries after the older of its two checkpoints, so a
-//! gap needs an outage of two checkpoint intervals.
+//! gap arises only if the copier is down for two checkpoint intervals.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Opens the journal. It is opened again after each failure, because it may have been restored.
+/// Opens the journal. The copier calls this again after each failure, because the journal may have been restored
+/// meanwhile.
 pub type Open = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<dyn Journal>, Error>> + Send + Sync>;
 
 pub struct Copier {
@@ -99,7 +100,7 @@ impl Copier {
             }
             let time_ms = self.write(&directory, take(&mut part)).await?;
             if time_ms > 0 {
-                // Store the time even if it is earlier than the stored time, because the previous leader's clock may
+                // Update the metric even if that moves it backwards, because the previous leader's clock may
                 // have been fast.
                 self.metrics.last_entry.store(time_ms / 1000, Ordering::Relaxed);
             }
@@ -168,14 +169,14 @@ impl Copier {
     }
 }
 
-/// Deletes the objects that are not needed to restore any moment within `keep`.
+/// Deletes old objects, but keeps enough to restore every moment of the retention period `keep`.
 async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> anyhow::Result<()> {
     let contents = archive.contents(timeline).await?;
     // Use the earlier of the journal's time and the local time, so that one fast clock cannot cause early deletion.
     let newest_ms = contents.timed_parts().next_back().map_or(0, |part| part.time_ms);
     let oldest = Moment::Time(newest_ms.min(now_ms()).saturating_sub(keep.as_millis() as u64));
-    // Find the cutoff by the timestamps of the parts, where the majority outvotes a wrong clock. The timestamp of a
-    // checkpoint is not used, because it comes from a single clock.
+    // Find the cutoff from the timestamps of all parts, so that the correct timestamps outvote those of a wrong clock.
+    // The timestamp of a checkpoint is not used, because it comes from a single clock.
     let Some(needed) = last_part(&contents, oldest)? else { return Ok(()) };
     let Some(base) = contents.checkpoints.iter().rfind(|it| it.position < needed) else { return Ok(()) };
     let deleted = archive.delete_before(timeline, base.position).await?;

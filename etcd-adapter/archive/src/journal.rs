@@ -20,7 +20,7 @@ use crate::store::{Archive, Timeline};
 pub struct ArchivedJournal {
     archive: Archive,
     timeline: Timeline,
-    /// The directory with its entries.
+    /// The archive directory that holds this journal's entries.
     entries: Path,
     description: Description,
 }
@@ -42,8 +42,8 @@ impl ArchivedJournal {
         ArchivedJournal::after(archive, timeline, oldest..until, until).await
     }
 
-    /// Like `open`, but with only the checkpoints in `bases`. The range must start at a position from
-    /// [`Contents::bases_before`](crate::store::Contents::bases_before).
+    /// Like `open`, but the returned journal has only the checkpoints whose positions are in `bases`. The range must
+    /// start at a position from [`Contents::bases_before`](crate::store::Contents::bases_before).
     pub async fn after(
         archive: &Archive,
         timeline: Timeline,

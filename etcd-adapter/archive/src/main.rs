@@ -31,8 +31,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Exit code for a bad command line.
 const USAGE: u8 = 2;
-/// Shortest time between two listings of the archive before the first trial restore, because object stores charge for
-/// each request.
+/// Before the first trial restore, the archiver lists the archive repeatedly. This is the shortest time between two
+/// such listings. The limit exists because object stores charge for each request.
 const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
 /// Marks a `--from` that names a running journal instead of an archive.
 const JOURNAL_PREFIX: &str = "journal:";
@@ -259,8 +259,8 @@ async fn archive(run: Run, journal: JournalConfig) -> anyhow::Result<()> {
         if verify_every.is_zero() {
             return;
         }
-        // Run the first trial as soon as the archive can be restored, because the archiver may be restarted more often
-        // than `verify_every`. If the wait times out, the trial reports why nothing can be restored.
+        // Run the first trial as soon as the archive can be restored, because an archiver that is restarted often may
+        // never run for a whole `verify_every`. If the wait times out, the trial reports why nothing can be restored.
         let _ = timeout(verify_every, until_restorable(&archive, every)).await;
         loop {
             let verified = async {
@@ -316,7 +316,7 @@ async fn choose(archive: &Archive, name: Option<&str>) -> anyhow::Result<(Timeli
 struct Past {
     journal: Arc<dyn Journal>,
     end: End,
-    /// Describes the journal with the checkpoints that a replay of it may pass.
+    /// The journal's description. It lists the checkpoints that a replay compares its state with when it passes them.
     history: Description,
 }
 

@@ -18,9 +18,10 @@ use proto::Position;
 
 use crate::store::{Archive, Contents};
 
-/// Number of parts that are read to find the end of a moment: the last part that lies entirely before the moment, and
-/// the parts after it. The later parts may also hold entries from before the moment, because the time of a part is the
-/// time of its latest entry. The number allows for two archivers, which write twice as many parts.
+/// Number of parts (objects in the archive) that are read to find the position for a moment. Reading starts at the last
+/// part that lies entirely before the moment. The parts after that one may also hold entries from before the moment,
+/// because the time of a part is the time of its latest entry. The number is large enough even if two archivers run and
+/// so write twice as many parts.
 const PARTS_READ: usize = 10;
 /// Number of positions that are read to find the last entry before a position. This is enough, because few positions
 /// hold no entry.
@@ -35,7 +36,7 @@ pub enum Moment {
     Newest,
     /// The first position that is left out.
     Position(Position),
-    /// The last moment that is included, in milliseconds since 1970.
+    /// The latest time that is included, in milliseconds since 1970.
     Time(u64),
 }
 
@@ -53,7 +54,8 @@ impl FromStr for Moment {
     }
 }
 
-/// Parses an age, or a day and a time of day whose seconds are optional. `today` and `yesterday` are days in UTC, too.
+/// Parses an age (`2 hours ago`), or a day followed by a time of day. Seconds are optional. All days and times are in
+/// UTC, including `today` and `yesterday`.
 fn parse_time(text: &str, now: SystemTime) -> Option<SystemTime> {
     if let Some(age) = text.strip_suffix(" ago") {
         return now.checked_sub(humantime::parse_duration(age).ok()?);
@@ -90,7 +92,7 @@ pub fn time(time_ms: u64) -> String {
         .to_owned()
 }
 
-/// Where a moment ends in a journal.
+/// The place in a journal at which a restore of a moment ends.
 #[derive(Clone, Copy, Debug)]
 pub struct End {
     /// The first position that is left out.
@@ -109,9 +111,9 @@ impl fmt::Display for End {
     }
 }
 
-/// Finds the last entry of a moment. Entries are added in the order of their positions.
+/// Finds the last entry that a restore of a moment includes. Entries are added in the order of their positions.
 struct Search {
-    /// The last time that is included. `None`: all times are.
+    /// The latest time that is included. `None` means no time limit.
     time_ms: Option<u64>,
     /// Entries from here on are left out in any case.
     end: Position,
@@ -165,8 +167,8 @@ impl Search {
     }
 }
 
-/// The first position of the last part that lies entirely at or before `moment`. The search is the same as for entries,
-/// so a few parts with wrong times are outvoted.
+/// The first position of the last part that lies entirely at or before `moment`. Parts go through the same `Search` as
+/// entries, so the other parts outvote a few parts with wrong times.
 pub fn last_part(contents: &Contents, moment: Moment) -> anyhow::Result<Option<Position>> {
     let mut search = Search::new(moment, contents.end().unwrap_or_default())?;
     contents.timed_parts().for_each(|part| search.add(part.from, part.time_ms));

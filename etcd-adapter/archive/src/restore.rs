@@ -16,11 +16,12 @@ use proto::Position;
 use crate::journal::ArchivedJournal;
 use crate::store::{Archive, Timeline};
 
-/// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, its
-/// state is compared with that checkpoint. During the replay, values are stored in a directory below `work`.
+/// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, the
+/// replayed state is compared with that checkpoint. During the replay, values are stored in a directory below `work`.
 pub async fn restore(journal: Arc<dyn Journal>, history: &Description, work: &Path) -> anyhow::Result<Content> {
     let mut config = ephemeral([])?;
-    // No client sends requests, so the journal's maximum entry size does not have to be large enough for a request.
+    // No client sends requests during a replay. With a request limit of 0, any maximum entry size of the journal is
+    // large enough.
     config.limits.request_bytes = 0;
     Content::replay(&config, &env(work), journal, history).await
 }

@@ -1,16 +1,16 @@
 //! The layout of an archive, in an object store or a directory.
 //!
 //! ```text
-//! LINEAGE-GENERATION/                          a timeline: within it, a position means one entry
+//! LINEAGE-GENERATION/                          a timeline: within it, a position always names the same entry
 //!     journal                                  the journal's name and limits, as JSON
 //!     entries/FROM-TO-TIME                     the entries of [FROM, TO), the latest of them admitted at TIME
 //!     checkpoints/POSITION/FROM-TO-TIME        pieces of the checkpoint at POSITION
-//!     checkpoints/POSITION/registered          its record, as JSON; written last
+//!     checkpoints/POSITION/registered          the checkpoint's metadata, as JSON; written last
 //! ```
 //!
-//! A part (`FROM-TO-TIME`) holds runs (batches of consecutive entries) as the journal's nodes send them
-//! (length-prefixed `TailRun` messages), compressed with zstd, with zstd's checksum enabled. Numbers in names have 20
-//! digits, so listings are in order, and a moment is found without opening objects.
+//! An object named `FROM-TO-TIME` is a *part*. It holds runs (batches of consecutive entries) in the form in which the
+//! journal's nodes send them: as length-prefixed `TailRun` messages. Each part is compressed with zstd, and has zstd's
+//! checksum. Numbers in names have 20 digits, so listings are in order, and a moment is found without opening objects.
 //!
 //! Objects are written once and never changed. Two programs that archive the same journal write the same entries, but
 //! may split them into different parts, so readers accept parts that overlap.
@@ -37,7 +37,7 @@ use url::Url;
 
 const FORMAT: u32 = 1;
 const COMPRESSION_LEVEL: i32 = 3;
-/// Limit on the decompressed size of a part that is read, in bytes. The copier's parts are about a fifth of this size.
+/// A reader decompresses at most this many bytes of a part. The copier's parts are about a fifth of this size.
 const PART_BYTES_MAX: u64 = 256 << 20;
 /// Number of parts that are prefetched while one is being consumed.
 const READ_AHEAD: usize = 2;
@@ -145,7 +145,7 @@ impl Archive {
         let opened = object_store::parse_url_opts(&url, variables);
         let (store, root) = opened.with_context(|| format!("cannot open the archive {place}"))?;
         let store: Arc<dyn ObjectStore> = match url.scheme() {
-            // Enable fsync, because no part is written a second time, so each must survive a power failure.
+            // Enable fsync, because each part is written only once and so must survive a power failure.
             "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
             _ => store.into(),
         };
@@ -317,7 +317,8 @@ impl Archive {
     }
 }
 
-/// Compresses a part. zstd's checksum covers the fields that the entries' own checksums do not, such as their times.
+/// Compresses a part. zstd's checksum also covers the fields outside the entries' own checksums, such as the entries'
+/// times.
 fn compress(plain: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
     encoder.include_checksum(true)?;
@@ -398,7 +399,7 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// The position up to which the archive continues from `from` without a gap.
+    /// Follows the parts from `from` on, and returns the first position that the archive lacks.
     pub fn end_from(&self, from: Position) -> Position {
         let follow = |next: Position, part: &Part| if part.from <= next { next.max(part.to) } else { next };
         self.parts.iter().fold(from, follow)
@@ -424,8 +425,8 @@ impl Contents {
         self.parts.iter().map(|part| part.to).max()
     }
 
-    /// The parts that have entries, and therefore a time. The last of them is the newest, even if a fast clock gave an
-    /// earlier part a later time.
+    /// The parts that have entries, and therefore a timestamp. They are in journal order, so the last part is the
+    /// newest, even if a fast clock gave some other part a higher timestamp.
     pub fn timed_parts(&self) -> impl DoubleEndedIterator<Item = &Part> {
         self.parts.iter().filter(|part| part.time_ms > 0)
     }

@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 const REQUEST_BYTES_MAX: &str = "--max-request-bytes=500000";
 
-/// A temporary directory in memory. Archives are kept there, because the archiver syncs each part, and on a slow disk
+/// A temporary directory in memory. The tests keep archives there because the archiver syncs each part. On a slow disk,
 /// the journal would be trimmed before the archiver catches up.
 fn memory_dir() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap()
@@ -144,8 +144,8 @@ async fn any_moment_is_restored(archive: &Archive) {
         puts.push(world.put(value).await);
     }
     until(archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
-    // The adapter writes the next checkpoint only when the new entries are larger than the last checkpoint, which may
-    // hold all 300 puts. So write more than that.
+    // The adapter writes the next checkpoint only when the new entries together are larger than the last checkpoint.
+    // That checkpoint may hold all 300 puts, so write more than 300 new ones.
     for value in 300..1000 {
         puts.push(world.put(value).await);
     }
@@ -268,8 +268,8 @@ async fn any_moment_is_restored_from_an_s3_server() {
     any_moment_is_restored(&server.archive()).await;
 }
 
-/// The archiver is down while the journal is trimmed. It restarts with a checkpoint interval of a year, so only the gap
-/// can make it archive a checkpoint.
+/// The archiver is down while the journal is trimmed. The archiver then restarts with a checkpoint interval of a year,
+/// so only the gap can cause it to copy a checkpoint.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
     let (dir, world) = (memory_dir(), World::begin().await);
@@ -344,8 +344,8 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
     assert!(verified.is_err(), "a damaged entry was applied");
 }
 
-/// All objects are readable, so only the comparison with the content hash that the adapters confirmed can find the
-/// difference.
+/// The test changes the content hash that the archive records for a checkpoint. All objects stay readable, so a trial
+/// restore can notice the change only by comparing hashes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trial_restore_fails_if_a_content_hash_differs() {
     let (dir, world) = (memory_dir(), World::begin().await);

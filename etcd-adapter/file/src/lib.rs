@@ -1,11 +1,12 @@
 //! etcd's files: the database that each member keeps and that `etcdctl snapshot save` writes, and the member's log.
 //!
-//! [`Writer`] writes a state as such a database, which `etcdutl` accepts and a real etcd can start from. [`Reader`]
-//! reads a database, and [`Tail`] reads the entries of a stopped member's write-ahead log that are not in its database
-//! yet. Both yield the types of `etcd-state`, so that the result can be imported into a journal.
+//! [`Writer`] writes an adapter's state as an etcd database. `etcdutl` accepts that file, and a real etcd can start
+//! from it. [`Reader`] reads a database. [`Tail`] reads a stopped member's write-ahead log, and returns the entries
+//! that the member's database still lacks. Both readers yield the types of `etcd-state`, so that the result can be
+//! imported into a journal.
 //!
-//! A file may come from anywhere, so no number in it is trusted, and a reader needs little memory whatever sizes the
-//! file claims. Content that cannot be translated exactly is refused.
+//! A file may come from anywhere, so no number in it is trusted. A reader uses little memory, even if the file claims
+//! huge sizes. Content that cannot be translated exactly is refused.
 
 mod bolt;
 mod buckets;

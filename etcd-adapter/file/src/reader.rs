@@ -5,8 +5,8 @@
 //! - etcd compacts in the background. The reader uses the *scheduled* compaction, not the finished one, because etcd
 //!   already refuses reads below the scheduled revision. `etcdutl snapshot restore --bump-revision` relies on that,
 //!   too.
-//! - The same command raises the revision by writing a version without a key. The reader treats this version as a
-//!   revision in which nothing changed.
+//! - That `etcdutl` command raises the revision by writing a version (a row) that has no key. The reader treats this
+//!   version as a revision in which nothing changed.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -36,7 +36,7 @@ const HASHED_BYTES: usize = 1 << 20;
 pub struct Reader<F> {
     /// All of the state except its rows.
     pub imported: Imported,
-    /// The last entry of the member's log that is in the database.
+    /// The Raft index of the last log entry that etcd applied to this database.
     pub(crate) index: u64,
     /// The voting members as of that entry. `None` if the file does not record them.
     pub(crate) voters: Option<BTreeSet<u64>>,
@@ -46,7 +46,7 @@ pub struct Reader<F> {
 }
 
 impl Reader<File> {
-    /// Opens a file, and locks it against an etcd that would change it meanwhile.
+    /// Opens a file and locks it, so that etcd cannot change the file while it is read.
     pub fn open(path: &Path) -> Result<Reader<File>, Unreadable> {
         let file = File::open(path)?;
         match file.try_lock_shared() {
@@ -151,7 +151,8 @@ fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, Unreadable> 
     Ok(Auth::new(is_enabled, revision.max(1), users, roles))
 }
 
-/// Checks the SHA-256 that a snapshot file has at its end. The database of a member has none.
+/// Checks the SHA-256 that a snapshot file has at its end. A database from a member's data directory has no such hash,
+/// and passes the check.
 fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
     let length = file.seek(SeekFrom::End(0))?;
     if length % 512 != SHA256_OUTPUT_LEN as u64 {

@@ -6,12 +6,12 @@
 //! record  = length:7, 0x80 | length of the padding:1, the protobuf message `walpb.Record`, padding
 //! ```
 //!
-//! Each record has the CRC-32C of the data of all records up to it, across segments. A crash may tear the last record.
-//! A torn record was never synced, so the reader ignores it.
+//! Each record has a running CRC-32C, which covers the data of this record and all earlier records, across segments. A
+//! crash may tear the last record. A torn record was never synced, so the reader ignores it.
 //!
-//! The reader returns an entry only if the log records the entry as committed, because until then another leader may
-//! replace it. There is one exception. If the cluster had a single voter, the reader also returns the entries after the
-//! last recorded commit index, because such a voter commits every entry of its own log.
+//! The reader returns an entry only if the log records the entry as committed, because another leader may still replace
+//! an uncommitted entry. There is one exception. If the cluster had a single voter, the reader also returns the entries
+//! after the last recorded commit index, because such a voter commits every entry of its own log.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -82,7 +82,8 @@ struct ConfChange {
     member: u64,
 }
 
-/// The commands that follow a member's database in its log. Entries without an effect on the data are skipped.
+/// The commands that a member has in its log but has not yet committed to its database. Entries without an effect on
+/// the data are skipped.
 pub struct Tail<R> {
     segments: VecDeque<Segment<R>>,
     crc: u32,
@@ -93,8 +94,8 @@ pub struct Tail<R> {
     waiting_bytes: usize,
     committed: u64,
     voters: Option<BTreeSet<u64>>,
-    /// Whether authentication is enabled. If so, any command is an error, because etcd checks permissions when it
-    /// applies an entry, and the log does not record whether etcd refused the entry.
+    /// Whether authentication is enabled. If so, the reader fails on any command, because it cannot know the command's
+    /// outcome: etcd checks permissions when it applies an entry, and the log does not record refusals.
     has_auth: bool,
 }
 
@@ -140,7 +141,7 @@ fn first_index(name: &str) -> Option<u64> {
 }
 
 impl<R: Read> Tail<R> {
-    /// Reads segments, each with its name and length, from after the entry `index`.
+    /// Creates a reader that begins after the entry `index`. Each segment is given as its name, length and content.
     pub(crate) fn new(segments: Vec<(String, u64, R)>, index: u64, voters: Option<BTreeSet<u64>>) -> Tail<R> {
         let segments = segments.into_iter().map(|(name, bytes, file)| Segment { name, file, bytes, at: 0 }).collect();
         let (crc, waiting) = (0, VecDeque::new());
@@ -163,8 +164,8 @@ impl<R: Read> Tail<R> {
             }
             match self.record()? {
                 Some(record) => self.take(record)?,
-                // The member received a newer database from its leader, but stopped before it switched to that
-                // database.
+                // The commit index is beyond the end of the log. This happens if the member received a newer database
+                // from its leader, but stopped before it switched to that database.
                 None if self.committed >= self.end() => {
                     return Err(Unreadable::Gap { from: self.end(), to: self.committed });
                 }
@@ -174,8 +175,8 @@ impl<R: Read> Tail<R> {
         }
     }
 
-    /// Number of remaining entries that may or may not have been committed. Call it after the last command. Another
-    /// member's log may show their outcome.
+    /// Number of remaining entries that may or may not have been committed. Call this after the iterator has returned
+    /// its last command. Another member's log may show their outcome.
     pub fn undecided(&self) -> usize {
         self.waiting.len()
     }
@@ -298,7 +299,7 @@ impl<R: Read> Segment<R> {
     }
 }
 
-/// Whether a whole sector of the record, which begins at this offset of its file, is still zero.
+/// Whether the record's bytes in some disk sector are all zero. `offset` is where the record begins in its file.
 fn is_torn(record: &[u8], offset: u64) -> bool {
     let first = SECTOR_BYTES - offset as usize % SECTOR_BYTES;
     let (first, rest) = record.split_at(first.min(record.len()));

@@ -68,8 +68,8 @@ impl Writer {
         self.hash.update(&out[from..]);
     }
 
-    /// Writes the end of the file, followed by the SHA-256 that snapshot files have there. If this fails, the file is
-    /// useless.
+    /// Writes the end of the file, followed by the SHA-256 with which every snapshot file ends. If this fails, the file
+    /// is useless.
     pub fn finish(mut self, out: &mut Vec<u8>) -> Result<(), Differs> {
         let from = out.len();
         self.rows.finish(out)?;

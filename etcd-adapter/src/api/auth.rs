@@ -19,8 +19,9 @@ use etcd_state::mvcc::{self, AuthRefusal};
 /// The role that permits everything, and the range that etcd shows as its permission.
 const ROOT: &str = "root";
 const EVERYTHING: (&[u8], &[u8]) = (b"", b"\0");
-/// Total size of users, roles and logins, in bytes, above which no user or role can be added or changed. The limit
-/// exists because no quota covers them, each adapter keeps them in memory, and a change to one user rewrites all users.
+/// Limit on the total size of users, roles and logins, in bytes. Above it, no user or role can be added or changed. The
+/// limit exists because no quota covers this data, each adapter keeps the data in memory, and a change to one user
+/// rewrites all users.
 const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Clone)]

@@ -115,7 +115,8 @@ pub struct Calls {
 /// Maximum number of client versions that are counted separately. Limited because clients can send any text as their
 /// version.
 const VERSIONS_MAX: usize = 32;
-/// The index for clients that send no version, an invalid version, or a new version after `VERSIONS_MAX` is reached.
+/// The slot that counts clients whose version is missing or invalid. Once `VERSIONS_MAX` slots are in use, this slot
+/// also counts all new versions.
 const NO_VERSION: usize = 0;
 
 /// Calls by client version, in the order in which the versions first appeared. No version is ever removed.
@@ -273,8 +274,8 @@ pub struct RunningCall {
 }
 
 impl RunningCall {
-    /// The status code for a call that the client has abandoned. The deadline counts as exceeded after nine tenths of
-    /// the timeout, because the client started its timer before the server did.
+    /// The status code for a call that the client has abandoned. If nine tenths of the timeout have passed, the call
+    /// counts as timed out rather than cancelled, because the client started its timer before the server did.
     fn abandoned(&self) -> usize {
         match self.timeout {
             Some(timeout) if self.began.elapsed() >= timeout * 9 / 10 => DEADLINE_EXCEEDED,

@@ -15,10 +15,12 @@ use crate::auth::Credentials;
 use etcd_state::command::Command;
 use etcd_state::mvcc::{Answer, Member as StateMember};
 
-/// Maximum age of a learner's last status report for a promotion. A learner sends one every second.
+/// A learner can be promoted only if its last status report is younger than this. A learner sends a report every
+/// second.
 const LIVE_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum lag of a learner for a promotion: the distance between the position of its last status report and the
-/// applied position in that report. The limit is not 0, because some entries are in flight at any moment.
+/// A learner can be promoted only if it lags by at most this many positions. The lag is the journal position of its
+/// last status report, minus the applied position that this report states. The limit is not 0, because some entries are
+/// in flight at any moment.
 const BEHIND_MAX: u64 = 1000;
 
 /// The metric labels for refused promotions: the error texts that clients get, or `other`.
@@ -29,8 +31,8 @@ pub const NOT_PROMOTED: [&str; 4] =
 pub struct ClusterService(pub Arc<Shared>);
 
 impl Shared {
-    /// Peer URLs of the other running adapters of this journal. `None` while apply has exclusive access to the state,
-    /// because the URLs go into a report to the supervisor, which must not wait for apply.
+    /// Peer URLs of the other running adapters of this journal. Returns `None` instead of waiting if apply has locked
+    /// the state, because the URLs go into a report to the supervisor, and that report must not be delayed.
     pub fn others(&self) -> Option<Vec<String>> {
         let own = self.member_id.get().copied();
         self.view.try_with_state(|state| {
@@ -61,8 +63,8 @@ impl ClusterService {
         Some(self.0.header(0))
     }
 
-    /// Whether this member is the last running adapter that is not a learner. Without it, no adapter could serve
-    /// clients.
+    /// Whether member `id` is the only running adapter, apart from learners. Removing that member would leave no
+    /// adapter to serve clients.
     fn is_the_last(&self, id: u64) -> bool {
         let runs = |member: &StateMember| !member.learner && member.producer.is_some();
         self.0.view.with_state(|state| {
@@ -70,9 +72,9 @@ impl ClusterService {
         })
     }
 
-    /// etcd's rule for adding a voter: a majority of the voters, counting the new one, must have started, except that a
-    /// second member may always join the first. Adapters do not vote, but the rule prevents a long list of members that
-    /// never start.
+    /// etcd's rule for adding a voter: the voters that have started must still be a majority after the new voter is
+    /// added. As an exception, a second member may always join the first. Adapters do not vote, but the rule prevents a
+    /// long list of members that never start.
     fn may_add_a_voter(&self) -> bool {
         self.0.view.with_state(|state| {
             let voters = || state.members().filter(|member| !member.learner);
@@ -81,8 +83,8 @@ impl ClusterService {
         })
     }
 
-    /// Whether a learner is running and has applied nearly all entries, according to its status reports. True if the id
-    /// is not a learner's, because apply refuses such a promotion itself.
+    /// Whether a learner is running and has applied nearly all entries, according to its status reports. Also returns
+    /// true if `id` is not a learner, because apply then refuses the promotion with its own error.
     fn may_be_promoted(&self, id: u64) -> bool {
         let status_report = self.0.view.with_state(|state| {
             let member = state.member(id).filter(|member| member.learner)?;

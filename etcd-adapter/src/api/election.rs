@@ -1,5 +1,5 @@
-//! etcd's Election service: leader election for clients. Candidates queue as keys under the election's name. The key
-//! that was created first is the leader, and its value is the value that the leader has proclaimed.
+//! etcd's Election service: leader election for clients. Candidates queue as keys under the election's name. The
+//! candidate whose key was created first is the leader. That key holds the value that the leader has proclaimed.
 
 use std::sync::Arc;
 
@@ -131,7 +131,8 @@ impl Election for ElectionService {
         if !new && own.value != value {
             let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
             if let Err(status) = self.propose_while_leading(&client, &leader, put).await {
-                // A candidate whose value cannot be written must not win the election with its old value.
+                // The new value could not be written. Delete the candidate's key, because the candidate could otherwise
+                // win the election with its old value.
                 let _ = self.delete_leader_key(&client, &leader).await;
                 return Err(status);
             }

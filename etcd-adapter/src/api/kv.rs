@@ -46,9 +46,9 @@ impl From<ReadError> for Status {
 }
 
 /// Detects the read that a Kubernetes API server sends before it serves a consistent list from its watch cache, and
-/// returns the keys that this cache watches. That read has a limit of 1, and its key is the resource's prefix, such as
-/// `/registry/pods`, which never exists as a key. The prefix ends with a slash since Kubernetes 1.37, and without one
-/// in earlier versions.
+/// returns the keys that this cache watches. That read has a limit of 1, and asks for the resource's prefix, such as
+/// `/registry/pods`, as a single key. No such key ever exists. Since Kubernetes 1.37 the prefix ends with a slash; in
+/// earlier versions it does not.
 fn watch_cache_keys(range: &command::Range, page: &Page) -> Option<Keys> {
     if !range.range_end.is_empty() || range.limit != 1 || range.revision != 0 || !page.kvs.is_empty() {
         return None;
@@ -221,7 +221,8 @@ impl Shared {
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Status> {
         let CompactionRequest { revision, .. } = request;
-        // Check the permission here, because the command's own check would report an alarm before a missing permission.
+        // Check the permission here, so that a missing permission is reported first. The command's own checks would
+        // report an active alarm first.
         self.check_root(client).await?;
         match answer_of(self.propose_as(client, Command::Compact { revision }).await?)? {
             (revision, Answer::Compact) => Ok(CompactionResponse { header: Some(self.header(revision)) }),
@@ -262,8 +263,8 @@ impl Shared {
         self.txn_body(revision, answer, claim).boxed()
     }
 
-    /// The response of one operation in a Txn. As in etcd, its header contains only a revision, and the header of a
-    /// nested Txn is empty.
+    /// The response of one operation in a Txn. As in etcd, the response's header contains only a revision. If the
+    /// operation is a nested Txn, the header is empty.
     async fn op_response(
         &self,
         revision: Revision,
@@ -306,7 +307,7 @@ fn is_read_only(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, Op::Range(_)))
 }
 
-/// Whether a Txn may read stale data, because all its ranges are serializable. A Txn that only compares is
+/// Whether all ranges of a Txn are serializable, so that it may read stale data. A Txn with only comparisons is
 /// linearizable, because it has no range that asks for a serializable read.
 fn is_serializable(request: &TxnRequest) -> bool {
     use proto::etcd::request_op::Request;

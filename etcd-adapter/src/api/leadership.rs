@@ -7,11 +7,11 @@ use tonic::Status;
 
 use super::{Shared, status};
 
-/// Election timeouts without an answer from a journal leader after which the leader counts as lost.
+/// The journal's leader counts as lost if it has not answered for this many election timeouts.
 const LEADER_LOST_AFTER: u32 = 3;
 /// Interval between checks for a journal leader.
 const LEADER_EVERY: Duration = Duration::from_millis(500);
-/// Consecutive checks without a leader after which streams that require a leader end.
+/// If this many checks in a row find no journal leader, the adapter ends the streams that require a leader.
 const LEADERLESS_CHECKS: u32 = 5;
 
 impl Shared {
@@ -32,16 +32,16 @@ impl Shared {
         if self.proposer.is_failed_over() { status::elsewhere() } else { status::NO_LEADER.into() }
     }
 
-    /// Returns once the journal has had no leader for several checks in a row. Streams that require a leader end then.
-    /// One check is not enough, because a process that has just resumed from a pause has no recent answer from the
-    /// journal yet.
+    /// Returns once the journal has had no leader for several checks in a row. The caller then ends its stream, if the
+    /// client requires a leader. One check is not enough, because a process that has just resumed from a pause has no
+    /// recent answer from the journal yet.
     pub(super) async fn leader_lost(&self) {
         let mut checks = tokio::time::interval(LEADER_EVERY);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut failed_checks = 0;
         while failed_checks < LEADERLESS_CHECKS {
             checks.tick().await;
-            // During a failover, do not end the streams here, because the drain ends them, spread over time.
+            // During a failover, leave the streams to the drain, which ends them gradually.
             failed_checks = if self.has_leader() || self.proposer.is_failed_over() { 0 } else { failed_checks + 1 };
         }
     }

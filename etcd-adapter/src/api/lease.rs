@@ -21,12 +21,13 @@ use etcd_state::mvcc::{Answer, AuthRefusal, Key, State};
 
 /// etcd's longest TTL, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
-/// Maximum number of keep-alives per stream that are in progress or whose responses the client has not read. The limit
-/// applies backpressure to the client.
+/// Maximum number of pending keep-alives per stream. A keep-alive is pending until the client has read its response.
+/// The limit applies backpressure to the client.
 const RENEWALS_MAX: usize = 256;
 /// Polling interval while waiting for apply to finish a half-applied command.
 const APPLY_POLL_EVERY: Duration = Duration::from_millis(20);
-/// Maximum number of leases that are read, or whose keys are checked, in one step. Apply is blocked during a step.
+/// Maximum number of leases per step when all leases are listed, or when the permissions for their keys are checked.
+/// Apply is blocked during a step.
 const LEASES_AT_ONCE: usize = 1000;
 /// Memory per lease in the list of all leases, in bytes. It covers the expiry time and the ID during sorting, and the
 /// copies of the ID in the message and in its encoding.
@@ -99,8 +100,9 @@ impl Shared {
         }
     }
 
-    /// The remaining TTL and the keys of a lease. Returns `None` if keys are requested while apply is half-way through
-    /// a command that changes the keys of leases, because that intermediate state belongs to no revision.
+    /// The remaining TTL and the keys of a lease. Apply may be half-way through a command that changes the keys of
+    /// leases. If the request asks for keys at that time, returns `None`, because the intermediate state belongs to no
+    /// revision.
     async fn read_time_to_live(
         &self,
         caller: &Caller,
@@ -160,9 +162,9 @@ impl Shared {
         }
     }
 
-    /// The expiry time of each lease, on this adapter's lease clock. Copied in steps, because the copy holds the
-    /// clock's lock, which apply needs. If the memory claim is refused, this only adds up the memory that the list
-    /// needs.
+    /// The expiry time of each lease, on this adapter's lease clock. The times are copied in steps, because copying
+    /// holds the clock's lock, which apply needs. If the memory claim is refused, returns an empty list, but still adds
+    /// the full list's size to the claim.
     async fn lease_expiries(&self, claim: &mut Claim) -> Vec<(Duration, i64)> {
         let (mut ends, mut next) = (Vec::new(), Some(i64::MIN));
         while let Some(from) = next {
@@ -199,9 +201,9 @@ impl Shared {
 type Answers = mpsc::Sender<Result<LeaseKeepAliveResponse, Status>>;
 type ResponseSlot = mpsc::OwnedPermit<Result<LeaseKeepAliveResponse, Status>>;
 
-/// Renews one lease. Reserves a channel slot for the response before proposing, so that a renewal in progress never
-/// waits for a client that has stopped reading. The channel has one slot per concurrent renewal, so a renewal never
-/// waits for a slot that a later renewal holds.
+/// Renews one lease. Reserves a channel slot for the response before proposing, so that a renewal, once proposed, never
+/// waits for a client that has stopped reading. The channel has as many slots as there can be concurrent renewals, so
+/// later renewals can never take all slots from an earlier one.
 async fn renew(
     shared: Arc<Shared>,
     client: Credentials,

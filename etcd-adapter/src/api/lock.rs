@@ -17,12 +17,11 @@ use crate::auth::Credentials;
 pub struct LockService(pub Arc<Shared>);
 
 /// Deletes a contender's key if the caller disconnects before it holds the lock. The delete is either sent promptly or
-/// dropped, because a late delete could release a held lock. That can happen if the client retries with the same lease,
-/// possibly through another adapter, and acquires the lock under the same key. A key that is left behind expires with
-/// its lease.
+/// dropped, because a late delete could release a held lock: the client may have retried with the same lease, possibly
+/// through another adapter, and acquired the lock under the same key. A key that is left behind expires with its lease.
 ///
-/// The adapter deletes the key on its own behalf, without checking the client's permissions, because the client was
-/// permitted to write the key when it was created.
+/// The adapter deletes the key on its own behalf, without checking the client's permissions, because the client had
+/// write permission when it created the key.
 pub struct Contender {
     shared: Arc<Shared>,
     key: Option<Bytes>,
@@ -73,7 +72,7 @@ impl Lock for LockService {
         };
         let again = match acquire.await {
             Ok(again) => again.message,
-            // The client may retry as soon as it gets the error, so the key must be deleted before that.
+            // The client may retry as soon as it gets the error, so delete the key before returning the error.
             Err(status) => {
                 let delete = etcd_state::command::DeleteRange { key, ..Default::default() };
                 let _ = shared.proposer.propose_here(etcd_state::command::Command::DeleteRange(delete)).await;

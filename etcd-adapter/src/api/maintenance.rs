@@ -80,7 +80,7 @@ fn alarm_member(alarm: Alarm) -> AlarmMember {
     AlarmMember { member_id: alarm.member, alarm: alarm_kind(alarm.kind).into() }
 }
 
-/// Formats an alarm as Go prints the message, which omits fields that are 0.
+/// Formats an alarm as etcd's Go code prints the protobuf message. Go omits fields that are 0.
 fn alarm_text(alarm: &Alarm) -> String {
     let kind = alarm_kind(alarm.kind).as_str_name();
     match alarm.member {

@@ -64,7 +64,7 @@ pub use unary::Unary;
 
 /// Bytes that a gRPC message may have on top of the largest request.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-/// Size in bytes up to which a read request is not charged to the memory budget, so that few reads contend for the
+/// Only read requests longer than this many bytes are charged to the memory budget, so that few reads contend for the
 /// budget's counter.
 const SHORT_REQUEST_BYTES: usize = 1 << 10;
 
@@ -124,7 +124,8 @@ impl Shared {
         if bytes > self.config.limits.request_bytes {
             return Err(status::REQUEST_TOO_LARGE.into());
         }
-        // Apply refuses such a Txn anyway, but the journal would store it until it is trimmed.
+        // Refuse a Txn that would visit too many keys. Apply would refuse it too, but its entry would take space in the
+        // journal until the next trim past it.
         if let Command::Txn(txn) = &command
             && txn.has_ranges()
         {
@@ -176,8 +177,9 @@ impl Shared {
         })
     }
 
-    /// Charges a read request to the memory budget until the returned share is dropped, because a read may wait a long
-    /// time for the journal or for answer memory. Short requests are not charged.
+    /// Charges the size of a read request to the memory budget, because the request may stay in memory for a long time
+    /// while it waits for the journal or for memory for its response. The charge ends when the returned share is
+    /// dropped. Short requests are not charged.
     fn count_request(&self, bytes: usize) -> Result<Option<PoolShare>, Status> {
         let memory = &self.memory.connections;
         let is_long = bytes > SHORT_REQUEST_BYTES;
@@ -210,8 +212,8 @@ impl Attempt {
         &mut self.claim
     }
 
-    /// Completes the response. Returns `None` if the claim was refused: this call has then waited for the memory, and
-    /// the caller must build the response again.
+    /// Completes the response. If the claim was refused, waits until the memory is available and returns `None`. The
+    /// caller must then build the response again.
     async fn finish<T>(&mut self, message: T) -> Result<Option<BuiltResponse<T>>, Status> {
         if !self.claim.is_refused() {
             let claim = std::mem::replace(&mut self.claim, Claim::unbounded());
@@ -221,7 +223,7 @@ impl Attempt {
         let until = *self.until.get_or_insert_with(|| Instant::now() + self.timeout);
         self.claim.wait(until).await.map_err(|no_memory| match no_memory {
             NoMemory::Timeout => Status::from(self.otherwise),
-            // The claim is twice the length, because a response needs that much memory while it is built.
+            // Halve both numbers to get response lengths, because a response claims twice its length while it is built.
             NoMemory::TooLarge { bytes, bytes_max } => status::answer_too_large(bytes / 2, bytes_max / 2),
         })?;
         Ok(None)

@@ -2,7 +2,7 @@
 //!
 //! A client is identified again for each request, at the current auth revision. Writes are checked when they are
 //! applied. They are checked here, too, so that a client without permission cannot fill the journal. Reads are checked
-//! only here: before the read, and by [`Shared::check_unchanged`] after it.
+//! only here: once before the read, and again after it by [`Shared::check_unchanged`].
 
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{Refusal, State};
@@ -12,8 +12,8 @@ use super::{Shared, status, status_of_refusal};
 use crate::auth::Credentials;
 
 impl Shared {
-    /// Identifies the client of a call: by its token, or else by its certificate. Without either, or while
-    /// authentication is disabled, the caller has no name.
+    /// Identifies the client of a call: by its token, or else by its certificate. The caller has no name if the client
+    /// presents neither, or if authentication is disabled.
     pub async fn caller(&self, client: &Credentials) -> Result<Caller, Status> {
         if !self.view.has_auth() {
             return Ok(Caller::default());
@@ -76,7 +76,7 @@ impl Shared {
         if caller.revision == 0 || is_same() { Ok(()) } else { Err(status::OLD_AUTH_REVISION.into()) }
     }
 
-    /// Refuses a command that apply would refuse, because of an alarm or for lack of permission. Returns the caller on
+    /// Refuses a command early if an alarm or a missing permission would make apply refuse it. Returns the caller on
     /// whose behalf the command is to be proposed.
     pub(super) async fn may_propose(&self, client: &Credentials, command: &Command) -> Result<Caller, Status> {
         self.permitted_after_catch_up(client, |state, caller| state.check_command(Some(caller), command)).await

@@ -1,4 +1,4 @@
-//! Admission of writes by the quota and by the disk space of the store, and the NOSPACE alarm.
+//! Refuses writes when the quota is reached or the store is short of disk space, and raises the NOSPACE alarm.
 
 use tonic::Status;
 
@@ -9,8 +9,8 @@ use etcd_state::mvcc::Alarm;
 
 impl Shared {
     /// Refuses writes over the quota. The first refused write raises the NOSPACE alarm, unless compacted revisions are
-    /// still being deleted. Such a shortage is temporary and affects only this adapter, whereas the alarm stops writes
-    /// on all adapters until an operator disarms it.
+    /// still being deleted. In that case the shortage is temporary and affects only this adapter, whereas the alarm
+    /// stops writes on all adapters until an operator disarms it.
     pub(super) fn check_quota(&self, command: &Command) -> Result<(), Status> {
         let cost = command::quota_cost(command);
         if cost == 0 {
@@ -35,15 +35,15 @@ impl Shared {
         self.store_space.as_ref().is_some_and(StoreSpace::is_below_reserve)
     }
 
-    /// This member's NOSPACE alarm while the journal refuses its writes for lack of space. This alarm clears
-    /// automatically, so it is not part of the replicated state.
+    /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for lack of space. This
+    /// alarm clears automatically, so it is not part of the replicated state.
     pub fn journal_alarm(&self) -> Option<Alarm> {
         let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
         let member = self.member_id.get().copied().unwrap_or_default();
         raised.then_some(Alarm { kind: AlarmKind::NoSpace, member })
     }
 
-    /// Proposes the NOSPACE alarm for all adapters, unless it is active.
+    /// Proposes the NOSPACE alarm for all adapters, unless the alarm is already active.
     pub fn raise_no_space(&self) {
         let member = self.member_id.get().copied().unwrap_or_default();
         if !self.view.has_alarm(AlarmKind::NoSpace) {

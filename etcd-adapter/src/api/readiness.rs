@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use super::Shared;
 
-/// Time without an answer from the journal after which this adapter is not ready, because other adapters may still
-/// reach the journal. Longer than a leader election, during which the journal answers no adapter.
+/// If the journal has not answered for this long, this adapter stops being ready, because other adapters may still
+/// reach the journal. The limit is longer than a leader election, during which the journal answers no adapter.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Time that apply may be behind the journal before this adapter is not ready.
+/// If apply has been behind the journal for this long, this adapter stops being ready.
 const BEHIND_MAX: Duration = Duration::from_secs(5);
-/// Time that apply may wait for entries that the journal is known to have, before apply counts as stuck.
+/// Apply counts as stuck if it waits this long for entries that the journal is known to have.
 const STALLED: Duration = Duration::from_secs(10);
-/// Apply counts as stuck if it works on one entry for this long without finishing a key. Far above [`STALLED`],
-/// because evaluating a command over millions of keys is a single step, and a restarted process would have to repeat
-/// it.
+/// Apply counts as stuck if it works on one entry for this long without finishing a key. The limit is far above
+/// [`STALLED`], because evaluating a command over millions of keys is a single step, and a restarted process would have
+/// to repeat that step.
 const HUNG: Duration = Duration::from_secs(300);
 
 impl Shared {
     /// Whether this adapter is ready, which means that its clients would gain nothing by moving to another adapter. A
-    /// learner can be ready although it refuses most calls, so that its clients stay here and get errors that explain
-    /// the refusal.
+    /// learner can be ready although it refuses most calls. Its clients then stay here and get errors that explain the
+    /// refusal.
     pub fn is_ready(&self) -> bool {
         let apply_status = *self.apply_status.lock();
         self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < SILENCE_MAX)
@@ -29,8 +29,8 @@ impl Shared {
             && self.view.broken().is_none()
     }
 
-    /// Whether apply lags behind the journal. Time inside a long entry does not count, because every other adapter has
-    /// to apply the same entry.
+    /// Whether apply lags behind the journal. Time spent applying the current entry does not count, because every other
+    /// adapter has to apply the same entry.
     pub fn is_behind(&self) -> bool {
         self.reads.behind_for().is_some_and(|behind| behind.saturating_sub(self.inside_for()) >= BEHIND_MAX)
     }

@@ -1,5 +1,5 @@
-//! Validates the message of a call with a single request. Detects a message that is too long, missing or incomplete
-//! before tonic does, because tonic's error codes and texts differ from etcd's.
+//! Validates the request of a call that takes a single request message: the message must be present, complete and
+//! within the size limit. This check runs before tonic's own, because tonic's error codes and texts differ from etcd's.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -26,7 +26,8 @@ impl RequestMessage {
         RequestMessage { body, bytes_max, prefix: Vec::new(), received: 0 }
     }
 
-    /// Checks the next bytes, or that the message is complete at the end of the body.
+    /// Checks the next bytes of the body. At the end of the body (`data` is `None`), checks that the message is
+    /// complete.
     fn check(&mut self, data: Option<&Bytes>) -> Result<(), Status> {
         if let Some(data) = data {
             self.received += data.len();

@@ -152,9 +152,9 @@ const KNOWN_SERVICES: [&str; 9] = [
 ];
 
 /// Changes the code of an error from the Lock or Election service to `Unknown`, as in etcd. etcd implements both
-/// services through an internal client, which drops the codes of errors. Also removes the marker that lets clients
-/// retry the call, because a call to these services consists of several requests, and some of them may have taken
-/// effect.
+/// services through an internal client, which drops the codes of errors. This function also removes the `Untouched`
+/// marker, which would let the client retry the call. A retry is unsafe, because a call to these services consists of
+/// several requests, and some of them may have taken effect.
 fn as_internal_client_error(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().remove::<Status>();
     let headers = response.headers_mut();
@@ -164,11 +164,13 @@ fn as_internal_client_error(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// Methods that a learner serves. It serves only serializable ranges: [`Shared::range`] refuses linearizable ones.
+/// Methods that a learner serves. Of the ranges, a learner serves only serializable ones: [`Shared::range`] refuses
+/// linearizable ones.
 const FOR_LEARNERS: [&str; 3] =
     ["/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
 
-/// Refuses calls to a learner, except those of [`FOR_LEARNERS`]. An unknown method keeps its own error.
+/// Refuses calls to a learner, except those of [`FOR_LEARNERS`]. An unknown method passes this check, so that routing
+/// reports it as unknown.
 fn check_learner(path: &str, shared: &Shared) -> Result<(), Status> {
     if calls::method(path).is_some() && !FOR_LEARNERS.contains(&path) && shared.is_learner() {
         Err(status::NOT_SUPPORTED_FOR_LEARNER.into())

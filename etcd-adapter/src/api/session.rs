@@ -1,5 +1,5 @@
-//! Building blocks of locks and elections: a lease, keys that are attached to it, and waiting for keys that were
-//! created earlier.
+//! Building blocks of locks and elections: a lease, keys that are attached to it, and waiting until earlier keys are
+//! deleted. A contender is a client that competes for a lock or in an election.
 //!
 //! The server never renews a lease for a waiting client, because the client may have vanished, and only the expiry of
 //! its lease reveals that.
@@ -21,7 +21,7 @@ use crate::replica::watch::{Keys, Session, WatchOptions};
 /// TTL, in seconds, of the lease that is granted when the request names none. The same as in etcd's client.
 const TTL: i64 = 60;
 
-/// The lease of the request, or a new one if it names none. The server does not renew it.
+/// Returns the request's lease, or grants a new lease if the request names none. The server does not renew the lease.
 pub async fn lease_or_own(shared: &Shared, client: &Credentials, lease: i64) -> Result<i64, Status> {
     match lease {
         0 => shared.grant(client, 0, TTL).await.map(|granted| granted.id),
@@ -34,8 +34,8 @@ pub fn prefix_of(name: &Bytes) -> Vec<u8> {
     [&name[..], b"/"].concat()
 }
 
-/// A contender's own key. Clients compute the same name, so the format must match Go's, which writes a negative lease
-/// ID with a minus sign.
+/// A contender's own key. Clients compute the same key, so the format must match that of Go, which writes a negative
+/// lease ID with a minus sign.
 pub fn key_of(name: &Bytes, lease: i64) -> Bytes {
     let mut key = prefix_of(name);
     let sign = if lease < 0 { "-" } else { "" };
@@ -55,7 +55,7 @@ pub fn end_of(prefix: &[u8]) -> Bytes {
     Bytes::from_static(&[0])
 }
 
-/// A read of the key under the prefix that was created first.
+/// A request that reads the oldest key under the prefix, by creation revision.
 pub fn first_created(prefix: &[u8]) -> RangeRequest {
     RangeRequest {
         key: prefix.to_vec().into(),
@@ -67,7 +67,7 @@ pub fn first_created(prefix: &[u8]) -> RangeRequest {
     }
 }
 
-/// Creates the contender's key unless it exists, and reads the key that was created first. Returns the response,
+/// Creates the contender's key unless it exists, and reads the oldest key under the prefix. Returns the response,
 /// whether the contender's key is new, and the contender's own key with its creation revision and value.
 pub async fn contend(
     shared: &Shared,

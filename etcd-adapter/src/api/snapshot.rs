@@ -1,9 +1,9 @@
 //! The Snapshot RPC: streams the whole state as an etcd database, split into messages as etcd splits it.
 //!
 //! The file is generated from a snapshot of the store while it is sent, so there is no second copy of the data. The
-//! memory for this is claimed once and charged to the client's connection. A slow client loses its stream when other
-//! clients need the memory, or when the store needs the disk space that the snapshot pins. A slow client therefore
-//! never delays writes.
+//! memory for generating the file is claimed once and charged to the client's connection. A slow client loses its
+//! stream when other clients need the memory, or when the store needs the disk space that the snapshot pins. A slow
+//! client therefore never delays writes.
 //!
 //! As in etcd, a snapshot is the state of one member, which may be behind. It is sent even if there is no leader,
 //! because a backup may be needed most at such a time.
@@ -34,8 +34,8 @@ const BLOB_BYTES: u64 = 32 << 10;
 /// Number of pieces of the snapshot that are in memory at once: one as rows, one as pages of the file, and one that is
 /// being sent.
 const PIECES: usize = 3;
-/// Time after which a client that has stopped reading loses its snapshot, because an open snapshot keeps the store from
-/// dropping old rows.
+/// A client that reads nothing for this long loses its snapshot, because an open snapshot keeps the store from dropping
+/// old rows.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Message = Result<SnapshotResponse, Status>;
@@ -70,7 +70,7 @@ async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<M
     .await?;
     let bytes = file.bytes;
     let mut left = bytes;
-    // From here on, the client must keep reading while other clients wait for memory.
+    // From here on, the client loses its stream if it stops reading while other clients wait for memory.
     let _held = claim.finish(usize::MAX);
     loop {
         let mut written = Bytes::from(std::mem::take(&mut file.written));
@@ -160,7 +160,8 @@ impl File {
             // Skip the store's own bookkeeping record, which is not part of the replicated state.
             let Ok(key) = MetaKey::from_bytes(&key) else { continue };
             match key {
-                // Every kind is listed explicitly, so that a new kind cannot be left out of backups unnoticed.
+                // Every kind is listed explicitly, so that the compiler forces a decision on whether a new kind is
+                // backed up.
                 MetaKey::Scalars
                 | MetaKey::Lease(_)
                 | MetaKey::Producer(_)

@@ -89,7 +89,8 @@ known! {
     SESSION_EXPIRED = Unknown, "mutex: session is expired";
 }
 
-/// Not in [`ALL`], because etcd has no budget for the ranges of a Txn, and its client does not know the text.
+/// The error for a Txn whose ranges cover too many keys. It is left out of [`ALL`], because etcd has no such limit, so
+/// etcd's client does not know the text.
 pub const TOO_MANY_KEYS: Known = Known(Code::InvalidArgument, "etcdserver: too many keys in the ranges of txn request");
 
 /// The error for a call that had no effect and that another adapter can serve. The client sees a refused HTTP/2 stream,
@@ -100,9 +101,9 @@ pub fn elsewhere() -> Status {
     status
 }
 
-/// The error for a lease renewal that this adapter cannot accept now. etcd has no such error. The code is `Unavailable`
-/// and the text is new, because etcd's client abandons the lease if an error has any other code, or a text that the
-/// client recognizes.
+/// The error for a lease renewal that this adapter cannot accept now. etcd has no such error. etcd's client keeps the
+/// lease only if the error has the code `Unavailable` and a text that the client does not recognize, so this error has
+/// both.
 pub fn too_many_renewals() -> Status {
     Status::unavailable("etcdserver: too many renewals wait")
 }
@@ -195,7 +196,7 @@ pub(super) fn answer_of(reply: Reply) -> Result<(Revision, Answer), Status> {
     reply.result.map(|answer| (revision, answer)).map_err(status_of_refusal)
 }
 
-/// The error for an answer whose kind does not match the command. Apply never returns one.
+/// The error for an answer whose kind does not match the command. Apply never returns such an answer.
 pub(super) fn unexpected(answer: &Answer) -> Status {
     internal(&format!("the answer does not match the command: {answer:?}"))
 }

@@ -18,8 +18,8 @@ use super::{Shared, answer_of};
 use crate::config;
 use crate::replica::env::{Random, WallClock};
 
-/// Divisor of the TTL: a login is renewed once `TTL / RENEWED_AFTER` has passed since its last renewal. A login is
-/// valid for the TTL plus that interval, so that every token stays valid for a full TTL after its last use.
+/// Divisor of the TTL: a login that is in use is renewed once `TTL / RENEWED_AFTER` has passed since its last renewal.
+/// A login is valid for the TTL plus that interval, so that every token stays valid for a full TTL after its last use.
 const RENEWED_AFTER: u32 = 4;
 /// A renewal that has not taken effect is proposed again after this time.
 const RENEW_AGAIN: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ pub struct Tokens {
     kind: config::Tokens,
     random: Random,
     clock: WallClock,
-    /// When each renewal was proposed, by the token's digest and the expiry time that the renewal extends.
+    /// When each renewal was proposed. The key is the token's digest and the login's expiry time before the renewal.
     renewing: Mutex<BTreeMap<(u128, u64), Instant>>,
 }
 
@@ -93,8 +93,8 @@ impl Tokens {
         Ok(Some(caller))
     }
 
-    /// Whether this renewal should be proposed, which is the case unless it was proposed within [`RENEW_AGAIN`]. If so,
-    /// records it as proposed.
+    /// Returns false if this renewal was already proposed within the last [`RENEW_AGAIN`]. Otherwise records the
+    /// renewal as proposed and returns true.
     fn is_first(&self, renewal: (u128, u64)) -> bool {
         let (mut renewing, now) = (self.renewing.lock(), Instant::now());
         renewing.retain(|_, proposed| now - *proposed < RENEW_AGAIN);

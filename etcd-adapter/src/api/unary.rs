@@ -26,7 +26,7 @@ const TOKEN_BYTES_MAX: usize = 4 << 10;
 #[derive(Debug, Clone)]
 pub struct Unary {
     method: Method,
-    /// Index of the call's metrics.
+    /// Index of this method in the per-method call metrics.
     metrics: Option<usize>,
     leader_required: bool,
     /// Index of the client's version in [`calls::Clients`].
@@ -97,7 +97,8 @@ impl Services {
         self.shared.message_bytes_max()
     }
 
-    /// Answers a request message. The response has gRPC's length prefix, the request has none.
+    /// Answers a request message. `message` comes without gRPC's length prefix, whereas the response includes the
+    /// prefix.
     pub fn answer(
         &self,
         mut call: Unary,
@@ -187,7 +188,7 @@ fn decode<Request: Message + Default + 'static>(
     proto::codec::decode_etcd(message)
 }
 
-/// Encodes a message with gRPC's prefix: not compressed, then the length.
+/// Encodes a message with gRPC's prefix: the compression flag (off), then the length.
 fn encode(BuiltResponse { message, claim }: BuiltResponse<impl Message>) -> Result<http2::Answer, Status> {
     let length = message.encoded_len();
     let Ok(prefix) = u32::try_from(length) else {

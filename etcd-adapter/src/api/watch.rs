@@ -1,10 +1,10 @@
-//! etcd's Watch service. Each stream has one task, which handles the client's requests and sends the contents of the
-//! session's queue.
+//! etcd's Watch service. Each stream has one task, which handles the client's requests and sends the events and
+//! notifications that are queued in the stream's [`Session`].
 //!
 //! Events are grouped into responses as in etcd. Live events get one response per revision. Events that a watcher has
-//! missed are sent with up to 1,000 revisions per response. A revision is never split across responses. A watcher that
-//! asks for fragments gets responses of any length, each as consecutive fragments. For other watchers, no further
-//! revision is added to a response once it is long.
+//! missed are sent with up to 1,000 revisions per response. A revision is never split across responses. If a watcher
+//! asks for fragments, a response may have any length and is sent as consecutive fragments. For other watchers, a
+//! response takes no further revision once it has reached [`EVENTS_BYTES_MAX`].
 //!
 //! Backpressure: a client that stops reading gets no further responses, and loses its stream if other watches need the
 //! memory.
@@ -41,7 +41,8 @@ use etcd_state::mvcc::{Revision, State};
 
 /// Maximum number of queued responses that the client has not read.
 const OUTBOUND_MAX: usize = 16;
-/// Maximum total size of the queued responses, in bytes. A longer response is sent only when the queue is empty.
+/// Maximum total size of the queued responses, in bytes. A single response above this size is queued only when the
+/// queue is empty.
 const OUTBOUND_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of revisions in one response, as in etcd.
 const REVISIONS_MAX: usize = 1000;
@@ -115,8 +116,8 @@ impl tonic::server::StreamingService<WatchRequest> for Open {
     }
 }
 
-/// A queued response, with its permit for the queue's bytes and its share of the memory budget. Both are held until the
-/// client reads the response.
+/// A queued response, with its share of the queue's byte limit and its share of the memory budget. Both shares are held
+/// until the client reads the response.
 type QueuedResponse = (Result<Frame, Status>, OwnedSemaphorePermit, PoolShare);
 
 /// The bounded queue of responses to the client.
@@ -151,9 +152,9 @@ impl Outbound {
         Ok(())
     }
 
-    /// Returns once the client has read nothing for [`READ_TIMEOUT`] although responses are queued, and other watches
-    /// are out of memory. The stream must then end, even if it has nothing more to send, because the memory that it
-    /// holds would stall all other watches. The client can resume the watch at the same revision.
+    /// Returns once three conditions hold: responses are queued, the client has read nothing for [`READ_TIMEOUT`], and
+    /// the memory pool of all watches is full. The stream must then end, even if it has nothing more to send, because
+    /// the memory that it holds would stall all other watches. The client can resume the watch at the same revision.
     async fn stuck(&self) {
         let is_waiting = || self.queue.capacity() < OUTBOUND_MAX;
         loop {
@@ -194,10 +195,11 @@ struct Stream {
     session: Session,
     outbound: Outbound,
     watchers: BTreeMap<i64, Local>,
-    /// Memory of this stream's watchers. It is charged both to the budget's `watchers` pool and to its `watches` pool,
-    /// which also counts the events.
+    /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`, which counts only
+    /// watchers, and `watches`, which counts watchers and events.
     watchers_memory: [PoolShare; 2],
-    /// Progress requests without an answer yet. One check of the watchers answers them all.
+    /// Number of progress requests that still need an answer. A single check of the watchers answers all these
+    /// requests.
     progress_requests: usize,
     leader_required: bool,
     drain: Drain,
@@ -243,8 +245,8 @@ impl Stream {
         let mut open = true;
         let mut in_a_row = 0;
         loop {
-            // Timers come first, because a constant flow of requests and events could starve them. They fire rarely, so
-            // they starve nothing themselves.
+            // Timers come first, because a constant flow of requests and events could starve them. Timers fire rarely,
+            // so they starve nothing themselves.
             let served = tokio::select! {
                 biased;
                 () = &mut stream_ends => return End::Failed(status::STOPPED.into()),
@@ -463,10 +465,10 @@ impl Stream {
     }
 
     /// Sends events in as few responses as possible. Encoding pauses while the queue is full, which applies
-    /// backpressure for slow clients. `current` is the revision for the headers, if it differs from that of the last
-    /// event. `unfinished` means that further fragments of the last response follow. An unfinished response is
-    /// fragmented even if the watcher did not ask for fragments, because it is too large to hold in memory, and etcd's
-    /// clients join fragments anyway.
+    /// backpressure for slow clients. `current` is the revision for the response headers; with `None`, each header gets
+    /// the revision of the response's last event. `unfinished` means that further fragments of the last response
+    /// follow. Such a response is too large to hold in memory, so it is fragmented even if the watcher did not ask for
+    /// fragments. etcd's clients join fragments anyway.
     async fn send_events(
         &mut self,
         watcher: i64,
@@ -512,7 +514,7 @@ impl Stream {
         self.send_frame(Frame { head, events: response.events }).await
     }
 
-    /// Sends a response without events, which answers a request.
+    /// Sends the response to a create or cancel request. It has no events.
     async fn send_control(&mut self, head: WatchResponse) -> Result<(), End> {
         let began = Instant::now();
         let sent = self.send(head).await;
@@ -557,7 +559,7 @@ struct EncodedEvents {
     bytes: usize,
     /// Revision of the last event.
     revision: Revision,
-    /// Revisions in the response so far, with those of earlier fragments.
+    /// Number of revisions in the response so far, including those in earlier fragments.
     revisions: usize,
 }
 
@@ -570,7 +572,7 @@ impl EncodedEvents {
     }
 
     /// Whether an event of this revision still fits into the response. A revision is never split, and several revisions
-    /// share a response only while it is short.
+    /// share a response only while the response is short.
     fn takes(&self, revision: Revision, bytes_max: usize) -> bool {
         revision == self.revision
             || self.events.is_empty()

@@ -1,5 +1,5 @@
 //! Signed tokens (JSON Web Tokens, RFC 7519) in etcd's format. A token contains the user and the auth revision at the
-//! time of the login. Every adapter with the same keys accepts it, and so does etcd.
+//! time of the login. Every adapter with the same keys accepts the token, and so does etcd.
 //!
 //! The TLS library loads and uses the keys, so any key that works for a certificate can also sign tokens.
 
@@ -269,7 +269,7 @@ mod tests {
         assert_eq!(jwt.check(token, NOW), Some(Caller { user: "alice".into(), revision: 7 }));
     }
 
-    /// Otherwise a public key, which is no secret, could be used as the secret of another algorithm.
+    /// If a token could choose its algorithm, anyone could forge one by using the public key as an HMAC secret.
     #[test]
     fn a_token_of_another_algorithm_is_refused() {
         let dir = tempfile::tempdir().unwrap();

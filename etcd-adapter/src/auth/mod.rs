@@ -1,5 +1,5 @@
-//! Authentication: a client proves its identity with a token that it gets for its password, or with the certificate of
-//! its connection. Permissions are checked in the replicated state.
+//! Authentication: a client proves its identity either with a token, which it gets in exchange for its password, or
+//! with the certificate of its connection. Permissions are checked in the replicated state.
 
 pub mod jwt;
 
@@ -20,7 +20,7 @@ const GATEWAY_HEADER: &str = "grpcgateway-accept";
 pub struct CommonName(pub Option<Arc<str>>);
 
 impl CommonName {
-    /// Reads the common name from a connection whose handshake is complete and has verified the certificate.
+    /// Reads the common name from a connection. The TLS handshake, which verifies the certificate, must be complete.
     pub fn of(connection: &ServerConnection) -> CommonName {
         let certificate = connection.peer_certificates().and_then(|chain| chain.first());
         CommonName(certificate.map(|der| common_name(der).unwrap_or_default().into()))
@@ -57,7 +57,7 @@ impl Credentials {
     }
 }
 
-/// The token in the value of a header, which may have the prefix of HTTP's bearer tokens.
+/// Extracts the token from a header value, and strips the optional `Bearer ` prefix.
 pub fn token_of(value: &[u8]) -> Arc<str> {
     String::from_utf8_lossy(value.strip_prefix(b"Bearer ").unwrap_or(value)).into()
 }

@@ -11,7 +11,8 @@ use crate::auth::jwt::{Jwt, Options};
 
 /// etcd's time to live of signed tokens.
 const JWT_TTL: Duration = Duration::from_secs(300);
-/// etcd's defaults for the TTL of simple tokens and for the bcrypt cost. They also replace out-of-range values.
+/// etcd's defaults for the TTL of simple tokens and for the bcrypt cost. They are also used if a configured value is
+/// out of range.
 const TTL: Duration = Duration::from_secs(300);
 const BCRYPT_COST: u32 = 10;
 
@@ -43,7 +44,7 @@ pub fn build(g: &mut GivenValues) -> Auth {
     }
 }
 
-/// Parses `jwt,NAME=VALUE,..` and reads the keys. `None` stands for simple tokens.
+/// Parses `jwt,NAME=VALUE,..` and reads the keys. Returns `None` if the text selects simple tokens.
 fn tokens(text: &str) -> Result<Option<Tokens>, String> {
     let (kind, options) = text.split_once(',').unwrap_or((text, ""));
     match kind {

@@ -1,12 +1,12 @@
 //! `--config-file`: etcd's configuration file, with one `name: value` per line.
 //!
-//! The parser reads the part of YAML that such files use: scalars, quoted or not, lists in brackets or with dashes,
-//! and one level of blocks. Anything else is reported with its line number, never guessed.
+//! The parser reads the subset of YAML that such files use: scalars (quoted or not), lists (in brackets or with
+//! dashes), and one level of nested blocks. Anything else is reported with its line number, never guessed.
 
 use std::collections::BTreeMap;
 
-/// For each of etcd's blocks: its name, the prefix of its flags, and the separate prefix for `allowed-cn` and
-/// `allowed-hostname`.
+/// The nested blocks of etcd's file. Each tuple has the block's name, the prefix that turns a setting in the block into
+/// a flag name, and the prefix that is used instead for `allowed-cn` and `allowed-hostname`.
 const BLOCKS: [(&str, &str, &str); 3] = [
     ("client-transport-security", "", "client-cert-"),
     ("peer-transport-security", "peer-", "peer-cert-"),
@@ -110,7 +110,7 @@ impl Reader {
     }
 }
 
-/// The line up to a `#` that begins a word and is not quoted.
+/// Strips the comment from a line. A comment starts at a `#` that begins a word outside quotes.
 fn without_comment(line: &str) -> &str {
     let mut quoted = None;
     let mut before = ' ';

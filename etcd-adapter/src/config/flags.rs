@@ -1,8 +1,8 @@
 //! All flags: etcd's, under etcd's names, and the adapter's own.
 //!
-//! Each etcd flag is in one of three lists. It is either used; or accepted with a warning, because it has no meaning
-//! for an adapter, which has neither Raft nor bbolt; or refused, because pretending that it works would be dangerous.
-//! Any other flag is an error.
+//! Each etcd flag is used, ignored or refused. An ignored flag is accepted with a warning: it means nothing here,
+//! because an adapter has neither Raft nor bbolt. A flag is refused if pretending that it works would be dangerous. An
+//! unknown flag is an error.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -39,7 +39,8 @@ const LIMITS: &str = "Limits";
 const MAINTENANCE: &str = "Maintenance";
 const LOGS: &str = "Logs and metrics";
 
-/// The configuration file. If it is given, it replaces all other flags, except for those under [`JOURNAL`].
+/// The flag that names the configuration file. If a file is given, the file replaces all other flags, except for those
+/// under [`JOURNAL`].
 const FILE: &str = "config-file";
 
 pub const FLAGS: &[Flag] = &[
@@ -446,8 +447,9 @@ impl GivenValues {
         let path = by_flag(FILE).or_else(|| environment.get(&variable(FILE)).cloned()).filter(|path| !path.is_empty());
         let file = path.map(|path| given.read_file(&path));
         for flag in FLAGS {
-            // As with etcd, a configuration file replaces flags and variables. Journal settings are the exception: they
-            // still apply unless the file sets them, because files written for etcd name no journal.
+            // As with etcd, a configuration file replaces flags and variables. Journal settings are the exception,
+            // because files written for etcd name no journal: a journal flag or variable is replaced only if the file
+            // has the same setting.
             let is_replaced = file.as_ref().is_some_and(|file| flag.heading != JOURNAL || file.contains_key(flag.name));
             if is_replaced && flag.name != FILE && by_flag(flag.name).is_some() {
                 given.ignored.push(format!("{} (overridden by config-file)", flag.name));
@@ -515,7 +517,8 @@ impl GivenValues {
         self.values.get(name).map(|(text, _)| text.trim()).filter(|text| !text.is_empty())
     }
 
-    /// Parses one value. Records a problem if it cannot be parsed; returns `None` if it was not given.
+    /// Parses one value. Returns `None` if the flag has no value, or if the value is invalid. An invalid value is also
+    /// recorded as a problem.
     pub fn get<T>(&mut self, name: &'static str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
         let (text, place) = self.values.get(name)?;
         match parse(text.trim()) {

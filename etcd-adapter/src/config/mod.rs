@@ -38,14 +38,14 @@ pub const SILENT_MAX: Duration = Duration::from_secs(30);
 pub const FORGET_AFTER: Duration = Duration::from_secs(10);
 /// Mean interval between checks whether a checkpoint is due. Each check sends a request to the journal.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
-/// An unfinished checkpoint that has not grown for this long is replaced by a new one. The simulation uses a shorter
-/// time.
+/// An unfinished checkpoint that has not grown for this long is replaced by a new checkpoint. The simulation uses a
+/// shorter time.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(60);
 /// The value of `watch-progress-notify-interval` when the flag is 0.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// gRPC's default keepalive interval and timeout. etcd uses both defaults if either of its two flags is 0.
 const KEEPALIVE: [Duration; 2] = [Duration::from_secs(2 * 3600), Duration::from_secs(20)];
-/// Overhead in bytes that a journal entry may add to the request that it contains.
+/// A journal entry may be this many bytes larger than the request that it contains.
 const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
 
 /// Everything that an operator can configure.
@@ -75,12 +75,12 @@ pub struct Config {
     pub checkpoint_every: Duration,
     /// An unfinished checkpoint that has not grown for this long is replaced by a new one. There is no flag for it.
     pub checkpoint_idle: Duration,
-    /// A position at which the state hash of this adapter's replay differs from the hashes that other adapters wrote
-    /// into the journal. By setting it, an operator lets the replay continue in spite of that difference.
+    /// Lets a disputed replay continue. The operator sets this to the position at which the replay's state hash differs
+    /// from the hashes that other adapters wrote into the journal.
     pub accept_replay: Option<Position>,
     pub progress_interval: Duration,
     pub prompt_progress: bool,
-    /// Threads that connections are distributed to. With 0, they stay on the main thread.
+    /// Number of threads that serve connections. With 0, connections stay on the main thread.
     pub serving_threads: usize,
     pub log: Log,
     /// Requests that take at least this long are logged.
@@ -113,7 +113,7 @@ pub struct Peers {
     pub listen: Vec<Url>,
     /// TLS between adapters, in both directions.
     pub tls: Option<FrontTls>,
-    /// Peer URLs from `--initial-cluster`, by which other adapters are found before the journal has been read.
+    /// Peer URLs from `--initial-cluster`. They are used to find the other adapters until the journal has been read.
     pub known: Vec<Url>,
 }
 
@@ -257,8 +257,8 @@ impl Config {
     }
 }
 
-/// The path of the program that was started by this name. Symbolic links in the path are not resolved, because they may
-/// point to a newer program at the next start.
+/// Finds the path of the program, given the name under which it was started. Symbolic links in the path stay
+/// unresolved, because they may point to a newer program at the next start.
 pub fn program(name: &Path) -> io::Result<PathBuf> {
     if name.components().count() > 1 {
         return std::path::absolute(name);
@@ -359,8 +359,8 @@ fn build_peers(g: &mut GivenValues, name: &str, source: &Source, front: Option<&
     }
     let options = front.map(|front| front.options.clone()).unwrap_or_default();
     let tls = tls::build_peers(g, listen.iter().any(|url| url.tls), options);
-    // Connections to the peer listener are served as clients, so it must not admit any client that the client listeners
-    // would refuse.
+    // Whoever connects to the peer listener is served as a client. So the peer listener must be at least as strict as
+    // the client listeners.
     let admits_all = |url: &Url| {
         let asks_nothing = !url.tls || front.is_some_and(|front| front.clients.is_none());
         asks_nothing && matches!(url.place, Place::Tcp(_))
@@ -382,8 +382,8 @@ fn build_transport(g: &mut GivenValues) -> Transport {
         .map(|name| g.get(name, values::duration).unwrap_or_default());
     let [keepalive_interval, keepalive_timeout] =
         if keepalive.contains(&Duration::ZERO) { KEEPALIVE } else { keepalive };
-    // 0 means no limit, as with etcd. A value of 2^30 or more also means no limit, because no connection can reach it:
-    // stream ids have 31 bits, and clients use only the odd ones.
+    // 0 means no limit, as with etcd. A value of 2^30 or more also means no limit, because no connection can have that
+    // many streams: stream ids have 31 bits, and clients use only the odd ones.
     let concurrent_streams = g.get("max-concurrent-streams", values::number).filter(|most| (1..1 << 30).contains(most));
     let keepalive_min_time = g.get("grpc-keepalive-min-time", values::duration).unwrap_or_default();
     Transport { concurrent_streams, keepalive_min_time, keepalive_interval, keepalive_timeout }

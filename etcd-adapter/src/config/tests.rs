@@ -211,7 +211,8 @@ fn retention_is_parsed_by_its_mode() {
     assert_eq!(revisions, AutoCompaction::Revisions(1000));
 }
 
-/// A file with all settings of the sample file in etcd 3.7.3, plus all other settings that its blocks allow.
+/// A file with all settings of the sample file in etcd 3.7.3, plus all other settings that the sample's nested blocks
+/// allow.
 fn sample_file() -> String {
     let settings =
         |value: &str, names: &str| names.split(' ').map(|name| format!("{name}: {value}\n")).collect::<String>();

@@ -50,8 +50,8 @@ pub fn build(g: &mut GivenValues, needed: bool) -> Option<FrontTls> {
     }
 }
 
-/// TLS between adapters. Both sides always present a certificate, because connections to the peer listener are served
-/// as clients.
+/// TLS between adapters. Both sides always present a certificate, because whoever connects to the peer listener is
+/// served as a client.
 pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Option<FrontTls> {
     let (names, common_names) = build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");
     g.get("peer-client-cert-auth", values::boolean);
@@ -66,14 +66,14 @@ pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Op
         }
         return None;
     };
-    // Refuse client-only certificates. A peer states the user of each client that it forwards, and a client with a
-    // certificate from the same CA must not be able to do that.
+    // Refuse client-only certificates. A peer is trusted to name the user of each client that it forwards. An ordinary
+    // client must not get that trust, even if its certificate comes from the same CA.
     let clients = Some(Clients { ca, revoked, names, common_names, servers_only: true });
     Some(FrontTls { identity: Identity { cert, key }, clients, options })
 }
 
-/// The allowed subject alternative names (SANs) and the allowed common names. A certificate must have one of them. As
-/// with etcd, only one of the two lists can be given.
+/// The allowed subject alternative names (SANs) and the allowed common names. A certificate must have one of the listed
+/// names. As with etcd, only one of the two lists can be given.
 fn build_names(
     g: &mut GivenValues,
     names_flag: &'static str,

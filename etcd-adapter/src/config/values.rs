@@ -21,14 +21,14 @@ pub enum Place {
 }
 
 impl Url {
-    /// Whether the address is reachable only from this machine, judging by its text alone.
+    /// Whether the address is reachable only from this machine. Looks only at the text, and resolves no names.
     pub fn is_local(&self) -> bool {
         let Place::Tcp(address) = &self.place else { return true };
         let host = address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
         host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     }
 
-    /// The socket addresses on this machine that the URL resolves to.
+    /// Resolves the URL to TCP socket addresses. Empty for a Unix socket.
     pub fn sockets(&self) -> std::io::Result<Vec<SocketAddr>> {
         match &self.place {
             Place::Tcp(address) => {

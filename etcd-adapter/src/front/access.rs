@@ -18,7 +18,7 @@ fn allows(list: &[String], name: &str) -> bool {
     list.is_empty() || list.iter().any(|allowed| allowed == "*" || allowed == name)
 }
 
-/// The immediate response to a request for a host that is not allowed, or to a CORS preflight request. `None` for all
+/// Answers two kinds of request directly: a request for a forbidden host, and a CORS preflight request. `None` for all
 /// other requests.
 pub fn answer<B>(rules: &Http, request: &Request<B>, has_tls: bool) -> Option<Response<Body>> {
     let host = host(request);
@@ -36,7 +36,8 @@ pub fn answer<B>(rules: &Http, request: &Request<B>, has_tls: bool) -> Option<Re
     })
 }
 
-/// Adds the headers by which a browser lets a page of this origin read the response.
+/// Adds the CORS headers if this origin is allowed. They tell the browser that the origin's pages may read the
+/// response.
 pub fn add_cors_headers(rules: &Http, origin: Option<&HeaderValue>, response: &mut Response<Body>) {
     let origin = match origin {
         _ if allows(&rules.origins, "*") => HeaderValue::from_static("*"),

@@ -38,8 +38,8 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 const BEGIN_MAX: Duration = Duration::from_secs(30);
 /// Timeout for receiving the first bytes of a client that connected just as the drain began.
 const PREFACE_MAX: Duration = Duration::from_secs(1);
-/// Time after the beginning of the drain at which calls that have not ended are cut off. Longer than [`SPREAD`], over
-/// which long streams are ended.
+/// Calls that are still running this long after the drain began are cut off. The limit is longer than [`SPREAD`], the
+/// period during which the drain ends long-lived streams.
 const LEAVE_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(5));
 
 /// An accepted socket.
@@ -70,8 +70,8 @@ pub struct Front {
     pub transport: Transport,
     pub http: Arc<Http>,
     pub memory: Budget,
-    /// Set for the listener of other machines' supervisors. Each of its connections is a tunnel that carries one
-    /// forwarded client.
+    /// Set only for the peer listener, to which the supervisors of other machines connect. Each connection there is a
+    /// tunnel that carries one forwarded client.
     pub standby_service: Option<StandbyService>,
 }
 
@@ -84,7 +84,7 @@ struct ConnectionHandler {
 }
 
 impl Front {
-    /// Serves a connection until the client closes it. Once the drain begins, it is closed gracefully.
+    /// Serves a connection until the client closes it. Once the drain begins, closes the connection gracefully.
     pub async fn serve(self, stream: Stream, drain: Drain) {
         let address = stream.address().map(|address| address.to_string().into());
         let client = Credentials { address, ..Credentials::default() };
@@ -136,8 +136,8 @@ impl Front {
                 biased;
                 begun = read_preface(&mut io) => begun?,
                 () = tokio::time::sleep(BEGIN_MAX) => return Err(io::ErrorKind::TimedOut.into()),
-                // Wait before closing, because a client treats a connection that closes without a byte as failed, and
-                // would back off before it reconnects.
+                // During a drain, wait for the preface before closing. If the server closes without sending a byte, the
+                // client treats the connection as failed and backs off before it reconnects.
                 () = drain.left_for(PREFACE_MAX) => return Ok(()),
             };
             let leaving = drain.leaving().clone();
@@ -272,8 +272,8 @@ async fn read_preface(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Ve
     Ok(None)
 }
 
-/// Whether the request goes to the gRPC services: it must use HTTP/2 and gRPC's content type. A request for a service's
-/// path with another content type goes there, too, so that it is refused with a gRPC error.
+/// Whether the request goes to the gRPC services: it must use HTTP/2 and gRPC's content type. An HTTP/2 request with
+/// another content type also goes there if its path names a service, so that the request is refused with a gRPC error.
 fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     request.version() == http::Version::HTTP_2

@@ -1,4 +1,4 @@
-//! The answers to health checks and metrics requests, also while the adapter starts.
+//! Answers health checks and metrics requests, even while the adapter is still starting.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -57,7 +57,8 @@ impl Health {
                 let is_full =
                     has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() || shared.is_below_reserve();
                 let quota = shared.config.limits.quota_bytes;
-                // While the journal does not answer, no standby adapter can be ready.
+                // `NO_STANDBY` is reported only while the journal answers, because a standby adapter needs the journal
+                // to be ready.
                 let has_journal = shared.has_leader();
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
@@ -195,11 +196,11 @@ impl HealthSource for Health {
             let changes = counted.iter().filter(|(counted, _)| counted.starts_with(part));
             changes.map(|(_, count)| count).sum::<u64>()
         };
-        // The row whose `part` is the prefix itself covers only the keys that belong to no other row, so the changes of
-        // the other rows are subtracted from it.
+        // One item of `usage` may have the prefix itself as its `part`. That item covers only the keys that the other
+        // items leave over, so their changes are subtracted from its count.
         let of_others: u64 = usage.iter().filter(|usage| usage.part != prefix).map(|usage| below(&usage.part)).sum();
         let changes = |usage: &Usage| below(&usage.part) - if usage.part == prefix { of_others } else { 0 };
-        // Changes are counted only by the first two parts of the keys, so deeper prefixes have no counts.
+        // Changes are counted only by the first two path segments of the keys, so deeper prefixes have no counts.
         let are_counted = prefix == leading_parts(&prefix, 1);
         let part = |usage: &Usage| {
             serde_json::json!({

@@ -1,7 +1,8 @@
 //! Serves HTTP/1.1 with hyper, and enforces the same limits as the HTTP/2 server.
 //!
-//! A large response holds answer memory until the client has read the response. If the client stops reading while other
-//! responses wait for memory, the server closes the connection, because HTTP/1.1 cannot cancel a single response.
+//! A large response holds part of the memory budget for responses (answer memory) until the client has read the
+//! response. If the client stops reading while other responses wait for memory, the server closes the connection,
+//! because HTTP/1.1 cannot cancel a single response.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -129,7 +130,7 @@ struct SentBody {
 }
 
 impl SentBody {
-    /// `overdue` is cancelled if the client does not read the response while others wait for its memory.
+    /// `overdue` is cancelled if the client does not read the response while other responses wait for memory.
     fn response(mut response: Response<Body>, overdue: CancellationToken) -> Response<SentBody> {
         let held: Option<ResponseMemory> = response.extensions_mut().remove();
         if let Some(held) = &held {

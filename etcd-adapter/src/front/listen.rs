@@ -2,8 +2,8 @@
 //! serving threads (load balancing by queue length, then round robin).
 //!
 //! A connection stays on one thread for its whole life. Without serving threads, connections stay on the runtime that
-//! accepts them. A socket may have been bound by the supervisor. It then outlives this process, and clients that
-//! connect during a restart wait in its backlog.
+//! accepts them. A socket may have been bound by the supervisor. Such a socket outlives this process, and clients that
+//! connect during a restart wait in the socket's backlog.
 //!
 //! Connection limit: clients may use three quarters of the file descriptors. Further clients wait in the backlog, too.
 
@@ -34,8 +34,8 @@ use crate::process::liveness::Liveness;
 const ASSIGNED_MAX: usize = 1024;
 /// Delay after a failed accept, because the process may be temporarily out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
-/// TCP keepalive: silence after which the kernel probes a client, and interval of the probes. A client whose host died
-/// is detected within minutes.
+/// TCP keepalive: the kernel probes a client after this much silence, and repeats the probe at the same interval. A
+/// client whose host died is detected within minutes.
 const TCP_KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
 
 /// Number of attempts to bind an address that is in use, and the delay between them. Binding is retried because the
@@ -69,7 +69,7 @@ enum Socket {
     Given(tokio::sync::Mutex<mpsc::Receiver<Box<dyn Io>>>),
 }
 
-/// The path of a Unix socket. The process that bound the socket deletes it on drop.
+/// The path of a Unix socket. Dropping this value deletes the file if this process bound the socket.
 struct SocketFile {
     path: PathBuf,
     ours: bool,
@@ -158,13 +158,13 @@ impl ClientListener {
         }
     }
 
-    /// A listener for connections that are accepted elsewhere, for example by a simulated network. They
+    /// A listener for connections that are accepted elsewhere, for example by a simulated network. These connections
     /// stay on this runtime.
     pub fn given(connections: mpsc::Receiver<Box<dyn Io>>, url: Url) -> ClientListener {
         ClientListener { socket: Socket::Given(tokio::sync::Mutex::new(connections)), url }
     }
 
-    /// The address that clients can connect to. The configured port may have been 0.
+    /// The address that clients can connect to. It has the actual port, even if port 0 was configured.
     pub fn address(&self) -> String {
         match &self.socket {
             Socket::Tcp(listener) => listener.local_addr().map(|at| at.to_string()).unwrap_or_default(),
@@ -226,7 +226,7 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
     Ok(sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_EVERY)?)
 }
 
-/// Deletes the socket file of a process that has died, because it would block the path forever.
+/// Deletes the socket file of a process that has died, because the file would block the path forever.
 fn remove_stale_socket(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
         Ok(file) if file.file_type().is_socket() => match std::os::unix::net::UnixStream::connect(path) {
@@ -270,7 +270,7 @@ pub struct Threads {
     own: Connections,
     /// One permit for each additional connection that clients may open.
     permits: Arc<Semaphore>,
-    /// Whether reaching the connection limit has been logged.
+    /// Whether the warning about the connection limit has been logged.
     is_full: AtomicBool,
     handles: parking_lot::Mutex<Vec<JoinHandle<()>>>,
     stop: CancellationToken,
@@ -343,8 +343,8 @@ impl Threads {
     }
 }
 
-/// The thread with the shortest queue. Ties are broken round robin, starting at `turn`. So a thread that hangs gets no
-/// further clients and does not delay them.
+/// The thread with the shortest queue. Ties are broken round robin, starting at `turn`. So new clients avoid a thread
+/// that hangs.
 fn least_busy<T>(queues: &[mpsc::Sender<T>], turn: usize) -> &mpsc::Sender<T> {
     let in_turn = (0..queues.len()).map(|step| &queues[(turn + step) % queues.len()]);
     in_turn.min_by_key(|queue| queue.max_capacity() - queue.capacity()).expect("there are threads")

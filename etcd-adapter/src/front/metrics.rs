@@ -1,5 +1,5 @@
-//! `/metrics`: etcd's metrics under etcd's names, so that its dashboards and alerts work, and the adapter's own
-//! metrics.
+//! `/metrics`: the adapter's own metrics, and etcd's metrics. The latter keep etcd's names, so that dashboards and
+//! alerts for etcd work.
 
 use std::fmt::Write;
 
@@ -318,8 +318,9 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
     page.counter("adapter_checkpoints_given_up_total", &progress.given_up);
 }
 
-/// Writes the metrics of stored data and of changes, grouped by the first two parts of the keys (for Kubernetes, by
-/// resource kind). Writes nothing while authentication is enabled, because the labels would reveal key names.
+/// Writes the metrics of stored data and of changes, grouped by the first two path segments of the keys (for
+/// Kubernetes, by resource kind). Writes nothing while authentication is enabled, because the labels would reveal key
+/// names.
 fn by_part(page: &mut Page, shared: &Shared) {
     if shared.view.has_auth() {
         return;

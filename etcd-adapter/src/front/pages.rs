@@ -1,8 +1,9 @@
 //! HTTP pages for health checks, operators and Prometheus: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`,
-//! `/debug/vars`; and `/adapter/hash`, by which the states of adapters are compared.
+//! `/debug/vars`, `/adapter/usage` and `/adapter/hash`. The last one is for comparing the states of adapters.
 //!
 //! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a restart would help.
-//! `/readyz` passes if clients may be sent to this adapter. The pages change nothing and reveal no keys.
+//! `/readyz` passes if clients may be sent to this adapter. The pages change nothing. They show key prefixes only while
+//! authentication is disabled.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub trait HealthSource: Send + Sync + 'static {
     async fn check(&self, check: Check) -> Result<(), String>;
     /// If `with_users` is set, metrics that contain user names are included even if authentication is enabled.
     fn metrics(&self, with_users: bool) -> String;
-    /// The adapter's position and the state hash there, as JSON.
+    /// The adapter's applied position and its state hash at that position, as JSON.
     fn hash(&self) -> String;
     /// The number and size of the keys below a prefix, grouped by their next path segment, as JSON. The error says why
     /// the page is not shown.
@@ -44,7 +45,7 @@ pub enum Check {
     SerializableRead,
     /// Apply has not stopped at an entry that needs a higher feature level than this version supports.
     Level,
-    /// The journal answers, and apply has caught up with it.
+    /// The journal answers, and apply has caught up with the journal.
     LinearizableRead,
     NonLearner,
     /// The journal has a leader that answers.

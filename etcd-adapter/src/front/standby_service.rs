@@ -50,8 +50,8 @@ impl Host for StandbyService {
     }
 }
 
-/// Answers the health checks and scrapes that arrive through a tunnel. All checks fail, because they are meant for
-/// another adapter and must not report the health of this one.
+/// Answers the health checks and scrapes that arrive through a tunnel. All checks fail, because the sender is asking
+/// about the adapter that failed over, and must not get this standby adapter's health instead.
 pub struct TunnelPages(pub String);
 
 #[async_trait]

@@ -2,7 +2,7 @@
 //!
 //! A field name may be in snake_case or camelCase, 64-bit numbers may be strings, bytes are base64, enum values are
 //! names or numbers, and `null` counts as an absent field. Unknown fields and unknown names of enum values are ignored.
-//! A field that occurs twice is an error, and so are two fields of one `oneof`.
+//! It is an error to set a field twice, or to set two fields of the same `oneof`.
 //!
 //! serde_json parses the text, and each value is written directly into the protobuf message. There is no intermediate
 //! representation, so a request needs memory only for its text and its message.
@@ -22,7 +22,7 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
 const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 const BASE64_URL: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 /// Bytes reserved for the length prefix of a nested message. The length is known only after the message is written, so
-/// the prefix has a fixed size: 35 bits, enough for any gRPC message. Protobuf allows padding it with zeros.
+/// the prefix has a fixed size: 35 bits, enough for any gRPC message. Protobuf allows padding a varint with zeros.
 const LENGTH_BYTES: usize = 5;
 
 /// Appends the protobuf message that this JSON object stands for.
@@ -98,8 +98,8 @@ impl Visitor<'_> for Name {
     }
 }
 
-/// The value of a field, or one element of a repeated field. Returns whether anything was written: `null` and unknown
-/// names of enum values leave the field unset.
+/// The value of a field, or one element of a repeated field. Deserializing it returns whether the field was set: `null`
+/// and unknown names of enum values leave the field unset.
 struct Value<'a> {
     field: &'static Field,
     is_element: bool,

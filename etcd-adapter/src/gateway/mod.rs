@@ -1,6 +1,7 @@
-//! etcd's JSON gateway: its gRPC methods for clients that speak JSON over HTTP/1.1, such as Patroni and APISIX.
+//! etcd's JSON gateway, which offers the gRPC methods to clients that speak JSON over HTTP/1.1, such as Patroni and
+//! APISIX.
 //!
-//! A request is translated into a gRPC call of the same services, and the response is translated back. So limits,
+//! A request is translated into a call to the adapter's gRPC services, and the response is translated back. So limits,
 //! deadlines, errors and metrics are those of gRPC, and the semantics of a request are implemented in one place. The
 //! translation is driven by the tables of [`proto::schema`], and has no code for any specific message.
 //!
@@ -52,8 +53,8 @@ where
     *call.method_mut() = Method::POST;
     *call.uri_mut() = Uri::from_static(method.path);
     *call.headers_mut() = metadata;
-    // No other information about the connection is passed on, in particular not the client's certificate. As in etcd,
-    // the certificate's name does not authenticate gateway requests.
+    // Of the connection, pass on only the drain and the client's address, and leave out the client's certificate. As in
+    // etcd, the certificate's name does not authenticate gateway requests.
     call.extensions_mut().insert(drain);
     call.extensions_mut().insert(Credentials { address, ..Credentials::default() });
     responses::translate(method, services.call(call).await).await

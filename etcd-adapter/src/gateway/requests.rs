@@ -1,4 +1,4 @@
-//! The client's side of a call: from HTTP headers to gRPC metadata, and from a body of JSON to gRPC messages.
+//! Translates the request of a call: HTTP headers to gRPC metadata, and a JSON body to gRPC messages.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -17,8 +17,8 @@ use crate::memory::Account;
 
 /// Prefix of headers that are metadata of the call.
 const METADATA: &str = "grpc-metadata-";
-/// An oversized body is still read and discarded, up to this multiple of the limit, because many clients read no
-/// response before they have sent their whole request.
+/// An oversized body is still read and discarded, up to this multiple of the limit, because many clients read the
+/// response only after they have sent their whole request.
 const SKIPPED_TIMES: usize = 8;
 
 /// The metadata of a call: the client's token, its timeout, and the headers with the metadata prefix.
@@ -54,9 +54,9 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
 /// The request body of a gRPC call, translated from a JSON body.
 ///
 /// For a client-streaming method, the body may contain several objects. Each is passed on once it is complete. After an
-/// invalid object, the call continues without further requests, as in etcd. An object that is too large, or for which
-/// there is no memory, fails the call, so that the client does not wait for its response. Other methods use the first
-/// object and ignore the rest; an empty body is an empty request.
+/// invalid object, the call continues without further requests, as in etcd. If an object is too large, or there is no
+/// memory for it, the call fails, because the client would otherwise keep waiting for a response. Methods without
+/// client streaming use the first object and ignore the rest; an empty body is an empty request.
 pub struct Requests<B> {
     body: B,
     method: &'static Method,
@@ -75,7 +75,7 @@ pub struct Requests<B> {
 }
 
 impl<B> Requests<B> {
-    /// `message_bytes_max` is the limit for the gRPC message. Its JSON may be twice as long, because base64 makes
+    /// `message_bytes_max` is the limit for the gRPC message. The JSON text may be twice as long, because base64 makes
     /// values a third longer, and field names and numbers need additional bytes.
     pub fn new(body: B, method: &'static Method, message_bytes_max: usize, memory: Account) -> Requests<B> {
         let bytes_max = message_bytes_max.saturating_mul(2);
@@ -209,8 +209,8 @@ impl Object {
         self.depth > 0
     }
 
-    /// The offset at which the object ends. `text` must begin with the object, and extend the text of the previous
-    /// call.
+    /// The offset at which the object ends. `text` must begin with the object. On a repeated call, `text` must be the
+    /// same text as before, with any new bytes appended.
     fn end(&mut self, text: &[u8]) -> Result<Option<usize>, String> {
         for byte in &text[self.seen..] {
             self.seen += 1;

@@ -1,9 +1,9 @@
-//! The server's side of a call: from gRPC messages to JSON, and from gRPC's status to HTTP's.
+//! Translates the response of a call: gRPC messages to JSON, and the gRPC status to an HTTP status.
 //!
 //! A unary response is one message as JSON. A streamed response has one line for each message, `{"result":...}`, and
-//! ends with `{"error":...}` if it failed. Large messages are written in pieces as the client reads, which provides
-//! backpressure. Their memory stays reserved by the [`ResponseMemory`](crate::memory::ResponseMemory) of the gRPC
-//! response.
+//! ends with `{"error":...}` if the call failed. Large messages are written in pieces as the client reads, which
+//! provides backpressure. Their memory stays reserved by the [`ResponseMemory`](crate::memory::ResponseMemory) of the
+//! gRPC response.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -23,13 +23,14 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Bytes of JSON that are written at a time. A piece may exceed this by one value.
 const PIECE_BYTES: usize = 64 << 10;
 /// The piece size for a line of a stream, in bytes. Each piece is an HTTP chunk, and some clients (etcd3gw) assume that
-/// a chunk is a whole line. This size fits a whole watch response into one piece, unless the events of a single
-/// revision are larger than the largest request.
+/// a chunk is a whole line. With this size, a whole watch response fits into one piece, as long as the events of each
+/// revision are no larger than the largest request.
 const LINE_BYTES: usize = 4 << 20;
 /// The longest unary message that is written in one piece, in bytes. Such a response has a `Content-Length`.
 const WHOLE_BYTES: usize = 16 << 10;
 
-/// Translates the response of a gRPC call. Waits for its first message, because that decides the HTTP status.
+/// Translates the response of a gRPC call. Waits for the first message or error, because the HTTP status depends on
+/// which of the two arrives.
 pub async fn translate(method: &'static Method, response: Response<Body>) -> Response<Body> {
     let (parts, body) = response.into_parts();
     let mut messages = Messages { body, unread: Bytes::new() };

@@ -2,7 +2,7 @@
 
 use proto::schema::{self, Method};
 
-/// HTTP paths without their prefix, and gRPC paths. etcd gives RangeStream no HTTP path.
+/// Pairs of an HTTP path (without the `/v3/` prefix) and its gRPC path. etcd gives RangeStream no HTTP path.
 const ROUTES: [(&str, &str); 51] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
@@ -63,7 +63,7 @@ pub fn within(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
 
-/// The method of a path without the prefix.
+/// Looks up the gRPC method for an HTTP path whose prefix has been stripped.
 pub fn method(path: &str) -> Option<&'static Method> {
     let (_, grpc_path) = ROUTES.iter().find(|(http_path, _)| *http_path == path)?;
     schema::method(grpc_path)

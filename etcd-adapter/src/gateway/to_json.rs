@@ -164,7 +164,7 @@ mod tests {
         }
     }
 
-    /// protobuf packs repeated numbers into one field, which the writer does not read.
+    /// protobuf packs repeated numbers into one field, and the writer cannot read packed fields.
     #[test]
     fn no_response_has_repeated_numbers() {
         fn check(message: &Message, depth: usize) {

@@ -1,8 +1,9 @@
 //! One HTTP/2 connection: a socket, its session, and keepalive.
 //!
 //! Everything happens in one task, in rounds: read the available input, poll the calls that can make progress, and
-//! write all output at once. A round is bounded in bytes and in time, and a task that still has work yields to other
-//! tasks first. So a client that never stops sending is answered, and starves no other client.
+//! write all output at once. A round is bounded in bytes and in time, and a task with work left over yields to other
+//! tasks before it continues. So a client that sends without pause still gets its responses, and cannot starve other
+//! clients.
 
 use std::future::Future;
 use std::io;
@@ -28,8 +29,8 @@ const ROUNDS_MAX: usize = 2;
 /// Longest time for which reading is put off. The calls that were received are normally polled before more input is
 /// read. That delay is limited, because the unread input may cancel some of those calls.
 const READ_WITHIN: Duration = Duration::from_millis(100);
-/// Keepalive interval for clients with calls in progress: after this much silence, the client gets a ping. Otherwise a
-/// client that vanished would stay in the wait queue of a lock until the kernel times out the connection.
+/// Keepalive interval for clients with calls in progress: after this much silence, the client gets a ping. Without the
+/// ping, a client that vanished would stay in the wait queue of a lock until the kernel times out the connection.
 const CALLS_INTERVAL: Duration = Duration::from_secs(30);
 /// Output buffers that grew beyond this many bytes are freed once they are empty.
 const OUT_BYTES_KEPT: usize = 64 << 10;
@@ -90,8 +91,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         }
     }
 
-    /// Reads once, unless input is left from the last round, and handles the input. Returns true if there may be more
-    /// input.
+    /// Handles the input that is left from the last round. If there is none, reads once and handles the new input.
+    /// Returns true if there may be more input.
     fn poll_read(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
         if self.session.must_stop_reading() || self.session.is_finished() {
             return Ok(false);
@@ -139,8 +140,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         Poll::Ready(Ok(()))
     }
 
-    /// Closes our side, and waits until the client has closed its own. Input is still read, and ignored, because the
-    /// kernel resets a connection that is closed with unread input, and then discards the output that it has not sent.
+    /// Closes our side, and waits until the client has closed its own. Meanwhile, input is still read and ignored. If
+    /// the socket were closed with unread input, the kernel would reset the connection and discard the unsent output.
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.io).poll_shutdown(context))?;
         for _ in 0..READS_MAX {

@@ -1,4 +1,4 @@
-//! Request headers: validation, the call that they begin, and a cache of decoded header blocks.
+//! Request headers: validates them, finds the call that they request, and caches decoded header blocks.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ pub const LIST_BYTES_MAX: usize = 128 << 10;
 const CACHED_MAX: usize = 8;
 const CACHED_BYTES_MAX: usize = 1 << 10;
 /// Largest decoded size of a cached block, in bytes. The limit is needed because a block of a few bytes can decode to
-/// many kilobytes. Ordinary headers stay below it, because they are rarely larger than the client's header table.
+/// many kilobytes. Ordinary headers stay below the limit, because they are rarely larger than the client's header
+/// table.
 const CACHED_SIZE_MAX: usize = 8 << 10;
 
 /// The headers of one request, in the order in which they came.
@@ -133,8 +134,8 @@ pub enum Head<C> {
     Malformed(Reason),
 }
 
-/// Decodes header blocks. A block that equals an earlier one is taken from the cache if the header table has not
-/// changed in between, because most calls of a client have the same headers.
+/// Decodes header blocks. Results are cached, because most calls of a client have the same headers. A cached result is
+/// used for an equal block as long as the header table is unchanged.
 pub struct Heads<C> {
     decoder: Decoder,
     cached: Vec<CachedHead<C>>,

@@ -1,5 +1,6 @@
-//! Header compression (HPACK, RFC 7541). The decoder is complete and keeps the peer's table exactly, because an index
-//! that is off by one would turn one header into another. The encoder uses no dynamic table.
+//! Header compression (HPACK, RFC 7541). The decoder implements the whole RFC and keeps an exact copy of the peer's
+//! dynamic table, because an index that is off by one would turn one header into another. The encoder uses no dynamic
+//! table.
 
 use std::collections::VecDeque;
 
@@ -7,11 +8,11 @@ use super::huffman;
 
 /// Largest dynamic table of a peer, in bytes. The protocol's default, which our settings do not raise.
 pub const TABLE_BYTES_MAX: usize = 4096;
-/// The instruction, at the beginning of a block, which announces that the sender no longer uses a dynamic table.
+/// The instruction that sets the size of the sender's dynamic table to 0. It goes at the beginning of a block.
 pub const NO_TABLE: u8 = 0x20;
 /// Overhead in bytes that the RFC adds to the name and value of each table entry.
 const ENTRY_BYTES: usize = 32;
-/// Bytes that each buffer for decoded text keeps between two blocks. Enough for the tokens of most clients.
+/// After a block, each buffer for decoded text shrinks to this many bytes. Enough for the tokens of most clients.
 const DECODED_BYTES_KEPT: usize = 1 << 10;
 
 /// The block violates the RFC. No later block of the connection can be decoded either.
@@ -63,8 +64,8 @@ impl Default for Decoder {
 
 impl Decoder {
     /// A counter that rises with every change of the table. While it stays the same, equal blocks decode to equal
-    /// headers. If the generation did not change while a block was decoded, decoding it again has no effect on the
-    /// table.
+    /// headers. If decoding a block left the counter unchanged, decoding that block again also leaves the table
+    /// unchanged.
     pub fn generation(&self) -> u64 {
         self.generation
     }

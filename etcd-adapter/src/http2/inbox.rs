@@ -1,7 +1,8 @@
 //! The buffer that passes a request body from the connection that reads it to the handler that consumes it.
 //!
 //! Flow control bounds the buffer: the client's window grows only as the handler consumes bytes. All bytes are copied
-//! into one buffer, because one buffer for each frame would take up to 50 times the content if the frames are small.
+//! into one buffer, because with small frames, a buffer for each frame would take up to 50 times as much memory as the
+//! content.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use tonic::Status;
 
 use super::frame::{self, GRPC_PREFIX_BYTES};
 
-/// Bytes of a connection that handlers have consumed and that are not yet added to its window.
+/// Counts the bytes that a connection's handlers have consumed, until they are added back to the connection's
+/// flow-control window.
 pub struct ConsumedBytes {
     bytes: AtomicUsize,
     /// Number of consumed bytes at which the connection is woken to send a WINDOW_UPDATE.
@@ -152,7 +154,8 @@ impl Inbox {
     }
 
     /// Memory of the body in bytes: the unread bytes, or the received part of an incomplete message if that is larger.
-    /// That part counts even after it was read, because a handler buffers it until the rest arrives.
+    /// The received part counts even after the handler has read it, because the handler buffers that part until the
+    /// rest of the message arrives.
     pub fn held(&self) -> usize {
         let state = self.0.state.lock();
         if state.abandoned {
@@ -165,8 +168,8 @@ impl Inbox {
         self.finish(End::Whole);
     }
 
-    /// Takes the count of bytes that the handler has consumed. Returns 0, and keeps the count, while it is too small
-    /// for a WINDOW_UPDATE.
+    /// Takes the count of bytes that the handler has consumed. While the count is too small to be worth a
+    /// WINDOW_UPDATE, leaves it in place and returns 0.
     pub fn collect(&self) -> usize {
         let mut state = self.0.state.lock();
         if state.consumed >= self.0.stream_threshold { std::mem::take(&mut state.consumed) } else { 0 }

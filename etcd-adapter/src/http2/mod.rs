@@ -1,9 +1,10 @@
-//! HTTP/2 server: one task for each connection, which reads, runs the calls, and writes the responses of all calls that
-//! are ready together.
+//! HTTP/2 server. Each connection has one task, which reads the input, runs the calls, and sends all finished responses
+//! in one write.
 //!
 //! [`frame`], [`hpack`] and `huffman` implement the wire format. [`session`] implements the protocol: it consumes input
 //! bytes, starts and polls calls, and produces output bytes. It does no I/O and reads the clock only to enforce limits.
-//! [`connection`] gives it a socket, timers and the signal to drain. The meaning of requests is left to [`Handler`].
+//! [`connection`] gives the session a socket, timers and the signal to drain. The meaning of requests is left to
+//! [`Handler`].
 //!
 //! Whatever a client sends, nothing here panics, no stream blocks another one, and every buffer is bounded by flow
 //! control, backpressure and rate limits: see the constants of [`session`].
@@ -45,8 +46,8 @@ impl From<Bytes> for Answer {
     }
 }
 
-/// Marks a call that has had no effect and never will, when it is set as the `source` of the call's `Status`. The
-/// stream of such a call is reset with REFUSED_STREAM, which makes clients retry.
+/// Set this as the `source` of a call's `Status` to mark that the call has had no effect and never will. The stream of
+/// such a call is reset with REFUSED_STREAM, which makes clients retry.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was done")]
 pub struct Untouched;
@@ -66,7 +67,8 @@ pub trait Handler: Send + Unpin + 'static {
     /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`], which refuses them.
     fn message_bytes_max(&self) -> usize;
 
-    /// Answers a request message. The response has gRPC's length prefix already, the request has none.
+    /// Answers a request message. `message` comes without gRPC's length prefix, whereas the response must include the
+    /// prefix.
     fn answer(&self, call: Self::Call, message: Bytes) -> BoxFuture<'static, Result<Answer, Status>>;
 
     /// Answers all other requests. The response carries its [`ResponseMemory`] as an HTTP extension.

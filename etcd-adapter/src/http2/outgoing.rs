@@ -14,7 +14,8 @@ pub enum Place {
     Nowhere,
     /// Waits for the connection's window, with this sequence number in the queue.
     Turn(u64),
-    /// Waits for its own window, which opens once the initial window is larger than this value.
+    /// Waits for its own window. Raising the initial window (a client setting) above this value would open the stream's
+    /// window.
     Closed(i64),
 }
 
@@ -26,7 +27,8 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Adds the stream of a slot. `credit` is the stream's window minus the initial window.
+    /// Queues the stream that occupies this slot of the session. `credit` is the stream's window minus the initial
+    /// window.
     pub fn insert(&mut self, slot: usize, credit: i64, initial: i64) -> Place {
         if credit + initial <= 0 {
             self.closed.insert((-credit, slot));
@@ -47,7 +49,7 @@ impl Outgoing {
         debug_assert!(removed, "{slot} is not in its place");
     }
 
-    /// The slot whose stream sends next. Streams that a larger initial window has opened come first.
+    /// The slot whose stream sends next. Streams that were unblocked by an increase of the initial window come first.
     pub fn pop(&mut self, initial: i64) -> Option<usize> {
         if self.closed.first().is_some_and(|(needed, _)| *needed < initial) {
             return self.closed.pop_first().map(|(_, slot)| slot);

@@ -38,16 +38,17 @@ impl<C> Stream<C> {
         }
     }
 
-    /// Bytes of the response that wait for the client's windows. 0 if the response budget already counts them.
+    /// Bytes of the response that wait for the client's windows. Returns 0 if the memory budget for responses already
+    /// counts these bytes.
     pub fn unsent(&self) -> usize {
         let is_counted = self.held.as_ref().is_some_and(ResponseMemory::is_counted);
         if self.pending.is_empty() || is_counted { 0 } else { self.pending.len() + size_of::<Self>() }
     }
 
-    /// The part of [`Stream::unsent`] that counts towards the limit at which the connection polls no more calls.
-    /// Watches must not reach that limit, because a watch client may wait for the response to another call before it
-    /// continues to read. So a gRPC stream on which the client still sends counts as 0, and any other streamed gRPC
-    /// response counts as one frame at most.
+    /// The part of [`Stream::unsent`] that counts as parked. When too many bytes are parked, the connection stops
+    /// polling calls. Watches must never cause that stop, because a watch client may wait for the response to another
+    /// call before it continues to read. So a gRPC stream counts as 0 while the client is still sending on it. Any
+    /// other streamed gRPC response counts as one frame at most.
     pub fn parked(&self) -> usize {
         match &self.work {
             _ if self.is_page => self.unsent(),
@@ -94,7 +95,8 @@ fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
 }
 
 impl<A: Handler> Session<A> {
-    /// Runs one slot: grows the client's window by the bytes that the handler consumed, and polls the call.
+    /// Runs the stream in this slot: grows the client's window by the bytes that the handler consumed, and polls the
+    /// call.
     pub(super) fn poll_slot(&mut self, slot: usize) {
         for _ in 0..PIECES_MAX {
             let Some((stream, waker)) = self.streams.prepare_poll(slot) else { return };
@@ -156,8 +158,8 @@ impl<A: Handler> Session<A> {
         self.ready.push_back(slot);
     }
 
-    /// Refuses a call that another adapter can answer. The client retries only once, so a GOAWAY frame is sent first,
-    /// which makes the client retry on another connection.
+    /// Refuses a call that another adapter can answer. Sends a GOAWAY frame first, because the client retries only
+    /// once, and that retry must use another connection.
     fn refuse_and_close(&mut self, id: u32) {
         self.close();
         self.reset(id, Reason::RefusedStream);
@@ -197,7 +199,7 @@ impl<A: Handler> Session<A> {
         self.finish(slot);
     }
 
-    /// Sends the headers of a response. Without a body they are the whole response.
+    /// Sends the headers of a response. If the response has no body, the headers also end the stream.
     fn send_head(&mut self, slot: usize, response: Response<Body>) {
         let Some(stream) = self.streams.get(slot) else { return };
         let (mut head, body) = response.into_parts();
@@ -218,7 +220,7 @@ impl<A: Handler> Session<A> {
         if end { self.finish(slot) } else { stream.work = Work::Streaming(body) }
     }
 
-    /// Sends one frame of the pending data, or the end of the stream if there is none.
+    /// Sends one frame of the pending data, or the end of the stream if no data is pending.
     fn send(&mut self, slot: usize) {
         let Some(stream) = self.streams.get(slot) else { return };
         self.pings.has_sent = true;
@@ -282,7 +284,8 @@ impl<A: Handler> Session<A> {
             if self.streams.get(slot).is_some_and(|stream| stream.pending.is_empty()) {
                 self.ready.push_back(slot);
             }
-            // Checked after sending, so that each round sends at least one frame, however long it spent on receiving.
+            // Checked after sending, so that each round sends at least one frame, even if receiving used up the round's
+            // time.
             if self.is_time_up() {
                 break;
             }

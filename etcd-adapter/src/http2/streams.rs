@@ -36,16 +36,16 @@ pub struct Stream<C> {
     pub receive_window: i64,
     /// Consumed bytes that no WINDOW_UPDATE has reported yet.
     pub unreported: usize,
-    /// Memory of the request in bytes. Counted until its unary call begins or, for other requests, until the handler
-    /// ends.
+    /// Memory of the request in bytes. A unary request counts until its call begins. Any other request counts until its
+    /// handler ends.
     pub request_bytes: usize,
     /// Bytes of request body that a streaming call held when [`Stream::count_body`] last ran.
     pub body: usize,
-    /// Length of the request message, if it is longer than the initial window and was granted a window for its whole
-    /// length. Otherwise 0. Reset to 0 together with `request_bytes`.
+    /// Length of the request message once it is admitted, otherwise 0. Only a message longer than the initial window
+    /// needs admission, which grants a window for the whole message. Reset to 0 together with `request_bytes`.
     pub admitted_bytes: usize,
-    /// The send window of this stream minus the client's initial window: the bytes that its WINDOW_UPDATEs granted,
-    /// minus the bytes sent.
+    /// The bytes that the client's WINDOW_UPDATEs granted to this stream, minus the bytes sent. The stream's send
+    /// window is this plus the client's initial window.
     pub credit: i64,
     /// Data that is blocked by flow control.
     pub pending: Bytes,

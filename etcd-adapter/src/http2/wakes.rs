@@ -1,4 +1,4 @@
-//! Readiness of the calls of a connection. They are polled in the connection's task, and only after they were woken.
+//! Tracks which calls of a connection are ready. The connection's task polls a call only after that call was woken.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

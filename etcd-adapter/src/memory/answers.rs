@@ -3,13 +3,13 @@
 //! If there is no memory for a response, the partial response is discarded. Its call waits without holding memory, and
 //! builds the response again later. The memory is split into two lanes, each with its own queue. Small responses have
 //! one lane, with a quarter of the memory, so that they never wait for a large response. A response larger than its
-//! lane's memory is built only when no other large response exists, and a response that is several times larger than
-//! the memory for all responses is refused.
+//! lane's memory is built only while it is the only large response. A response is refused if it is several times larger
+//! than the memory of both lanes together.
 //!
-//! Backpressure: while other responses wait for memory, a client must keep reading its responses. If it reads nothing
-//! for [`READ_TIMEOUT`], or much too slowly for the size of a response, that response is dropped. A connection that
-//! already holds responses gets memory for another one only within its fair share, which is half of the free memory. So
-//! unread responses delay only the calls of their own connection.
+//! Backpressure: while other responses wait for memory, a client must keep reading its responses. A response is dropped
+//! if its client reads nothing for [`READ_TIMEOUT`], or reads much too slowly for the response's size. If a connection
+//! already holds responses, a further response must fit into the connection's fair share, which is half of the free
+//! memory. So unread responses delay only the calls of their own connection.
 //!
 //! [`READ_TIMEOUT`]: super::READ_TIMEOUT
 
@@ -38,8 +38,8 @@ const ALONE_TIMES: usize = 4;
 const ALONE_BYTES: usize = 2 * i32::MAX as usize;
 /// Interval at which waiting responses check whether it is their turn, and whether an unread response must be dropped.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// A waiting response that has not checked for this long is removed from the queue, because its connection may have a
-/// full output buffer and may no longer poll it.
+/// A waiting response is removed from the queue if its last check is this old. Its connection may have stopped polling
+/// the call because the output buffer is full.
 const ABSENT_AFTER: Duration = Duration::from_secs(1);
 
 /// The connection to which the memory of a response is charged.
@@ -51,8 +51,8 @@ pub type Payer = Arc<ConnectionUsage>;
 pub struct ConnectionUsage {
     held: [AtomicUsize; 2],
     /// The ticket (queue number) of the oldest response that waits because the connection exceeds its fair share, or 0
-    /// if there is none. Later responses of the connection wait behind that response, because a steady flow of them
-    /// would otherwise starve it.
+    /// if there is none. Later responses of the connection wait behind that response, because a steady flow of later
+    /// responses would otherwise starve it.
     first: [AtomicU64; 2],
     /// Notified when the connection releases memory.
     pub(super) freed: Notify,
@@ -69,8 +69,8 @@ impl ConnectionUsage {
 }
 
 tokio::task_local! {
-    /// The connection whose call is being polled. It is not set for a response that is built outside of any connection,
-    /// and no fair-share limit applies to such a response.
+    /// The connection whose call is being polled. Unset while a response is built outside of any connection. Such a
+    /// response is exempt from the fair-share limit.
     pub static PAYER: Payer;
 }
 
@@ -191,8 +191,8 @@ impl AnswerMemory {
         state.next
     }
 
-    /// Reserves this many bytes, or grows an existing share to that size. Fails if too little memory is free or other
-    /// responses wait.
+    /// Reserves this many bytes, or grows the existing reservation in `share` to that size. Fails if too little memory
+    /// is free, or if other responses wait.
     pub(super) fn take(&self, bytes: usize, share: &mut Option<Share>, sending: &Arc<Sending>) -> bool {
         let mut state = self.0.state.lock();
         let lane = lane_of(bytes);
@@ -281,8 +281,8 @@ impl AnswerMemory {
         share
     }
 
-    /// Drops responses that their clients do not read, if other responses wait for the memory. If the waiting responses
-    /// are only blocked by their own connection's fair share, only responses of that connection are dropped.
+    /// Drops responses that their clients do not read, if other responses wait for the memory. A response that waits
+    /// only for its connection's fair share causes drops in that connection alone.
     pub(super) fn drop_overdue(&self) {
         let now = Instant::now();
         let overdue: Vec<_> = {

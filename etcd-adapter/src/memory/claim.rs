@@ -22,9 +22,9 @@ pub enum NoMemory {
 
 /// A response's claim to memory while it is being built.
 ///
-/// The code that builds a response requests memory before each part. After a refusal it builds no further parts, but
-/// still calls [`Claim::grow`] for each of them, so that the total size is known. Then it waits for that total, and
-/// builds the response again.
+/// The code that builds a response requests memory before each part. After a refusal it stops building, but still calls
+/// [`Claim::grow`] for each remaining part, so that the total size is known. Then it waits for that total, and builds
+/// the response again.
 pub struct Claim {
     answers: Option<AnswerMemory>,
     /// Created once the response is large enough to be counted.
@@ -108,8 +108,8 @@ impl Claim {
         }
     }
 
-    /// Finishes the claim of a complete response. Until it is sent, the response holds `bytes`, or the requested total
-    /// if that is less.
+    /// Finishes the claim of a complete response. Shrinks the reservation to at most `bytes`. The response holds that
+    /// memory until it is sent.
     pub fn finish(mut self, bytes: usize) -> Option<ResponseMemory> {
         let mut share = self.share.take()?;
         share.shrink(bytes);
@@ -259,7 +259,7 @@ mod tests {
         drop((unread, others));
     }
 
-    /// A client may read its responses at once and still make so many calls that the connection always holds some.
+    /// Even a client that reads promptly may make so many calls that its connection always holds some responses.
     #[tokio::test(start_paused = true)]
     async fn a_large_answer_goes_before_later_ones_of_its_connection() {
         let answers = AnswerMemory::new(40 * MIB);

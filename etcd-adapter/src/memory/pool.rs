@@ -42,7 +42,7 @@ impl Pool {
         self.bytes_max.saturating_sub(self.held()) / 4
     }
 
-    /// Counts these bytes until the returned share is dropped.
+    /// Counts these bytes in the pool until the returned [`PoolShare`] is dropped.
     pub fn count(self: &Arc<Self>, bytes: usize) -> PoolShare {
         self.held.fetch_add(bytes, Ordering::Relaxed);
         PoolShare { pool: self.clone(), bytes: AtomicUsize::new(bytes) }

@@ -21,8 +21,8 @@ const WHOLE_WITHIN_S: u64 = 20;
 /// The progress of sending a response.
 #[derive(Default)]
 pub struct Sending {
-    /// The time after which the response is overdue. Each byte that the client reads extends it. `None` while the
-    /// response is being built.
+    /// The time after which the response is overdue. Each byte that the client reads moves this time later. `None`
+    /// while the response is being built.
     until: Mutex<Option<Instant>>,
     /// Bytes per second that the client must read while other responses wait.
     rate: AtomicU64,
@@ -79,7 +79,7 @@ impl Sending {
         self.lost.load(Ordering::Acquire)
     }
 
-    /// Registers a waker that is woken when the response is lost.
+    /// Registers a waker that is woken when the response must be dropped.
     pub fn on_lost(&self, waker: Waker) {
         *self.waker.lock() = Some(waker.clone());
         if self.is_lost() {
@@ -112,7 +112,7 @@ impl ResponseMemory {
         ResponseMemory { sending: sending.clone(), _share: None, counted: true }
     }
 
-    /// For a streamed response whose pieces no longer count against the response budget once they are being sent.
+    /// For a streamed response whose pieces count against the response budget only until their sending begins.
     pub fn uncounted(sending: &Arc<Sending>) -> ResponseMemory {
         ResponseMemory { counted: false, ..ResponseMemory::by_pieces(sending) }
     }

@@ -31,8 +31,8 @@ impl Certificates {
         self.0.lock().iter().filter_map(|certificate| Some((certificate.flag, certificate.status?))).collect()
     }
 
-    /// Reloads changed files even while no connection is opened, so that errors in them are logged promptly and the
-    /// metrics stay current. Never returns.
+    /// Reloads changed certificate files periodically, without waiting for a new connection, so that errors in the
+    /// files are logged promptly and the metrics stay current. Never returns.
     pub async fn keep_reading(&self) {
         loop {
             tokio::time::sleep(RELOAD_EVERY).await;

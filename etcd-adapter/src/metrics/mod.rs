@@ -1,6 +1,6 @@
 //! Metrics: the counters and histograms that `/metrics` shows.
 //!
-//! The task that does the work updates them, without a lock. No decision depends on them.
+//! Each task updates the metrics of its own work, without a lock. No decision depends on them.
 
 pub mod certificates;
 pub mod changes;
@@ -46,7 +46,7 @@ const COMPACTIONS: &[f64] = &doubles::<14>(100.0);
 pub const CALLS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 /// An apply that takes longer counts as slow, as in etcd.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
-/// Minimum number of applied entries for their mean apply time to be meaningful.
+/// The mean apply time is meaningful only after this many entries have been applied.
 const MEASURED_ENTRIES: u64 = 100_000;
 /// A request for the journal's tail that takes longer counts as a slow read, as in etcd.
 const SLOW_READ: Duration = Duration::from_millis(500);
@@ -197,14 +197,15 @@ pub struct Metrics {
     pub hash_kv: Histogram,
     /// Snapshots that were sent to clients.
     pub snapshots: Histogram,
-    /// How long one step of a compaction held the index exclusively, or took to delete a piece of the store's
-    /// history.
+    /// Duration of one step of a compaction. A step either holds the index exclusively, or deletes a piece of the
+    /// store's history.
     pub compaction_pause: Histogram,
     /// Total duration of a compaction, from its first step to its last, pauses included.
     pub compaction: Histogram,
     /// Unix time in seconds at which the last compaction ended; 0 if none has since the start.
     pub compacted_at: AtomicU64,
-    /// Duration of one round in which a watch stream sent events for all its watchers, and that duration per event.
+    /// Duration of one round in which a watch stream sent events for all its watchers. `watch_event` is that duration
+    /// divided by the number of events.
     pub watch_turn: Histogram,
     pub watch_event: Histogram,
     /// Time to send the response to a watcher's creation or cancellation, and time to send one progress notification.
@@ -236,7 +237,7 @@ pub struct Metrics {
     pub panics: Count,
     pub forgotten: Count,
     pub certificates: Certificates,
-    /// Connections that ended in the TLS handshake.
+    /// Connections that ended during the TLS handshake.
     pub tls_failures: Count,
     /// Traffic with clients.
     pub clients: Traffic,

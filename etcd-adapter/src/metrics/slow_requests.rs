@@ -50,8 +50,8 @@ impl Slow {
 }
 
 impl LogLimit {
-    /// Returns `None` if the rate limit forbids a line now, or else the number of requests that were skipped since the
-    /// last line.
+    /// If the rate limit allows a line now, returns the number of requests that were skipped since the last line.
+    /// Otherwise returns `None`.
     fn due(&mut self, now: Instant) -> Option<u64> {
         if self.last.is_some_and(|last| now - last < LOG_EVERY) {
             self.unlogged += 1;

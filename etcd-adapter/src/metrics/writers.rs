@@ -1,4 +1,4 @@
-//! Writes by client.
+//! Counts the writes of each client.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Drain: how clients leave an adapter that stops, or that sends them to another one.
+//! Drain: how clients leave an adapter when it stops, or when it sends them to another adapter.
 //!
 //! When the drain begins, each client is asked to reconnect (GOAWAY in HTTP/2), and finishes its calls on the existing
 //! connection. Long-lived streams are ended one after the other, because thousands of them reconnecting at the same
@@ -25,12 +25,14 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// A drain that begins at the latest when `over` is cancelled. From then on, all its waits return at once.
+    /// Creates a drain that is tied to the shutdown token `over`. Cancelling `over` begins the drain if necessary, and
+    /// makes all waits of the drain return at once.
     pub fn within(over: &CancellationToken) -> Drain {
         Drain { leaving: over.child_token(), over: over.clone(), turns: Arc::default() }
     }
 
-    /// A drain for a single connection. It begins when this drain begins, and can also be begun earlier on its own.
+    /// Creates a child drain for a single connection. The child begins when `self` begins, and can also be begun
+    /// earlier on its own.
     pub fn for_one_connection(&self) -> Drain {
         Drain { leaving: self.leaving.child_token(), ..self.clone() }
     }
@@ -45,7 +47,7 @@ impl Drain {
         &self.leaving
     }
 
-    /// Returns when this time has passed since the drain began, or at shutdown.
+    /// Returns when `time` has passed since the drain began, or at shutdown.
     pub async fn left_for(&self, time: Duration) {
         self.leaving.cancelled().await;
         self.over.run_until_cancelled(sleep(time)).await;

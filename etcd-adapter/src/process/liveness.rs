@@ -1,9 +1,9 @@
 //! Liveness: whether this process makes progress. The supervisor kills a process that does not.
 //!
 //! A thread that runs a loop is alive if the loop keeps iterating, or if a long computation on the thread reports
-//! progress ([`advanced`]). Apply is alive as long as it keeps processing the keys of its current entry ([`Work`]). The
-//! entry may take any time, because a new process would have to apply the same entry again. A journal outage affects
-//! none of these signals.
+//! progress ([`advanced`]). Apply is alive as long as it keeps processing the keys of its current entry ([`Work`]). An
+//! entry has no time limit, because a restart would not help: the new process would have to apply the same entry again.
+//! A journal outage affects none of these signals.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,7 +42,8 @@ thread_local! {
     static CURRENT_LOOP: RefCell<Weak<Loop>> = const { RefCell::new(Weak::new()) };
 }
 
-/// Reports progress from a long computation on this thread, which keeps the thread's loop from iterating.
+/// Reports progress from a long computation on this thread. This is needed because the thread's loop cannot iterate
+/// during the computation.
 pub fn advanced() {
     if let Some(current) = CURRENT_LOOP.with_borrow(Weak::upgrade) {
         current.moved.store(true, Ordering::Relaxed);

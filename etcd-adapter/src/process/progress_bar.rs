@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Time between two updates.
 pub const UPDATE_EVERY: Duration = Duration::from_millis(200);
 /// Width of the bar itself, in columns. It keeps the whole line within 80 columns and shorter than a log line, so a log
-/// line overwrites it completely.
+/// line overwrites the bar's line completely.
 const COLUMNS: u64 = 12;
 
 /// The progress of one step of a long operation.

@@ -4,9 +4,9 @@
 //! process. The adapter that serves these clients next, on this machine or on another, first catches up to that
 //! position. So reads never go back after a failover.
 //!
-//! The file has two records, because two processes write to it. The adapter process records how far its own responses
-//! have shown the journal. The supervisor records the same for the responses of standby adapters to forwarded clients.
-//! The served position is the higher of the two.
+//! The file has two records, because two processes write to it. The adapter process records the highest position that
+//! its own responses may reflect. The supervisor records the same for the responses that standby adapters send to
+//! forwarded clients. The served position is the higher of the two.
 
 use std::fs::File;
 use std::io;
@@ -40,7 +40,7 @@ pub struct ServedPosition {
 }
 
 impl ServedPosition {
-    /// Continues from the position that an earlier process left, if it belongs to the same journal.
+    /// Continues from the position that an earlier process left, if that position belongs to the same journal.
     pub fn open(dir: &Path, journal: u64, writer: Writer) -> io::Result<ServedPosition> {
         let file = File::options().create(true).truncate(false).read(true).write(true).open(dir.join(FILE))?;
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
@@ -75,7 +75,7 @@ fn record(file: &File, writer: Writer) -> Option<(u64, Position)> {
     Some((number(journal)?, Position(number(position)?)))
 }
 
-/// The journal that the adapter with this directory serves, and its served position. `None` if the adapter has never
+/// Reads the journal's key and the served position from an adapter's data directory. `None` if the adapter has never
 /// found a journal.
 pub fn read(dir: &Path) -> Option<(u64, Position)> {
     let file = File::open(dir.join(FILE)).ok()?;

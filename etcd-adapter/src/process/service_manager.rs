@@ -9,7 +9,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::pin::pin;
 use std::time::Duration;
 
-/// Time between two requests for a longer start timeout. Each asks for 60 seconds, so that a late one does no harm.
+/// Time between two requests for a longer start timeout. Each request asks for 60 seconds, so that a delayed request
+/// does no harm.
 pub const STARTING_EVERY: Duration = Duration::from_secs(10);
 const STARTING: &str = "EXTEND_TIMEOUT_USEC=60000000";
 /// How long sending a notification may block.

@@ -1,17 +1,17 @@
 //! Disk space of the store: when writes must stop, and how much space is kept in reserve.
 //!
 //! Replicas hold the same data, so a write that fills one replica's disk fills all their disks. When the free space
-//! falls below a reserve, the adapter raises the NOSPACE alarm through the journal, long before it would have to stop.
-//! Deletes and compactions continue within the reserve. A preallocated file, the ballast, holds back further space. It
-//! is deleted whenever the store is opened, so that even on a full disk the journal can be replayed up to the deletes
-//! that free space again.
+//! falls below a reserve, the adapter raises the NOSPACE alarm through the journal, long before a full disk would stop
+//! the adapter. Deletes and compactions continue within the reserve. A preallocated file, the ballast, holds back
+//! further space. The ballast is deleted whenever the store is opened. So even after the disk has filled up, the
+//! adapter has room to replay the journal until it reaches the deletes that free space again.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The reserve, in percent of the file system, unless a compaction needs more.
+/// The reserve, in percent of the file system. The reserve is larger if a compaction needs more.
 const RESERVE_PERCENT: u64 = 15;
 /// Upper limit in bytes for the reserve that [`RESERVE_PERCENT`] gives, because deletes and compactions need no more
 /// space on a larger disk.
@@ -74,7 +74,7 @@ impl StoreSpace {
         Ok(space.free < reserve(space, self.biggest_file()?) / part)
     }
 
-    /// Creates the ballast, if there is space for it beyond the reserve. Returns whether there is a ballast.
+    /// Creates the ballast, if it fits without using the reserve. Returns whether there is a ballast.
     pub fn keep_ballast(&self) -> io::Result<bool> {
         let path = self.dir.join(BALLAST);
         if path.exists() {
@@ -113,8 +113,8 @@ impl StoreSpace {
     }
 }
 
-/// The bytes that must stay free. A compaction writes its output before its input is deleted, so this is at least
-/// four times the largest file.
+/// The bytes that must stay free. The reserve is at least four times the store's largest file, because a RocksDB
+/// compaction writes its output files before it deletes its input files.
 fn reserve(space: Space, biggest_file: u64) -> u64 {
     (space.total / 100 * RESERVE_PERCENT).min(RESERVE_MAX).max(4 * biggest_file)
 }

@@ -1,20 +1,20 @@
 //! Both ends of the tunnel through which a standby adapter on another machine serves a client during a failover.
 //!
 //! A tunnel ([`Tunnel`]) carries one client, from the supervisor that accepted the client to the peer port of the
-//! standby adapter. The supervisor opens the tunnel before it accepts a client, so that it never accepts a client that
-//! cannot be served. The protocol:
+//! standby adapter. The supervisor opens the tunnel before it accepts a client, so that every accepted client can be
+//! served. The protocol:
 //!
 //! 1. The supervisor names the journal, and the standby adapter answers whether it serves clients of that journal
 //!    now.
 //! 2. Once a client has connected, the supervisor sends the served position of its own adapter, and the name in the
 //!    client's verified certificate. The standby adapter sends no response until it has applied the journal up to that
-//!    position, so that the client's reads never go back. It trusts the name only if the supervisor has proved its own
-//!    identity.
+//!    position, so that the client's reads never go back. The standby adapter trusts the name only if the supervisor
+//!    has proved its identity.
 //! 3. From then on, the client's bytes are sent in length-prefixed pieces. With a piece of length zero, the supervisor
-//!    recalls the client to its own adapter: the standby adapter lets the client's calls finish, and closes its
-//!    connection. Responses come back in pieces, too, each with the position that the standby adapter has applied. The
-//!    supervisor records that position before the client sees the piece, so that reads do not go back after the next
-//!    failover, either.
+//!    recalls the client to the supervisor's own adapter: the standby adapter lets the client's calls finish, and
+//!    closes the client's connection. Responses come back in pieces, too, each with the position that the standby
+//!    adapter has applied. The supervisor records that position before the client sees the piece, so that reads do not
+//!    go back after the next failover, either.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -43,14 +43,15 @@ const NAME_BYTES_MAX: usize = 1024;
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How long one direction may stay open after the other has closed.
 const HALF_CLOSED_MAX: Duration = Duration::from_secs(5);
-/// How long a standby adapter may take to apply what the client has seen elsewhere, before the client is refused.
+/// How long a standby adapter may take to catch up to the client's served position. After that, it refuses the client.
 const FOLLOW_MAX: Duration = Duration::from_secs(10);
 const FOLLOW_EVERY: Duration = Duration::from_millis(5);
 /// How long a recalled client may stay connected. The standby adapter's drain takes [`SPREAD`], so this limit is
 /// reached only if that adapter is faulty.
 const RECALL_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(10));
 
-/// Identifies the clients to be served, by their journal and their adapter. Both are given as numeric keys.
+/// A supervisor's request that a standby adapter serve its clients. Names the journal and the supervisor's adapter,
+/// each by a hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelRequest {
     pub journal: u64,
@@ -106,14 +107,14 @@ impl Tunnel {
 
     /// Returns when the other end has closed the tunnel.
     pub async fn lost(&mut self) {
-        // The other end sends nothing before a client has sent something, so this read returns only when the connection
-        // closes.
+        // The other end sends data only in response to a client, and this tunnel has no client yet. So this read
+        // returns only when the connection closes.
         let _ = self.0.read_u8().await;
     }
 
     /// Forwards a client until either side closes. The client sees a state that is at least as new as the position
-    /// `served`, and `advance` is called before the client sees a newer state. When `recall` is cancelled, the client is
-    /// recalled and has `RECALL_MAX` to finish.
+    /// `served`, and `advance` is called before the client sees a newer state. When `recall` is cancelled, the
+    /// supervisor recalls the client, which then has `RECALL_MAX` to finish.
     pub async fn forward(
         self,
         client: Client,

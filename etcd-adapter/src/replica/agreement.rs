@@ -1,15 +1,15 @@
-//! Compares this adapter's state hashes with those of the other adapters, and decides which one rebuilds its store.
+//! Compares this adapter's state hashes with those of the other adapters, and decides which adapter rebuilds its store.
 //!
 //! Equal positions must have equal hashes. Every status report contains its adapter's state hash at a position, and
-//! this replica remembers its own. An adapter in the minority drops its store and replays the journal. In a tie, the
-//! oldest adapter does so at once, and the others only if that did not help.
+//! this replica remembers its own recent hashes. An adapter in the minority drops its store and replays the journal. In
+//! a tie, the oldest adapter does so at once, and the others follow only if the disagreement persists.
 //!
-//! State hashes do not cover versions that were overwritten or deleted and can still be read. The content hashes that
-//! adapters report for each checkpoint cover these versions. They are compared in the same way, and a producer agrees
-//! only if its last state hash and its last content hash both match this replica's.
+//! State hashes do not cover old versions of keys, which stay readable after an overwrite or a delete. The content
+//! hashes that adapters report for each checkpoint cover these versions. Content hashes are compared in the same way,
+//! and a producer agrees only if its last state hash and its last content hash both match this replica's.
 //!
-//! Pure: time is an argument, and the applier acts on the verdict. A comparison that cannot be made, because the
-//! position is older than the remembered hashes, must never count as agreement or as disagreement.
+//! Pure: time is an argument, and the applier acts on the verdict. A report cannot be compared if its position is older
+//! than the remembered hashes. Such a report must count neither as agreement nor as disagreement.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,7 +21,8 @@ use etcd_state::command::StatusReport;
 
 /// Number of this replica's state hashes that are remembered. Status reports about older positions cannot be compared.
 const HASHES_MAX: usize = 1 << 16;
-/// Time that a disagreement must last in a tie before an adapter that is not the oldest rebuilds its store.
+/// In a tie, the oldest adapter rebuilds its store at once. Any other adapter waits until the disagreement has lasted
+/// this long.
 const TIE_WAIT: Duration = Duration::from_secs(30);
 
 /// The result of comparing another adapter's report with this replica's state.
@@ -36,7 +37,7 @@ pub enum Verdict {
     Disagrees { rebuild: bool },
 }
 
-/// This replica's last state hashes, and how the live producers compare with it.
+/// This replica's last state hashes, and how the live producers compare with this replica.
 pub struct Agreement {
     hashes: VecDeque<(Position, u128)>,
     compared: BTreeMap<Position, LastComparison>,
@@ -46,7 +47,7 @@ pub struct Agreement {
 struct LastComparison {
     state: bool,
     content: bool,
-    /// Since when the producer has agreed in both hashes, or has differed in one.
+    /// When the producer last changed between agreeing (both hashes match) and disagreeing, or was first compared.
     since: Instant,
 }
 
@@ -78,9 +79,10 @@ impl Agreement {
         self.compared.retain(|producer, _| is_live(*producer));
     }
 
-    /// Whether this replica had the state hash of a status report. `None` if the position is not remembered any more.
+    /// Whether the state hash in a status report equals this replica's hash at the same position. `None` if the
+    /// position is not remembered any more.
     pub fn agrees(&self, status_report: StatusReport) -> Option<bool> {
-        // Positions without an entry change nothing, so the hash at the last remembered position below counts.
+        // Positions without an entry change nothing, so use the last remembered hash at or below the reported position.
         let after = self.hashes.partition_point(|(position, _)| *position <= status_report.applied);
         let (_, hash) = self.hashes.get(after.checked_sub(1)?)?;
         Some(*hash == status_report.hash)
@@ -150,7 +152,8 @@ impl Agreement {
         against >= with_us
     }
 
-    /// Counts the adapters that have this replica's state, itself included, and those that have another.
+    /// Counts the adapters that have this replica's state, itself included, and the adapters that have a different
+    /// state.
     fn votes(&self) -> (usize, usize) {
         let against = self.compared.values().filter(|compared| !compared.agrees()).count();
         (1 + self.compared.len() - against, against)
@@ -242,7 +245,7 @@ mod tests {
         let now = Instant::now();
         let mut corrupt = replica();
         assert_eq!(corrupt.compare(Some(OWN), OLDER, status_report(20, 7), now), Verdict::Disagrees { rebuild: false });
-        // The older one has rebuilt its store. It is another producer now, and the younger of the two.
+        // The older adapter has rebuilt its store. It has a new producer now, which makes it the younger of the two.
         corrupt.retain(|producer| producer != OLDER);
         let verdict = corrupt.compare(Some(OWN), YOUNGER, status_report(20, 7), at(3, now));
         assert_eq!(verdict, Verdict::Disagrees { rebuild: true });

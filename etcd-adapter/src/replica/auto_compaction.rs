@@ -65,7 +65,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Checks every `every` seconds, while the revision rises by one a second. Returns what was due, and when.
+    /// Asks the schedule at intervals of `every` seconds, while the revision rises by one a second. Returns what was
+    /// due, and when.
     fn compactions_due(mode: AutoCompaction, every: u64, until: u64) -> Vec<(u64, Revision)> {
         let begin = Instant::now();
         let mut schedule = Schedule::new(mode, begin);

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Process, Signal};
 
-/// A running or ended process. Dropping it kills it.
+/// A process of the control plane, running or ended. The process is killed on drop.
 #[derive(Debug)]
 pub struct Component {
     name: String,

@@ -2,8 +2,8 @@
 //! controller manager, and the driver. The driver is the Go program in `chaos/peers/kubernetes`, which sends requests
 //! to the API servers and checks the responses.
 //!
-//! This module owns their keys, ports, logs and processes; no process outlives it. It knows nothing of the
-//! storage except the addresses that serve etcd clients.
+//! This module owns the keys, ports, logs and processes of these components, and kills each process when its handle is
+//! dropped. The module uses the storage only through its etcd client endpoints.
 
 mod component;
 
@@ -78,7 +78,7 @@ impl Storage {
 pub struct Intervals {
     /// The time between two compactions.
     pub compaction: Duration,
-    /// The time between two comparisons of each watch cache with the storage. The server exits if they differ.
+    /// How often the API server compares each watch cache with the storage. The server exits if it finds a difference.
     pub comparison: Duration,
 }
 
@@ -108,8 +108,8 @@ impl ControlPlane {
         let accounts = KeyPair::generate()?;
         std::fs::write(dir.join("accounts.key"), accounts.serialize_pem())?;
         std::fs::write(dir.join("accounts.pub"), accounts.public_key_pem())?;
-        // A fixed token is safe, because only this control plane's processes read the file, and they listen only on
-        // this machine.
+        // A fixed token is safe, because only this control plane's processes accept it, and they listen only on the
+        // loopback address.
         std::fs::write(dir.join("tokens.csv"), format!("{TOKEN},operator,1,\"system:masters\"\n"))?;
         Ok(ControlPlane { programs, dir, ports: Ports::claim()?, temporary: Some(temporary) })
     }

@@ -63,7 +63,7 @@ async fn affected_for(
     disks.slow_down(leader, by)?;
     sleep(WATCHED).await;
     let history = traffic.stop().await;
-    // Restart the node, because it may have exited on account of its disk. The new process is not slowed down.
+    // Restart the node, because the slow disk may have made it exit. The new process is not slowed down.
     leader.kill9();
     leader.start()?;
     cluster.wait_ready().await?;

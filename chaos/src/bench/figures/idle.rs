@@ -15,7 +15,8 @@ use local_cluster::{Cluster, Options};
 pub const NAMES: [&str; 2] = ["idle_cpu", "idle_memory"];
 
 const JOURNALS: usize = 8;
-/// A little more than the in-memory ring of a journal holds.
+/// Bytes to append to each journal. They slightly overfill the ring buffer in which a node keeps the journal's newest
+/// entries.
 const FILL_BYTES: usize = 20 << 20;
 const ENTRY_BYTES: usize = 64 << 10;
 

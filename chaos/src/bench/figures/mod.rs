@@ -1,8 +1,8 @@
 //! Benchmarks with targets. A figure is one measured value and its target. This module measures the figures and writes
 //! them as a table.
 //!
-//! Every figure states in one line of the table how it was measured. A figure that cannot be measured here
-//! counts as skipped, never as passed.
+//! Each figure has one line in the table, which also says how the figure was measured. A figure that cannot be measured
+//! on this machine counts as skipped, never as passed.
 
 mod adapters;
 mod disks;
@@ -51,7 +51,7 @@ pub async fn measure(plan: &Plan) -> Table {
     table
 }
 
-/// Writes the table between the markers of a document.
+/// Writes `text` into a document, between its `figures: begin` and `figures: end` comments.
 pub fn write_into(document: &Path, text: &str) -> anyhow::Result<()> {
     let old = std::fs::read_to_string(document).with_context(|| format!("cannot read {}", document.display()))?;
     let new = table::replace(&old, text).with_context(|| format!("{} has no place for figures", document.display()))?;

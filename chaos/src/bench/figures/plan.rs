@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-/// Warm-up time at the beginning of a load on adapters, which is not measured.
+/// Each load on adapters begins with this much warm-up time. The warm-up is not measured.
 pub(super) const ADAPTER_WARM_UP: Duration = Duration::from_secs(2);
 
 /// What to measure, and how long.
@@ -13,7 +13,7 @@ pub(super) const ADAPTER_WARM_UP: Duration = Duration::from_secs(2);
 pub struct Plan {
     /// A directory on the disk to be measured.
     pub dir: PathBuf,
-    /// The root of the repository, with the scripts that build the programs to compare with.
+    /// The root of the repository. Its scripts build etcd and the other external programs that the benchmarks run.
     pub repository: PathBuf,
     /// If not empty, measure only the figures whose name begins with one of these prefixes.
     pub only: Vec<String>,

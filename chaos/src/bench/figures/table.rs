@@ -40,7 +40,7 @@ pub struct Figure {
     pub unit: &'static str,
     pub comparison: Comparison,
     pub target: f64,
-    /// `None` if it could not be measured here.
+    /// `None` if the figure could not be measured on this machine.
     pub value: Option<f64>,
     /// The individual measurements, or the reason why there are none.
     pub note: String,
@@ -82,8 +82,8 @@ impl Table {
         self.figures.push(figure);
     }
 
-    /// Records the result of one part of the run. If a part fails, the figures of the other parts are kept, because
-    /// they took an hour to measure.
+    /// If one part of the run has failed, records its error in `missing`. The run continues, so that it keeps the
+    /// figures of the other parts, which take an hour to measure.
     pub fn record_part(&mut self, part: &str, result: anyhow::Result<()>) {
         if let Err(error) = result {
             eprintln!("    {part}: not measured: {error:#}");
@@ -122,7 +122,7 @@ impl Table {
 const BEGIN: &str = "<!-- figures: begin -->";
 const END: &str = "<!-- figures: end -->";
 
-/// The document with new text between its markers.
+/// Returns the document with `text` between `BEGIN` and `END`, or `None` if either marker is missing.
 pub fn replace(document: &str, text: &str) -> Option<String> {
     let (before, rest) = document.split_once(BEGIN)?;
     let (_, after) = rest.split_once(END)?;

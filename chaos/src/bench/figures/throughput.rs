@@ -24,9 +24,9 @@ pub const NAMES: [&str; 6] = [
     "tail_lag_p99",
 ];
 
-/// Pause after the closed loops. They write gigabytes to each node, and all of it is trimmed when they end. The trim
-/// keeps the disk (or the physical disk behind a virtual one) so busy that, for a while, every sync takes hundreds of
-/// milliseconds.
+/// The pause after the closed-loop loads. These loads write gigabytes to each node, and the journal is trimmed when
+/// they end. The trim keeps the disk busy (on a virtual machine, the host's disk), so for a while every sync takes
+/// hundreds of milliseconds.
 const PAUSE_AFTER_LOAD: Duration = Duration::from_secs(20);
 
 /// The results of one pair of runs.

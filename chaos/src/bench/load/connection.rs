@@ -18,7 +18,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 /// Flow-control window for received data. Refilled once a quarter is used.
 const WINDOW: u32 = 1 << 30;
-/// The number of bytes that are kept from the start of a response. They are enough for etcd's response header.
+/// Of a unary response, only the first `HEAD_BYTES` bytes are kept. That is enough for etcd's response header.
 pub const HEAD_BYTES: usize = 96;
 
 const DATA: u8 = 0;
@@ -43,7 +43,7 @@ pub enum CallEvent<'a> {
     Answered { call: u64, head: &'a [u8] },
     /// A complete message arrived on a stream.
     Message { call: u64, message: &'a [u8] },
-    /// The call ended with a status other than OK, or its stream ended.
+    /// The call ended with a status other than OK. A streaming call reports this event whenever it ends, even with OK.
     Failed { call: u64, status: u32, why: &'a str },
 }
 
@@ -75,7 +75,7 @@ pub struct Connection {
     next_id: u32,
     /// An incomplete header block: its stream, its flags and its bytes.
     block: Option<(u32, u8, Vec<u8>)>,
-    /// The peer's flow-control windows: of the connection, and of a new stream.
+    /// The server's flow-control windows: `send_window` for the connection, and `stream_window` for each new stream.
     send_window: i64,
     stream_window: i64,
     /// Requests that wait for the flow-control window.
@@ -118,7 +118,7 @@ impl Connection {
         })
     }
 
-    /// Begins a call with one request. Nothing is sent before [`Connection::flush`].
+    /// Begins a call with one request. The request is only buffered; [`Connection::flush`] sends it.
     pub fn call(&mut self, call: u64, path: &'static str, request: &[u8], streaming: bool) -> anyhow::Result<()> {
         ensure!(
             (request.len() + 5) as i64 <= self.stream_window,
@@ -378,7 +378,7 @@ fn unpadded(flags: u8, payload: &[u8]) -> anyhow::Result<&[u8]> {
     rest.len().checked_sub(usize::from(*pad)).map(|length| &rest[..length]).context("more padding than frame")
 }
 
-/// A cheap hasher for stream ids, which suffices because they are sequential.
+/// A hasher for stream ids. A cheap hash is enough, because the ids are sequential.
 #[derive(Debug, Clone, Copy, Default)]
 struct BuildIds;
 

@@ -13,8 +13,8 @@ const SCHEME_HTTP: u8 = 0x86;
 #[derive(Debug)]
 pub struct Encoder {
     authority: String,
-    /// The entries of the peer's copy of the dynamic table, oldest first. It never fills up, because there
-    /// are few paths.
+    /// The entries that this encoder has added to the server's dynamic table, oldest first. The table never fills up,
+    /// because requests use only a few paths.
     table: Vec<(&'static str, String)>,
 }
 

@@ -29,8 +29,9 @@ pub struct LoadPlan {
     pub length: Duration,
     pub seed: u64,
     pub server_pids: Vec<u32>,
-    /// Commit times of watched puts, if a task records them, to report the delay from commit to event.
+    /// The commit times of watched puts, if a task records them. With them, the report includes the delay from a put's
+    /// commit to its event.
     pub commits: Option<Commits>,
-    /// Ends the run early.
+    /// Setting this flag ends the run early.
     pub stop: Option<Arc<AtomicBool>>,
 }

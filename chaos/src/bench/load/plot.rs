@@ -1,5 +1,5 @@
-//! Plots in one SVG file: answers per second, and latency by percentile. Written by hand, because two lines
-//! and some text need no library.
+//! Draws two plots into one SVG file: answers per second, and latency by percentile. The code writes the SVG directly,
+//! because two lines and some text need no library.
 
 use std::fmt::Write as _;
 

@@ -27,10 +27,10 @@ const PAGES_TO_A_PUT: u32 = 50;
 const RANGE_KEYS: u64 = 1000;
 /// Updates of an object between its creation and its deletion.
 const UPDATES: u32 = 8;
-/// Step between consecutive object numbers of one client. It is larger than the number of clients, so that no two
+/// Step between consecutive object numbers of one client. The step is larger than the number of clients, so that no two
 /// clients use the same object.
 const OBJECTS_APART: u64 = 1_000_000;
-/// Size of the Lease object that a kubelet writes for its node. Kubernetes writes no other object as often.
+/// Size of the Lease object that a kubelet writes for its node. This is the object that Kubernetes writes most often.
 const LEASE_BYTES: usize = 579;
 
 /// The operations of a load.
@@ -108,9 +108,10 @@ pub struct Work {
     run: u64,
     rng: SmallRng,
     clients: Vec<Client>,
-    /// For each lease, the revision of its last change, or 0 if it does not exist.
+    /// For each node's Lease object, the revision of its last change, or 0 if the object does not exist yet. These are
+    /// Kubernetes objects, not etcd leases.
     leases: Vec<i64>,
-    /// Source of values, as compressible as an object of the Kubernetes API.
+    /// The text from which values are copied. It compresses as well as an object of the Kubernetes API.
     text: Vec<u8>,
     key: String,
 }
@@ -121,7 +122,7 @@ struct Client {
     object: u64,
     revision: i64,
     updates: u32,
-    /// The current lease.
+    /// The index in `Work::leases` of the client's current Lease object.
     lease: usize,
     /// The current list: its revision and its next page.
     list: i64,
@@ -203,8 +204,8 @@ impl Work {
                 let Client { list, page, .. } = self.clients[client];
                 self.page(list, page, request)
             }
-            // The mix follows the design budget: 10k lease updates, 5k changes of pods and statuses and 1.5k events per
-            // second, plus reads.
+            // The mix follows the load that the system is designed for. Per second, that is 10k updates of Lease
+            // objects, 5k changes of pods and statuses, and 1.5k Kubernetes events, plus reads.
             Profile::Nodes => match self.rng.random_range(0..100) {
                 0..58 => self.lease(client, request),
                 58..90 => self.object(client, self.value_bytes, request),
@@ -251,12 +252,13 @@ impl Work {
         Ok(())
     }
 
-    /// Moves the client to another object, because the outcome of its operation is unknown.
+    /// Handles a failed operation. The client moves on to another object, because the operation may or may not have
+    /// changed the current object.
     pub fn failed(&mut self, client: usize) {
         self.clients[client].begin_another();
     }
 
-    /// Watches all keys that [`Profile::Watch`] writes.
+    /// Encodes a request to watch all keys that [`Profile::Watch`] writes.
     pub fn watch(&self, request: &mut Vec<u8>) {
         let create = WatchCreateRequest {
             key: b"/registry/load/".as_slice().into(),
@@ -353,8 +355,8 @@ pub fn sample_values(count: usize, bytes: usize) -> Vec<u8> {
     (0..count).flat_map(|_| work.value(bytes)).collect()
 }
 
-/// The only form in which kube-apiserver writes: if the key has the expected revision, write it; otherwise
-/// read it.
+/// Encodes the transaction that kube-apiserver uses for every write: if the key has the expected revision, put or
+/// delete the key; otherwise read the key.
 fn compare_and(key: Vec<u8>, revision: i64, value: Option<Vec<u8>>, request: &mut Vec<u8>) {
     let key = bytes::Bytes::from(key);
     let write = match value {
@@ -389,7 +391,7 @@ fn stamp_value(request: &mut [u8], stamp: u64, value_bytes: usize) {
     }
 }
 
-/// The time in a watched value.
+/// The send time that `stamp_value` wrote into a value.
 pub fn stamp_of(value: &[u8]) -> Option<u64> {
     value.first_chunk().map(|stamp| u64::from_le_bytes(*stamp))
 }

@@ -107,7 +107,8 @@ impl Counters {
         }
     }
 
-    /// Reads the CPU times when the measurement begins. Call it often.
+    /// Records the initial CPU times, at the first call after the warm-up. Call it often, so that this happens
+    /// promptly.
     pub fn tick(&mut self, now: Instant) {
         if self.cpu.is_none() && now >= self.from {
             self.cpu = Some(self.cpu_now());
@@ -138,7 +139,8 @@ impl Counters {
         }
     }
 
-    /// Counts events, and returns whether to decode this message for latencies.
+    /// Counts the events of one watch message. Returns whether the caller should decode the message to measure
+    /// latencies.
     pub fn take_events(&mut self, events: u64, now: Instant, sample_every: u64) -> bool {
         if !self.counts(now) || events == 0 {
             return false;
@@ -148,7 +150,7 @@ impl Counters {
         self.messages.is_multiple_of(sample_every)
     }
 
-    /// Records an event's delay since its put was sent, and since the put was answered.
+    /// Records two delays of an event: since its put was sent, and since its put was answered.
     pub fn event_latency(&mut self, after_put: Duration, after_answer: Duration) {
         self.event_latencies.saturating_record(after_put.as_micros() as u64);
         self.event_lags.saturating_record(after_answer.as_micros() as u64);

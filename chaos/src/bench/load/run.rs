@@ -1,8 +1,8 @@
 //! The load loop: one thread for all connections, as a closed or an open loop.
 //!
-//! In a closed loop every client waits for its answer before it sends the next operation. In an open loop
-//! operations are due at fixed times, whether or not earlier ones were answered, and latency counts from the
-//! due time, so that a stall counts for all operations due during it (no coordinated omission).
+//! In a closed loop every client waits for its answer before it sends the next operation. In an open loop, operations
+//! are due at fixed times, whether or not earlier ones were answered. Latency is then measured from the due time, so a
+//! stall adds to the latency of every operation that was due during the stall (no coordinated omission).
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -26,9 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// How often an open loop checks for due operations.
 const PACE: Duration = Duration::from_micros(250);
 const WAKER: Token = Token(usize::MAX);
-/// One in this many messages with events is decoded to measure latencies.
+/// Of the watch messages that contain events, one in this many is decoded to measure latencies.
 const SAMPLE_EVERY: u64 = 16;
-/// The first call number of watchers.
+/// Watchers use the call numbers from this one on. Lower numbers belong to the clients' unary calls.
 const WATCHES: u64 = 1 << 32;
 
 pub fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
@@ -43,7 +43,7 @@ pub fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
 struct Driver {
     poll: Poll,
     connections: Vec<Connection>,
-    /// Number of connections for calls. The connections after them carry watches.
+    /// Number of connections for unary calls. The connections after them carry watches.
     unary: usize,
     /// Whether a connection has something to write.
     dirty: Vec<bool>,
@@ -140,8 +140,8 @@ impl Driver {
         let mut free: VecDeque<usize> = (0..self.calls.len()).collect();
         let mut events = Events::with_capacity(1024);
         let mut answered = Vec::new();
-        // `stamps` has the timestamp in each client's current put, and `answers` the time at which the put with a given
-        // timestamp was answered. Together they give the delay of watch events.
+        // `stamps` holds the timestamp of each client's current put. `answers` maps a put's timestamp to the time of
+        // its answer. Together they give the delay of watch events.
         let mut stamps = vec![0; self.calls.len()];
         let mut answers: HashMap<u64, Instant> = HashMap::new();
         let mut last_answer = begun;
@@ -198,8 +198,8 @@ impl Driver {
                             let after_answer = since(answers.get(&stamp));
                             counters.event_latency(now.saturating_duration_since(sent), after_answer);
                             if let Some(commits) = &plan.commits {
-                                // Use the larger delay, because a put is committed before it is answered, even if the
-                                // journal's reader sees the commit later.
+                                // The task that records commit times may see a commit only after the put was answered.
+                                // The real commit always precedes the answer, so use the larger of the two delays.
                                 counters.event_after_commit(since(commits.lock().get(&stamp)).max(after_answer));
                             }
                         });

@@ -1,8 +1,8 @@
 //! Replaces the two C library functions through which libraries read the clock and get random bytes.
 //!
-//! Outside a simulation they behave like the C library. Within one they return values of
-//! [`chaos::sim::clock`], so that hash maps and library timers behave the same in every run of a seed. Only
-//! the `chaos` program is linked with this module; no production binary is.
+//! Outside a simulation, the replacements behave like the originals. During a simulation, they return values from
+//! [`chaos::sim::clock`], so that hash maps and library timers behave the same in every run of a seed. Only the `chaos`
+//! program is linked with this module; no production binary is.
 #![expect(unsafe_code, reason = "overriding C library functions needs their raw C signatures")]
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
@@ -41,7 +41,7 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uint) -
 unsafe extern "C" fn clock_gettime(id: libc::clockid_t, at: *mut libc::timespec) -> c_int {
     match clock::now_ms() {
         Some(ms) if !at.is_null() => {
-            // SAFETY: it is not null, and the caller guarantees that it is writable.
+            // SAFETY: `at` is not null, and the caller guarantees that it is writable.
             unsafe {
                 (*at).tv_sec = (ms / 1000) as libc::time_t;
                 (*at).tv_nsec = (ms % 1000 * 1_000_000) as c_long;

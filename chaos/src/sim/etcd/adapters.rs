@@ -273,7 +273,7 @@ impl Adapters {
         Ok(hashes)
     }
 
-    /// Waits until all leases that are not renewed have ended.
+    /// Waits until only the keepers' leases are left, which means that all other leases have ended.
     async fn expired(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + EXPIRY_TIMEOUT;
         let mut channel = proto::etcd::lease_client::LeaseClient::new(self.endpoints[0].channel.clone());
@@ -298,7 +298,7 @@ impl Adapters {
         let mut client = self.client(PROBE);
         let deadline = Instant::now() + RECOVERY;
         let mut goal = 0;
-        // Make at least one change that matches every watcher.
+        // Write `key(0)`, because every watcher watches that key. The revision of this write is the watchers' goal.
         while goal == 0 {
             if let Outcome::Done { revision } = client.put(key(0), 0).await {
                 goal = revision;
@@ -336,9 +336,9 @@ fn machine(
     host: Host,
     rng: &mut StdRng,
 ) -> Arc<Machine> {
-    // Half of the adapters also get the addresses of spare machines, where no node runs yet. Trying these addresses
-    // delays the reconnection of the adapter's tail stream. The adapter then resends unanswered commands before it can
-    // see that they were committed, which tests deduplication.
+    // To test deduplication, half of the adapters also get the addresses of spare machines, where no node runs yet.
+    // Trying these addresses delays the reconnection of the adapter's tail stream. The adapter then resends unanswered
+    // commands before it can see that they were committed.
     let endpoints = if rng.random_bool(0.5) {
         world.nodes.iter().map(|node| node.host.address()).collect()
     } else {

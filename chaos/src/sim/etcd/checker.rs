@@ -2,13 +2,13 @@
 //!
 //! - An acknowledged write has exactly one effect, at the revision in its answer. A refused write has no effect. A
 //!   write with an unknown outcome has at most one.
-//! - Everything that was answered before a call began is visible in its answer: revisions never go backward, on any
-//!   adapter. A write takes effect after everything that was answered before its call. Because each revision has
-//!   exactly one state, these two rules amount to strict serializability.
+//! - A call sees everything that was answered before the call began, so revisions never go backward on any adapter. A
+//!   write takes effect after everything that was answered before the write began. Because each revision has exactly
+//!   one state, these two rules amount to strict serializability.
 //! - A read returns what existed at the revision that it names.
 //! - A watcher receives every change from its start revision on, exactly once, in order, and in whole revisions. A
-//!   progress notification never precedes the changes that it covers. A watch is cancelled as compacted only if a
-//!   compaction really removed revisions that the watcher had not received.
+//!   progress notification never precedes the changes that it covers. A watch is cancelled with a compaction error only
+//!   if a compaction really removed revisions that the watcher had not received.
 //! - All adapters have the same state at the same position, and each registered checkpoint has the same content as a
 //!   replay of the journal up to its position.
 //! - A lease that is kept alive does not end.
@@ -69,7 +69,7 @@ pub fn check(reference: &Reference, history: &CallHistory) -> String {
     )
 }
 
-/// Reports writes that took effect more than once. This can be checked even if other outcomes are not known.
+/// Reports writes that took effect more than once. This check works even if the history of calls is incomplete.
 pub fn check_duplicates(reference: &Reference, history: &CallHistory) {
     for (tag, effects) in reference.effects.iter().filter(|(_, effects)| effects.len() > 1) {
         let places: Vec<_> = effects.iter().map(|effect| effect.position).collect();
@@ -87,7 +87,7 @@ impl Checker<'_> {
         self.history.violated(why);
     }
 
-    /// Checks the number and the outcome of each write's effects.
+    /// Checks how often each write took effect, and that the effect matches the answer that the client got.
     fn effects(&self, calls: &[Call]) {
         let mut unclaimed: std::collections::BTreeSet<_> = self.reference.effects.keys().copied().collect();
         for call in calls {
@@ -164,7 +164,7 @@ impl Checker<'_> {
 
     /// Checks one call against the answers that clients had received before the call began. `floor` is the highest
     /// revision in those answers, `compacted` the highest acknowledged compaction, and `own_floor` the highest revision
-    /// that the called adapter process had returned.
+    /// in the answers from the adapter process that served this call.
     fn check_floor(&self, call: &Call, floor: i64, compacted: i64, own_floor: i64) {
         if let Operation::Write(tag) = call.operation
             && let Some([effect]) = self.reference.effects.get(&tag).map(|effects| &effects[..])

@@ -2,8 +2,8 @@
 //! diverged. In others, disks or nodes fail.
 //!
 //! Each scenario runs until the journal has been trimmed up to newer checkpoints. Then an adapter starts without a
-//! store. The checks at the end of every simulation compare each registered checkpoint with the journal, and all
-//! adapters with each other.
+//! store. At the end, the usual checks compare each registered checkpoint with the journal, and compare the adapters
+//! with each other.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -109,7 +109,8 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
 pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     adapters.history.allow_exit("other adapters have another state");
     if rng.random_bool(0.7) {
-        // With a third adapter, a majority has the correct state. With only two, each drops its store in turn.
+        // With a third adapter, a majority has the correct state. With only two adapters there is no majority, so each
+        // drops its store in turn.
         start(adapters, "a3").await?;
     }
     let mut writer = adapters.client(100);
@@ -128,7 +129,7 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
     diverged.end(End::Kill);
     eventually("the first adapter has stopped", || diverged.apply_status().is_none()).await?;
     diverged.lose(At::start_of(revision));
-    // In most seeds the diverged adapter writes the next checkpoint, and the other adapters write only later ones.
+    // In most seeds, pause the uploads of the other adapters, so that the diverged adapter writes the next checkpoint.
     let names: Vec<String> = adapters.machines[1..].iter().map(|machine| machine.name.clone()).collect();
     let mut others = Vec::new();
     if rng.random_bool(0.7) {
@@ -140,7 +141,8 @@ pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> any
     let deadline = Instant::now() + TRIM_TIMEOUT;
     while !is_found() && adapters.history.checkpoints().into_keys().last() == newest {
         ensure!(Instant::now() < deadline, "no adapter writes a checkpoint");
-        // Do not compact, because a compaction would remove the lost version from all adapters.
+        // Do not compact, because a compaction would delete the lost version on the other adapters too, and so hide the
+        // difference.
         put(&mut writer).await;
         sleep(WRITE_EVERY).await;
     }
@@ -179,7 +181,8 @@ pub async fn full_disks(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
             drop(held);
             machine.set_enabled(true);
         }
-        // Another program fills the remaining space for a while, so not even checkpoints are admitted.
+        // Simulate another program that fills the remaining space for a while, so that the nodes refuse checkpoint
+        // pieces too.
         _ => {
             nodes.iter().for_each(|node| node.disk().set_capacity(node.disk().used_bytes() + (1 << 20)));
             sleep(ms(1000)).await;
@@ -328,7 +331,8 @@ fn writer_of(adapters: &Adapters, held: &Held) -> Arc<Machine> {
     adapters.machines.iter().rfind(named).expect("adapters run on machines").clone()
 }
 
-/// Writes until all current entries of the journal are trimmed, and no files of replaced checkpoints remain.
+/// Writes until the journal is trimmed up to the tail that it has now. Then waits until the nodes have deleted the
+/// files of replaced checkpoints.
 async fn write_until_trimmed(adapters: &Adapters, writer: &mut Client) -> anyhow::Result<()> {
     let deadline = Instant::now() + TRIM_TIMEOUT;
     let tail = timeout(RECOVERY, adapters.journal.check_tail()).await??.tail;
@@ -356,7 +360,7 @@ fn unfinished(adapters: &Adapters) -> Option<u64> {
     })
 }
 
-/// Whether a node has files of a journal that is not in its catalogue.
+/// Whether any node still has files of a journal that the node's catalogue does not list.
 fn has_leftover_files(world: &World) -> bool {
     world.nodes.iter().any(|node| {
         let Some(groups) = node.server().and_then(|server| server.groups()) else { return false };

@@ -1,5 +1,5 @@
-//! Clients: puts, compare-and-swaps, Txns over several keys, current and historical reads, leases and
-//! compactions, at a random adapter. Every call is recorded with its outcome.
+//! Simulated etcd clients. Each calls a random adapter with puts, compare-and-swaps, Txns over several keys, current
+//! and historical reads, lease operations and compactions. Every call is recorded with its outcome.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub struct Client {
     pub next: u64,
     /// The index of the endpoint that the client currently uses.
     pub at: usize,
-    /// The revision of the last change that the client saw, by key.
+    /// For each key, the revision of the last change that the client saw.
     pub known: std::collections::BTreeMap<Bytes, i64>,
     pub leases: Vec<i64>,
 }
@@ -280,7 +280,7 @@ impl Client {
         self.call(operation, async move { kv.compact(request).await }, outcome).await
     }
 
-    /// Grants a lease with an id chosen by the client, so that it can be found in the journal.
+    /// Grants a lease. The client chooses the id, so that the checker can find the lease in the journal.
     pub async fn grant(&mut self, ttl: i64) -> Option<i64> {
         self.next += 1;
         let lease = (i64::from(self.number) << 32) + self.next as i64;

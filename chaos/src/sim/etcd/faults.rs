@@ -1,4 +1,4 @@
-//! Injects faults into the adapters, one after the other, in addition to those of the journal.
+//! Injects a sequence of faults into the adapters. The journal's nodes get their own faults at the same time.
 
 use std::sync::Arc;
 use std::time::Duration;

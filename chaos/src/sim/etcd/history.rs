@@ -10,8 +10,8 @@ use proto::mvccpb::KeyValue;
 
 use crate::sim::invariants::Invariants;
 
-/// Identifies a write by its client and a number. It is part of the written value, so that the write can be
-/// found in the journal.
+/// Identifies a write by its client and a number. The tag is part of the written value, so that the write can be found
+/// in the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tag {
     pub client: u32,
@@ -121,7 +121,7 @@ pub struct Call {
     pub outcome: Outcome,
 }
 
-/// One response to a watcher, or one of its requests.
+/// A request that a watcher sent, or a response that it received.
 #[derive(Debug, Clone)]
 pub enum Note {
     /// The watcher requested events from this revision on. 0 means from the current revision.
@@ -131,7 +131,7 @@ pub enum Note {
     /// are set.
     Events(Vec<(bool, KeyValue)>),
     Progress(i64),
-    /// The requested revisions were compacted up to this one.
+    /// The watch was cancelled, because a compaction to this revision removed revisions that the watcher needed.
     Compacted(i64),
 }
 
@@ -143,7 +143,7 @@ pub struct Watched {
     pub notes: Vec<Note>,
 }
 
-/// Clones share their state.
+/// The record of everything that clients and adapters did in a simulation. Clones share the same record.
 #[derive(Clone)]
 pub struct CallHistory {
     pub invariants: Invariants,

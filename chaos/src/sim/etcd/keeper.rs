@@ -1,5 +1,5 @@
-//! Keepers are clients that each hold one lease and renew it at any adapter that answers. None of these leases may
-//! expire, whatever faults the journal has.
+//! A keeper is a client that holds one lease and renews it at any adapter that answers. The lease must survive all
+//! faults of the journal.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ const TTL: i64 = 15;
 /// Timeout after which a keeper tries another adapter.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 const INTERVAL: Duration = Duration::from_millis(800);
-/// The number of the first keeper's key.
+/// Keeper `n` attaches its lease to the key with the number `FIRST_KEY + n`.
 const FIRST_KEY: u64 = 900;
 
 pub async fn keep(client: Client, number: u64, stop: CancellationToken) {
     keep_at(client, number, TTL, INTERVAL, stop).await;
 }
 
-/// Like `keep`, but for a lease with a short TTL, which it renews eight times as often.
+/// Like `keep`, but renews eight times as often. Use it for a lease with a short TTL.
 pub async fn keep_eagerly(client: Client, number: u64, ttl: i64, stop: CancellationToken) {
     keep_at(client, number, ttl, INTERVAL / 8, stop).await;
 }

@@ -1,7 +1,9 @@
-//! One adapter of the simulation: a machine with memory, and the adapter processes that run on it one after the other.
+//! One adapter of the simulation: a machine that keeps the store in memory, and the adapter processes that run on the
+//! machine one after the other.
 //!
-//! The adapter is the production code. A process stops cleanly, exits by itself, or is killed. If it is killed, its
-//! network stops working at once, and its remaining tasks write to a store that is never opened again.
+//! The adapter is the production code. A process stops cleanly, exits by itself, or is killed. A killed process loses
+//! its network at once. Its remaining tasks may still write, but only to a copy of the store that no later process
+//! opens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +114,7 @@ impl Machine {
         machine
     }
 
-    /// Sets whether the adapter should run. If so, it is restarted whenever it exits.
+    /// Sets whether the adapter should run. An enabled adapter is restarted whenever it exits.
     pub fn set_enabled(&self, enabled: bool) {
         self.state.lock().enabled = enabled;
         self.changed.notify_one();
@@ -129,7 +131,7 @@ impl Machine {
         self.state.lock().store.memory().lose(at);
     }
 
-    /// Makes everything that was written so far survive the process, as a flush of the engine does.
+    /// Simulates a flush of the storage engine: everything that was written so far will survive a kill of the process.
     pub fn flush(&self) {
         let store = self.state.lock().store.memory();
         Store::memory(store).flush().expect("the ordered map cannot fail");

@@ -2,9 +2,9 @@
 //! gRPC.
 //!
 //! The differences from production are injected through [`etcd_adapter::replica::env`]: connections cross the simulated
-//! network, the store is an ordered map that outlives its process as tmpfs does, and tasks replace threads. All answers
-//! to clients are recorded ([`history`]) and checked at the end against a state machine that replays the journal from
-//! its beginning ([`reference`], [`checker`]).
+//! network, the store is an ordered map that outlives the process (like files on tmpfs), and tasks replace threads. All
+//! answers to clients are recorded ([`history`]) and checked at the end against a state machine that replays the
+//! journal from its beginning ([`reference`], [`checker`]).
 
 mod adapters;
 mod checker;

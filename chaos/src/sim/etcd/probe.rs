@@ -1,8 +1,9 @@
 //! A probe between an adapter and its journal. It checks what the adapter proposes against what the adapter has
 //! received, and can inject bugs.
 //!
-//! Lease expiry is checked here, because only the probe sees both when its adapter process received a renewal and when
-//! that process proposed the expiry. The probe also reports the steps in which the adapter writes a checkpoint.
+//! Lease expiry is checked here, because only the probe knows both of the times involved: when the adapter process
+//! received a renewal, and when it proposed the expiry. The probe also reports the steps in which the adapter writes a
+//! checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,8 +62,8 @@ struct State {
     ttls: BTreeMap<i64, Duration>,
     /// The newest term from which this process received an entry.
     term: u64,
-    /// When this process first received an entry after the journal's latest leader change. `None` if the leader has not
-    /// changed since the process received its own first entry.
+    /// When this process received the first entry from the journal's newest leader. Leader changes count only once the
+    /// process has received an entry of its own. `None` until such a change.
     leader_changed_at: Option<Instant>,
     /// The producer and sequence number of each proposed entry, to recognise entries that are sent again.
     proposed: BTreeSet<(Position, u64)>,
@@ -78,10 +79,10 @@ struct State {
 
 /// The longest time between an adapter's decision to expire a lease and the sending of that proposal.
 const PROPOSAL_DELAY: Duration = Duration::from_secs(2);
-/// If this process receives none of its own entries for longer than this, that gap must not count towards a lease's
-/// TTL. The adapter's lease clock stops when the process's last applied entry is two seconds old, and checks for this
-/// ten times a second. The rest of the value is a margin. A stopped clock still proposes the expiry of leases that ran
-/// out before that entry, so a proposal can be delayed by the whole time for which the clock is stopped.
+/// A longer gap between two of its own entries that a process receives must not count towards a lease's TTL. The
+/// adapter's lease clock stops when the process's last applied entry of its own is two seconds old, and checks that age
+/// ten times a second. The remaining 0.5 s are a margin. A lease that ran out before that entry still expires, but the
+/// proposal can be delayed for as long as the clock is stopped.
 const CLOCK_GAP_MAX: Duration = Duration::from_millis(2600);
 
 impl JournalProbe {
@@ -278,8 +279,9 @@ impl EntryChecks {
                     now - since
                 ));
             }
-            // After an outage or a leader change, no lease may expire for the time `GRACE`. The first `PROPOSAL_DELAY`
-            // of that time is exempt, because the adapter may still send an expiry that it decided on earlier.
+            // After an outage or a leader change, all leases are safe for a period of `GRACE`. The check skips the
+            // first `PROPOSAL_DELAY` of that period, because the adapter may still send an expiry that it decided on
+            // earlier.
             for (ended, what) in [
                 (resumed, "its entries were committed again"),
                 (state.leader_changed_at, "another leader's first entry"),
@@ -344,7 +346,8 @@ impl EntryChecks {
 }
 
 impl State {
-    /// Replaces the content hashes of other adapters with this process's own hash.
+    /// If the entry reports another adapter's content hash, replaces that hash with this process's hash for the same
+    /// marker.
     fn replace_content_hashes(&self, entry: &mut TailEntry) {
         let Ok(mut body) = command::decode(entry.payload.clone()) else { return };
         let mut changed = false;

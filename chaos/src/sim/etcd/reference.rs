@@ -30,7 +30,8 @@ pub struct Reference {
     /// The revisions of all compactions.
     pub compactions: Vec<i64>,
     pub granted: BTreeMap<i64, i64>,
-    /// Leases that ended: the position, and whether it was an expiry.
+    /// For each lease that ended: the position of the entry that ended it, and whether it expired (`true`) or was
+    /// revoked.
     pub ended: BTreeMap<i64, (Position, bool)>,
     /// The number of adapters' entries that took effect, and of those that did not.
     pub taken: usize,
@@ -78,7 +79,7 @@ impl Reference {
         let mut reference = Reference::beginning_with(State::new(cluster), Vec::new());
         reference.hashes.insert(Position(0), reference.state.hash());
         for (position, payload) in entries {
-            // Skip entries that no adapter wrote, as adapters do.
+            // Like an adapter, skip entries that cannot be decoded.
             let Ok(body) = command::decode(payload.clone()) else { continue };
             reference.take(*position, &body)?;
             if checkpoints.contains(position) {
@@ -121,8 +122,9 @@ impl Reference {
         Ok(())
     }
 
-    /// The hash of the state when everything below `applied` was applied. Returns `None` if `applied` is beyond the
-    /// last replayed entry. That can happen because adapters keep writing after the journal was read.
+    /// The state hash after all entries below the position `applied`. Returns `None` if `applied` is beyond the last
+    /// replayed entry. That can happen because adapters keep writing after the simulation has read the journal for this
+    /// replay.
     pub fn hash_at(&self, applied: Position) -> Option<u128> {
         let (end, _) = self.hashes.last_key_value()?;
         let (_, hash) = self.hashes.range(..=applied).next_back()?;

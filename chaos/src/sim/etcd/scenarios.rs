@@ -25,12 +25,13 @@ pub enum Scenario {
     /// An adapter loses power with entries in flight, and an adapter on another machine takes its name. Then the old
     /// entries reach the journal.
     LateStream,
-    /// One client compacts while others read paginated lists at a fixed revision, and watchers follow old revisions.
+    /// One client compacts. Meanwhile, other clients read paginated lists at a fixed revision, and watchers follow old
+    /// revisions.
     CompactionUnderPage,
     /// The journal is unavailable for longer than a lease's TTL while the lease's owner keeps trying to renew
     /// it.
     RenewalInOutage,
-    /// A second process with the name of a running adapter starts.
+    /// A second adapter starts under the same name as a running adapter.
     SameName,
     /// An adapter is killed while it writes a checkpoint.
     DeadUploader,

@@ -51,7 +51,7 @@ struct Trap {
 pub struct Uploads(Arc<Mutex<Vec<Trap>>>);
 
 impl Uploads {
-    /// Pauses the next upload that reaches this step, unless the returned receiver has been dropped by then.
+    /// Pauses the next upload that reaches this step. Dropping the returned receiver before then cancels the request.
     pub fn hold(&self, step: Step) -> oneshot::Receiver<Held> {
         self.set(step, None)
     }

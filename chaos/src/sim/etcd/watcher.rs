@@ -1,4 +1,4 @@
-//! Watchers: each follows some keys from some revision on and records every response. When a stream ends, the
+//! Watchers. Each watches a range of keys from a start revision, and records every response. When a stream ends, the
 //! watcher continues, usually at another adapter.
 
 use std::time::Duration;
@@ -124,8 +124,7 @@ impl Watcher {
             let deleted = event.r#type() == EventType::Delete;
             part.push((deleted, event.kv.unwrap_or_default()));
         }
-        // Only the last fragment of a response advances the position, because after a reconnect all fragments are sent
-        // again.
+        // Only the last fragment of a response advances `next`, because after a reconnect all fragments are sent again.
         if !response.fragment {
             if let Some((_, last)) = part.last() {
                 *next = last.mod_revision + 1;

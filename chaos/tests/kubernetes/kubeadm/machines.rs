@@ -1,5 +1,6 @@
 //! Simulated machines on which the commands in `docs/operations` run unchanged. Each has its own host name, addresses,
-//! processes, and directories for configuration and state. They are made of Linux namespaces, so the tests need root.
+//! processes, and directories for configuration and state. The machines are made of Linux namespaces, so the tests need
+//! root.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,14 +23,14 @@ pub struct Machines {
 pub struct Machine {
     pub name: String,
     pub address: String,
-    /// The host's pid of the machine's init process. `nsenter` enters the namespaces of this process.
+    /// The pid of the machine's init process, as the host sees it. `nsenter` enters the namespaces of this process.
     init_pid: u32,
     _process: Process,
 }
 
 impl Machines {
-    /// Starts `cp1`, `cp2` and so on. Each has two addresses, as in the docs: 10.0.0.11, 10.0.0.12 and so on for the
-    /// API server and the adapter, and 10.0.0.1, 10.0.0.2 and so on for the journal node.
+    /// Starts `cp1`, `cp2` and so on. As in the docs, machine `cpN` has two addresses: `10.0.0.1N` for the API server
+    /// and the adapter, and `10.0.0.N` for the journal node.
     pub fn start(count: usize, programs: &[PathBuf]) -> Machines {
         let dir = tempfile::Builder::new().prefix("journal-machines-").tempdir().unwrap();
         let mut network = Command::new("unshare");
@@ -95,7 +96,7 @@ impl Drop for Machines {
 }
 
 impl Machine {
-    /// Runs shell commands as root, which must succeed, and returns their output.
+    /// Runs shell commands as root, and returns their output. Panics if they fail.
     pub fn run(&self, commands: &str) -> String {
         let since = Instant::now();
         let (succeeded, output) = self.shell(commands);
@@ -143,7 +144,8 @@ impl Page {
         Page { name, text }
     }
 
-    /// Returns the first code block that contains `words`. If no block does, returns the first inline code that does.
+    /// Returns the first code block that contains `words`. If there is none, returns the first inline code span that
+    /// contains `words`.
     pub fn code(&self, words: &str) -> String {
         let spans =
             self.text.split('`').skip(1).step_by(2).map(|span| span.split_whitespace().collect::<Vec<_>>().join(" "));

@@ -12,8 +12,8 @@ use local_cluster::{etcd, sibling_program};
 use crate::support::repository;
 use machines::{Machine, Machines, Page};
 
-/// Preflight checks that these machines cannot pass. `ExternalEtcdVersion` is not ignored, because the adapters must
-/// pass it.
+/// Skips the preflight checks that these machines cannot pass. `ExternalEtcdVersion` stays enabled, because the
+/// adapters must pass that check.
 const IGNORED: &str =
     "--ignore-preflight-errors=CRI,ContainerRuntimeVersion,ImagePull,KubeletVersion,SystemVerification";
 const READ: &str = "get configmap kept --output jsonpath={.data.by}";

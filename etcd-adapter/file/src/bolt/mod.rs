@@ -1,15 +1,15 @@
 //! The format of bbolt, etcd's database engine: a file of pages that holds buckets, each an ordered map.
 //!
 //! ```text
-//! file    = pages, numbered from 0. Pages 0 and 1 are metas; the valid one with the higher transaction counts
+//! file    = pages, numbered from 0. Pages 0 and 1 are metas; readers use the valid meta with the higher transaction
 //! meta    = magic:4, version:4, page size:4, 0:4, root bucket, freelist:8, pages:8, transaction:8, FNV-1a of these:8
-//! page    = number:8, kind:2, count:2, further pages that it takes:4, elements, keys and values
+//! page    = number:8, kind:2, count:2, number of overflow pages:4, elements, keys and values
 //! element = in a leaf:    flags:4, offset of the key from here:4, length of the key:4, length of the value:4
 //!           in a branch:  offset of the key from here:4, length of the key:4, number of the child:8
-//! bucket  = number of its root page:8, sequence:8. If the number is 0, the only page follows, without padding
+//! bucket  = number of its root page:8, sequence:8. If that number is 0, the bucket's only page follows, unpadded
 //! ```
 //!
-//! The root bucket's values are the other buckets. Numbers are little-endian.
+//! The root bucket's values are the other buckets. `name:N` is a field of N bytes. Numbers are little-endian.
 
 mod read;
 mod write;

@@ -1,5 +1,5 @@
-//! Reads buckets page by page. Pages have no checksum, so nothing in them is trusted. Each offset is checked, and a
-//! cursor visits no more pages than the file has, so it terminates even if a damaged tree has a cycle.
+//! Reads buckets page by page. Pages have no checksum, so nothing in them is trusted. Each offset is checked. A cursor
+//! visits at most as many pages as the file has, so reading terminates even if a damaged tree has a cycle.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -46,7 +46,7 @@ struct Page {
 }
 
 impl<F: Read + Seek> Database<F> {
-    /// Opens a database, and checks that no page of it is missing.
+    /// Opens a database, and checks that the file is long enough to hold all its pages.
     pub fn open(mut file: F) -> Result<Database<F>, Unreadable> {
         let found = file.seek(SeekFrom::End(0))?;
         let mut meta_at = |page_bytes: u32, number: u64| -> Result<Option<Meta>, Unreadable> {

@@ -1,8 +1,8 @@
 //! Writes buckets in one pass, bottom-up, with memory for one page of each level of the tree.
 //!
 //! The lengths of all items must be known in advance ([`Layout`]), because the file begins with the number of the last
-//! page. Two rules are not part of the format, but bbolt panics or damages the file when it changes a tree that breaks
-//! them:
+//! page. The writer also follows two rules that the format does not require. If a tree breaks them, bbolt panics or
+//! damages the file when it modifies that tree:
 //!
 //! - A branch page has at least two children.
 //! - A child's key in its branch page is exactly the first key of the child, not just a lower bound.
@@ -64,7 +64,7 @@ impl Layout {
         if self.leaves > 1 { first + self.pages() - 1 } else { first }
     }
 
-    /// This bucket's value in the root bucket, given that its pages start at `first`.
+    /// The value that the root bucket stores for this bucket, given that this bucket's pages start at `first`.
     pub fn bucket(&self, first: u64) -> Vec<u8> {
         match self.leaves {
             0 => inline(&mut Page::default()),
@@ -73,7 +73,8 @@ impl Layout {
     }
 }
 
-/// The levels of branch pages above `leaves` leaves, lowest first. Yields each level's number of children and of pages.
+/// The levels of branch pages above `leaves` leaves, lowest first. Yields `(children, pages)`, the two counts of each
+/// level.
 fn levels(leaves: u64) -> impl Iterator<Item = (u64, u64)> {
     let mut children = leaves;
     std::iter::from_fn(move || {
@@ -177,7 +178,7 @@ impl Page {
         self.data.extend_from_slice(value);
     }
 
-    /// Writes the page with the next number, and empties it. Returns its first key and its number.
+    /// Writes this page under the page number `next`, and empties it. Returns the page's first key and its number.
     fn write(&mut self, kind: u16, next: &mut u64, out: &mut Vec<u8>) -> (Vec<u8>, u64) {
         let first = self.elements.first().map_or(0, |element| element.key);
         let (key, number) = (self.data[..first].to_vec(), *next);
@@ -223,7 +224,7 @@ fn inline(page: &mut Page) -> Vec<u8> {
 /// Keys with their values, in the order of the keys.
 pub type Items = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Writes a bucket, starting at page `next`. Returns its value in the root bucket.
+/// Writes a bucket, starting at page `next`. Returns the value that the root bucket stores for this bucket.
 pub fn bucket(items: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
     let lengths = items.iter().map(|(key, value)| ELEMENT + key.len() + value.len());
     if HEADER + lengths.sum::<usize>() > INLINE_MAX {

@@ -28,19 +28,19 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Interval between checks for a change in readiness. A change is reported at once.
 const READINESS_CHECK_EVERY: Duration = Duration::from_millis(200);
-/// Capacity of the queue of pending orders. It can be small, because the supervisor sends an order only after the
-/// previous one has been executed, except for the order to stop.
+/// Capacity of the queue of pending orders. It can be small, because the supervisor waits until one order has been
+/// executed before it sends the next. Only the order to stop may come earlier.
 const ORDERS_MAX: usize = 4;
 /// If applying one entry takes longer than this, its progress is reported to the supervisor.
 const LONG_APPLY: Duration = Duration::from_secs(1);
 
 /// Runs the adapter until the supervisor stops it.
 pub async fn run(config: Config) -> anyhow::Result<()> {
-    // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor has already
-    // died, its end of the link is closed.
+    // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor died before
+    // this call, this process notices that from the closed link.
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // A terminal or systemd sends signals to all processes of the group. Here they are ignored, because they are
-    // meant for the supervisor.
+    // A terminal or systemd sends signals to all processes of the group. This process ignores the signals, because they
+    // are meant for the supervisor.
     let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
     let stream = standby::inherited()?;
     let sockets = standby::take(&stream)?;
@@ -146,13 +146,13 @@ async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<
 struct AdapterProcess {
     status: Arc<Status>,
     orders: mpsc::Receiver<Order>,
-    /// Kept when the adapter is restarted within this process.
+    /// Counts the replays after disagreements with other adapters. The count survives adapter restarts in this process.
     replays: Replays,
 }
 
 impl AdapterProcess {
-    /// Runs one adapter. Returns true if its store was dropped and another adapter must replay the journal, false if
-    /// the supervisor stopped it.
+    /// Runs one adapter. Returns true if the adapter's store was dropped, so that this process must start a new
+    /// adapter, which replays the journal. Returns false if the supervisor stopped the adapter.
     async fn run_adapter(&mut self, config: &Config, sockets: &[(OwnedFd, Url)]) -> anyhow::Result<bool> {
         let listeners: io::Result<OpenListeners> =
             sockets.iter().map(|(socket, url)| ClientListener::inherited(socket.try_clone()?, url.clone())).collect();
@@ -215,8 +215,8 @@ impl AdapterProcess {
                 order = self.orders.recv() => match order.context("the supervisor is gone")? {
                     Order::Stop => return Ok(None),
                     Order::Stats(_) => {}
-                    // This order was meant for the previous adapter. It counts as executed, and the next report
-                    // shows that clients are not accepted.
+                    // This order was meant for the adapter that ran before in this process. It counts as executed, and
+                    // the next report shows that clients are not accepted.
                     Order::Accept { .. } | Order::SendAway => self.status.change(|state| state.orders += 1),
                 },
                 started = &mut starting => return started.map(Some),

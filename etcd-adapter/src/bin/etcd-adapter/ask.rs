@@ -55,7 +55,7 @@ struct Part {
     keys: u64,
     bytes: u64,
     versions: u64,
-    /// `None` for prefixes deeper than two parts, because changes are not counted there.
+    /// `None` for prefixes of more than two path segments, because changes are counted only down to that depth.
     changes: Option<u64>,
 }
 
@@ -164,7 +164,7 @@ fn tls(matches: &ArgMatches) -> Option<Tls> {
     file("cacert").map(|ca| Tls { ca, identity, server_name: None })
 }
 
-/// Reads a page of an adapter. With `tls`, an address without a scheme is contacted over TLS.
+/// Fetches an HTTP page from an adapter. With `tls`, an address without a scheme is contacted over TLS.
 fn ask(address: &str, tls: Option<&Tls>, path: &str) -> anyhow::Result<String> {
     let (bare, use_tls) = match (address.strip_prefix("https://"), address.strip_prefix("http://")) {
         (Some(bare), _) => (bare, true),

@@ -1,5 +1,5 @@
-//! `etcd-adapter import` and `etcd-adapter restore`, each with `SNAPSHOT.db | DATA_DIR`: create a new journal from an
-//! etcd snapshot, or from the data directory of a stopped etcd.
+//! `etcd-adapter import` and `etcd-adapter restore`. Both create a new journal from an etcd snapshot (`SNAPSHOT.db`),
+//! or from the data directory of a stopped etcd (`DATA_DIR`).
 //!
 //! An import keeps the revisions, because it continues a cluster from its last state. A restore goes back to an older
 //! state, so clients may remember revisions that this state does not have. A restore therefore raises the current
@@ -47,7 +47,7 @@ pub fn run(kind: Kind, args: impl Iterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
-    // Reading the source briefly blocks this thread, so the connections need a worker thread.
+    // Reading the source blocks this thread for short periods, so the connections to the journal need a worker thread.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let done = runtime
         .context("cannot start the async runtime")

@@ -1,8 +1,8 @@
-//! The entry point: reads the configuration, starts logging and a runtime, and runs in one of three roles. The
-//! supervisor starts this program again as its adapter process. The adapter process serves clients. With `--ephemeral`,
-//! an adapter runs without a supervisor, because its journal is in memory and would not survive a restart of the
-//! adapter process. The subcommands `hash` and `usage` print the state of running adapters, and `import` and `restore`
-//! create a journal from etcd's files.
+//! The entry point: reads the configuration, starts logging and a runtime, and runs in one of three roles. As the
+//! supervisor, it starts a second copy of this program, the adapter process. As the adapter process, it serves clients.
+//! With `--ephemeral`, it runs as an adapter without a supervisor, because the journal is in memory and would not
+//! survive a restart of the adapter process. The subcommands `hash` and `usage` print the state of running adapters,
+//! and `import` and `restore` create a journal from etcd's files.
 
 mod adapter_process;
 mod alone;
@@ -63,8 +63,8 @@ fn main() -> ExitCode {
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
         tracing::warn!("the limit of open files cannot be raised: {error}");
     }
-    // In an adapter process, apply and the journal client run on this thread, and connections are distributed to
-    // others.
+    // In an adapter process, apply and the journal client run on this thread, and connections are distributed to other
+    // threads.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

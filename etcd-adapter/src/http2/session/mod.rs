@@ -27,20 +27,20 @@ use pace::{Pings, Rate, Round};
 use requests::Block;
 use windows::{CONNECTION_WINDOW, STREAM_WINDOW};
 
-/// Limit on pending output, in bytes, at which no call is polled and no window grows. This is the backpressure for a
-/// client that does not read its responses. The client's input is still read, because some clients read nothing while
-/// they cannot write.
+/// Limit on pending output, in bytes. At the limit, the session stops polling calls and growing its receive windows.
+/// This is the backpressure for a client that does not read its responses. The client's input is still read, because
+/// some clients read nothing while they cannot write.
 pub const OUT_BYTES_MAX: usize = 256 << 10;
 /// Limit on pending output, in bytes, at which reading stops. Only replies to pings, settings and stream errors can
 /// grow the output that far.
 pub const REPLY_BYTES_MAX: usize = 2 * OUT_BYTES_MAX;
-/// Limit on the bytes of small responses and pages (non-gRPC responses) that wait for the client's flow-control
-/// windows. At the limit no call is polled, even if the connection's share of the memory would allow it.
+/// Limit on the response bytes that wait for the client's flow-control windows. It counts small responses and pages
+/// (non-gRPC responses). At the limit no call is polled, even if the connection's share of the memory would allow it.
 pub const PARKED_BYTES_MAX: usize = 16 << 20;
 /// Limit on calls that wait to be polled. At the limit, reading stops or new calls are refused.
 const WAITING_MAX: usize = 10_000;
 /// Rate limit against the rapid reset attack, in calls per second. It counts the calls that a client cancels right
-/// after starting them, and the calls that it ends with a protocol error.
+/// after starting them, and the calls that end because of a client's protocol error.
 const RESETS_MAX: usize = 1000;
 /// Once in this interval, a client may cancel all its open calls regardless of the rate limit, because the program that
 /// made them may have exited.
@@ -48,8 +48,8 @@ const MASS_CANCEL_INTERVAL: Duration = Duration::from_secs(10);
 /// Burst allowance of the reset rate limit, in seconds. The allowance is needed because, after a stall, this process
 /// reads the resets of several seconds at once.
 const STALL_SECONDS: u64 = 10;
-/// Cancelling a call that is at least this old does not count as a rapid reset, because many callers may reach their
-/// deadlines together.
+/// A cancellation counts as a rapid reset only if the call is younger than this. Older calls are exempt, because many
+/// callers may reach their deadlines together.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(20);
 /// The slot number that wakes the connection but no stream.
 const NO_SLOT: usize = usize::MAX;
@@ -107,11 +107,12 @@ pub struct Session<A: Handler> {
     pub(super) unsent: usize,
     pub(super) parked: usize,
     pub(super) memory: Account,
-    /// Slots with streamed responses that are polled no further until the client has read other responses.
+    /// Slots whose streamed responses are paused. They are polled again once the client has read other responses.
     pub(super) paused: BTreeSet<usize>,
     /// The slot after the one that was resumed last, so that paused slots take turns.
     pub(super) resume_at: usize,
-    /// Ids of the streams whose request message is longer than their window and waits for admission, oldest first.
+    /// Ids of the streams that wait for admission, oldest first. Each has a request message that is longer than the
+    /// stream's window.
     waiting: BTreeSet<u32>,
     consumed: Arc<ConsumedBytes>,
     /// Wakes the connection when handlers have consumed enough bytes for a WINDOW_UPDATE.
@@ -149,8 +150,8 @@ impl From<hpack::BadBlock> for FrameError {
 
 impl<A: Handler> Session<A> {
     /// Creates a session with our SETTINGS frame as pending output. The caller must have read the client's preface.
-    /// `pings_every` is the shortest allowed interval between pings. A client that pings more often, without having
-    /// received anything since its last ping, is disconnected.
+    /// `pings_every` is the shortest allowed interval between pings. A client that keeps pinging more often is
+    /// disconnected. A ping is exempt if the client has received a response since its previous ping.
     pub fn new(handler: A, concurrent_max: Option<u32>, pings_every: Duration, memory: Account) -> Self {
         let mut out = Vec::new();
         let mut settings =
@@ -199,7 +200,7 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Sets the task that polls the session. It is woken when there is something to do.
+    /// Sets the task that polls the session. That task is woken when there is something to do.
     pub fn register(&self, task: &std::task::Waker) {
         self.wakes.register(task);
     }
@@ -297,7 +298,7 @@ impl<A: Handler> Session<A> {
     /// Polls the woken calls until the time slice is used up. Returns true if there may be more to do.
     pub fn run(&mut self) -> bool {
         self.wakes.drain(&mut self.ready);
-        // Rearm the waker before the evictions and consumed bytes that it signals are handled, so that later ones wake
+        // This waker signals evictions and consumed bytes. Rearm it before handling them, so that a later signal wakes
         // the connection again.
         self.window_wake.rearm();
         self.reset_evicted();
@@ -320,7 +321,8 @@ impl<A: Handler> Session<A> {
         done || self.is_time_up() || (!self.ready.is_empty() && !self.is_blocked())
     }
 
-    /// Begins a graceful close: sends a GOAWAY frame, and a ping whose reply shows that the client has received it.
+    /// Begins a graceful close: sends a GOAWAY frame, and then a ping. The reply to the ping shows that the client has
+    /// received the GOAWAY.
     pub fn close(&mut self) {
         if matches!(self.phase, Phase::Beginning | Phase::Open) {
             frame::write_go_away(STREAM_ID_MAX, Reason::NoError, "", &mut self.out);

@@ -52,7 +52,7 @@ impl Round {
 pub(super) struct Rate {
     times: usize,
     since: Instant,
-    /// Maximum number of idle seconds whose allowance a client may use later.
+    /// A client may save the allowance of idle seconds for a later burst. This is the most seconds that it can save.
     saved_max: u64,
     saved: u64,
 }

@@ -81,8 +81,8 @@ impl<A: Handler> Session<A> {
         }
         self.last_processed_id = id;
         let head = self.heads.read(block, &self.handler)?;
-        // Backpressure: refuse the request if the client holds more than its share of the memory, or does not read its
-        // responses. The client may retry, because nothing was done.
+        // Backpressure: refuse the request if the client holds more than its share of the memory, or if it does not
+        // read its responses. The client may retry, because nothing was done.
         let overloaded = self.is_over_share() || (self.is_window_blocked() && self.ready.len() >= WAITING_MAX);
         if self.streams.len() >= self.concurrent_max || overloaded {
             return Err(FrameError::Stream(id, Reason::RefusedStream));
@@ -178,8 +178,9 @@ impl<A: Handler> Session<A> {
         if stream.receive_window < 0 {
             return Err(FrameError::Stream(id, Reason::FlowControl));
         }
-        // Clients retry a refused request, so a request must not be refused once its handler may be executing it. The
-        // JSON gateway proposes a write as soon as it has read the object, which may be before the request ends.
+        // Clients retry a refused request, so refusing is safe only before the handler can have begun to execute it.
+        // The JSON gateway proposes a write as soon as it has read the JSON object, which may be before the request
+        // ends.
         let may_refuse = match &stream.work {
             Work::Gathering { .. } => true,
             Work::Serving(_) => stream.inbox.as_ref().is_some_and(Inbox::has_reader),
@@ -229,7 +230,7 @@ impl<A: Handler> Session<A> {
                 stream.count_body(&mut self.bodies);
                 if stream.body > BODY_BYTES_FREE && !self.memory.allows(self.bodies) {
                     self.memory.count_refused();
-                    // The code must not be REFUSED_STREAM, because earlier messages of this call were processed.
+                    // The error code must not be REFUSED_STREAM, because earlier messages of this call were processed.
                     // Clients resume watches and lease renewals after an internal error.
                     return Err(FrameError::Stream(id, Reason::Internal));
                 }
@@ -258,7 +259,8 @@ impl<A: Handler> Session<A> {
         Ok(())
     }
 
-    /// Passes gathered bytes that are not a valid unary message to the handler, which returns the proper error.
+    /// Called when the gathered bytes are not a valid unary message. Passes them to the handler, which returns the
+    /// proper error.
     fn serve_gathered(&mut self, slot: usize) -> Result<(), FrameError> {
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         let Work::Gathering { head, message, .. } = std::mem::replace(&mut stream.work, Work::Sending) else {
@@ -291,8 +293,8 @@ impl<A: Handler> Session<A> {
 }
 
 impl<C> Stream<C> {
-    /// Updates `body`, the request memory of a streaming call, which reads messages while it responds. Also updates
-    /// `all`, the sum of `body` over all streams.
+    /// Updates `body`: the request bytes that a streaming call holds. (Such a call reads messages while it responds.)
+    /// Also updates `all`, the sum of `body` over all streams.
     pub(in crate::http2) fn count_body(&mut self, all: &mut usize) {
         let held = match (&self.work, &self.inbox) {
             (Work::Streaming(_), Some(inbox)) => inbox.held(),

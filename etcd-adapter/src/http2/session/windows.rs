@@ -61,9 +61,9 @@ impl<A: Handler> Session<A> {
                 && let Some(length) = stream.lacks_window()
             {
                 let rest = length - stream.message_bytes();
-                // One message is admitted whatever its length, unless other connections leave no memory at all. Further
-                // messages are admitted only while all requests fit into half of the connection's share of the memory,
-                // so that small requests can still be served.
+                // The first message is admitted whatever its length, as long as other connections leave any memory.
+                // Further messages are admitted only while all requests fit into half of the connection's share of the
+                // memory, so that small requests can still be served.
                 if self.admitted_bytes > 0 && !self.memory.allows(2 * (self.request_bytes + rest)) {
                     return;
                 }

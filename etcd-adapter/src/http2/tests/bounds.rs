@@ -160,8 +160,8 @@ async fn other_tasks_run_between_slow_calls() {
     assert!(turns >= CALLS / 2, "others had {turns} turns");
 }
 
-/// The response budget does not count small responses. So the server stops answering calls when too many of them wait
-/// for the client's windows.
+/// The response budget does not count small responses. So the server stops answering calls when too many small
+/// responses wait for the client's windows.
 #[test]
 fn a_full_connection_gets_no_more_small_answers() {
     const BYTES: usize = 16 << 10;
@@ -195,7 +195,8 @@ fn a_full_connection_gets_no_more_small_answers() {
     assert_eq!((echo.begun(), session.streams.len(), session.parked), (CALLS as usize, 0, 0));
 }
 
-/// A watch may have very many events to send at once, and its client may make another call before it continues to read.
+/// A watch may have very many events to send at once, and the client may make another call before it reads those
+/// events.
 #[test]
 fn a_large_blocked_watch_response_delays_no_other_call() {
     let mut session = begun(Slow::default(), &[(4, 100)]);
@@ -227,7 +228,7 @@ async fn too_many_pings_close_the_connection_with_a_reason() {
     assert!(session.is_finished() && session.out.ends_with(b"too_many_pings"));
 }
 
-/// An incomplete message counts as memory until it is complete, and so do its headers.
+/// A message and its headers count against the connection's memory until the message is complete.
 #[test]
 fn a_partial_request_counts_until_it_is_complete_or_reset() {
     let mut session = begun(Echo::default(), &[]);
@@ -501,8 +502,8 @@ fn paused_streams_resume_in_round_robin_order() {
     assert_eq!(session.ready, [1, 5, 9, 1]);
 }
 
-/// If it were charged twice, one large response that the client does not read would leave no memory for the other
-/// requests of the connection.
+/// If a response were charged twice, one large unread response would leave no memory for the other requests of the
+/// connection.
 #[test]
 fn memory_of_answers_is_not_charged_to_the_connection_twice() {
     let mut session = begun(Slow::default(), &[(4, 0)]);
@@ -568,7 +569,7 @@ async fn frames_left_by_a_round_are_handled_without_new_input() {
     }
 }
 
-/// Number of streams whose responses wait for a window: as many as a client without a limit opens in a second.
+/// Number of streams whose responses wait for a window. Without a stream limit, a client opens this many in a second.
 const MANY: u32 = 100_000;
 
 /// A session with [`MANY`] open streams, each with a byte that waits for the connection's window.
@@ -596,7 +597,8 @@ fn with_many_answers(settings: &[(u16, u32)]) -> Session<Echo> {
     session
 }
 
-/// If each cancellation walked over the queue, this would take minutes. That once made the supervisor kill the adapter.
+/// If each cancellation walked over the queue, this would take minutes. Such a stall once made the supervisor kill the
+/// adapter.
 #[test]
 fn cancelling_very_many_queued_answers_takes_no_time() {
     let mut session = with_many_answers(&[]);

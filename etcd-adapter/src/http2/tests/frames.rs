@@ -1,4 +1,4 @@
-//! Protocol rules that ordinary clients never test, one frame at a time.
+//! Frame-by-frame tests of the protocol rules that ordinary clients never exercise.
 
 use super::*;
 use crate::http2::hpack;
@@ -286,7 +286,7 @@ async fn cancelling_older_calls_is_not_rate_limited() {
     client.assert_answered(8001, b"x").await;
 }
 
-/// Some clients renew a lease once on a stream of its own, and cancel the stream when they have the response.
+/// Some clients open a new stream for each lease renewal, and cancel the stream when they have the response.
 #[tokio::test(start_paused = true)]
 async fn cancelling_answered_calls_is_not_rate_limited() {
     let mut client = Client::new().await;
@@ -329,8 +329,8 @@ async fn settings_omit_the_stream_limit_if_there_is_none() {
     }
 }
 
-/// A client that sends calls and reads nothing gets no more responses than fit into the output buffer, and all of them
-/// once it reads.
+/// A client that sends calls and reads nothing gets only the responses that fit into the output buffer. Once it reads,
+/// it gets the rest.
 #[tokio::test]
 async fn a_client_that_does_not_read_gets_backpressure() {
     const CALLS: u32 = 20_000;
@@ -375,7 +375,8 @@ async fn data_above_the_window_is_a_protocol_error() {
     let mut client = Client::new().await;
     client.write(kind::HEADERS, flag::END_HEADERS, 1, &fuzz::request("/Stream"));
     client.send().await;
-    // The echo's response is not read, so after some time the server consumes nothing. The pipe buffers only a little.
+    // The client does not read the echoed response, so the server soon stops consuming the request. The pipe buffers
+    // only a little.
     let piece = [0; 16 << 10];
     let mut sent_bytes = 0;
     let is_read = loop {

@@ -68,8 +68,8 @@ async fn a_graceful_close_finishes_the_calls_in_progress() {
     client.served.await.unwrap().unwrap();
 }
 
-/// When the server writes the last bytes, megabytes are still in the kernel's buffers. The kernel discards them if
-/// input arrives for a socket that was closed.
+/// When the server writes the last bytes, megabytes are still in the kernel's buffers. If the server closed the socket
+/// then, any further input would make the kernel discard those buffers.
 #[tokio::test]
 async fn a_drain_waits_for_clients_that_read_slowly() {
     const BYTES: u32 = 4 << 20;
@@ -103,8 +103,8 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
             kind::HEADERS if header.flags & flag::END_STREAM != 0 => ended = true,
             // The response has begun.
             kind::HEADERS => stop.cancel(),
-            // The server's ping for the graceful close. Grant a window for the whole response, which is the last open
-            // stream.
+            // The server's ping for the graceful close. Grant a window for the whole response, whose stream is the last
+            // one open.
             kind::PING if header.flags == 0 => {
                 frame::write_ping(flag::ACK, payload.try_into().unwrap(), &mut out);
                 frame::write_window_update(1, 1 << 30, &mut out);

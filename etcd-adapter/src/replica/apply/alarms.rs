@@ -1,5 +1,5 @@
-//! Logs when an alarm is raised or ends, once, with the name of its member. Alarms are raised and ended by journal
-//! entries, so every adapter logs these changes, whichever adapter or operator caused them.
+//! Logs one line when an alarm is raised and one when it ends, each with the name of the alarm's member. Alarms are
+//! raised and ended by journal entries, so every adapter logs these changes, whichever adapter or operator caused them.
 
 use std::collections::BTreeSet;
 

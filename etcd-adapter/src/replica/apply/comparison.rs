@@ -10,8 +10,8 @@ use crate::replica::history::Dispute;
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 
-/// Maximum number of replays in a row that this adapter tries in order to end a disagreement about the state. If these
-/// do not end it, further replays would not.
+/// Maximum number of replays in a row that this adapter tries in order to end a disagreement about the state. A
+/// disagreement that survives this many replays would survive further replays too.
 const REPLAYS_MAX: u32 = 2;
 
 impl Applier {
@@ -20,8 +20,8 @@ impl Applier {
         self.history.dispute()
     }
 
-    /// Restores the evidence that was found before this process began, or clears it because an operator has accepted
-    /// the replay.
+    /// Sets the evidence against the replay. The caller passes the evidence that an earlier process found, or `None` if
+    /// an operator has accepted the replay.
     pub fn resume(&mut self, dispute: Option<Dispute>) {
         self.history.resume(dispute);
         self.apply_status.lock().dispute = dispute;
@@ -82,12 +82,13 @@ impl Applier {
         self.act_on(verdict, reporter, status_report.applied)
     }
 
-    /// Acts on a comparison with another adapter, of the states at `position`.
+    /// Acts on the verdict from comparing this adapter's state at `position` with the state of `reporter`.
     pub(super) fn act_on(&mut self, verdict: Verdict, reporter: Position, position: Position) -> Result<(), Fatal> {
         self.apply_status.lock().compared += u64::from(verdict != Verdict::Unknown);
         let mut replay = false;
         if let Verdict::Disagrees { rebuild } = verdict {
-            // If the replays did not help, the adapter stays up and is not ready, because an operator must investigate.
+            // If the replays did not help, the adapter keeps running but reports that it is not ready, because an
+            // operator must investigate.
             replay = rebuild && self.replays.begin(REPLAYS_MAX);
             let is_other = |member: &&Member| member.producer == Some(reporter);
             let member = self.state.read().members().find(is_other).map(|member| member.name.clone());

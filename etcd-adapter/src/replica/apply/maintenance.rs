@@ -26,25 +26,27 @@ use etcd_state::mvcc::State;
 /// Unflushed bytes, and time since the last flush, after which the store is flushed.
 const FLUSH_BYTES: u64 = 64 << 20;
 const FLUSH_EVERY: Duration = Duration::from_secs(60);
-/// Steps of forgetting, of about one version each, that the index takes under one hold of its lock.
+/// Maximum steps of forgetting each time that the index is locked. One step forgets about one version.
 pub(super) const FORGET_STEPS: usize = 256;
 /// Interval between two rounds of background maintenance.
 pub(super) const FORGET_EVERY: Duration = Duration::from_millis(20);
 /// Forgetting takes at most `1 / FORGET_SHARE` of the apply task's time.
 const FORGET_SHARE: u32 = 8;
-/// Longest time that one round of forgetting takes while no entries arrive, because no write waits for it then.
+/// Time limit for one round of forgetting while no entries arrive. Such a round may lock the index repeatedly, because
+/// it delays no write.
 const FORGET_AT_ONCE: Duration = Duration::from_millis(2);
-/// Bytes by which the store must grow during a replay before compacted data is dropped again. It must also grow by
-/// half, because dropping takes a pass over the whole store.
+/// Bytes by which the store must grow during a replay before compacted data is dropped again. The store must also grow
+/// by half of its size, because dropping takes a pass over the whole store.
 const GROWN_BYTES: u64 = 64 << 20;
-/// Shortest and longest pause between two pieces of a sweep. The longest also limits the pause between two steps of
-/// forgetting, because a piece or a step may have taken long for other reasons.
+/// Shortest and longest pause between two pieces of a sweep. `REST_MAX` also limits the pause between two steps of
+/// forgetting. A pause grows with the duration of the work before it, and needs a limit because that work may have been
+/// slow for unrelated reasons.
 pub(super) const REST_MIN: Duration = Duration::from_millis(1);
 const REST_MAX: Duration = Duration::from_secs(1);
 
 impl Applier {
-    /// Drops all data that compactions made unreadable, at once. Call only before the adapter serves clients, because
-    /// a client might be reading it.
+    /// Immediately drops all data that compactions made unreadable. Call only before the adapter serves clients,
+    /// because afterwards a client might still be reading that data.
     pub async fn clear(&mut self) -> Result<(), Fatal> {
         let Some((_, floor)) = self.compactions.drain(..).next_back() else { return Ok(()) };
         let (state, store, metrics) = (self.state.clone(), self.store.clone(), self.metrics.clone());
@@ -89,7 +91,7 @@ impl Applier {
                 flushing.store(false, Ordering::Release);
             });
         }
-        // Before the adapter serves clients, `clear` does the rest.
+        // Before the adapter serves clients, `clear` does the forgetting and sweeping instead.
         if self.subscribers.is_none() {
             return Ok(());
         }
@@ -144,8 +146,8 @@ impl Applier {
     }
 }
 
-/// Deletes compacted rows from the store, piece by piece. It pauses after each piece for as long as that took, and
-/// lets a flush go first, because writes may have to wait for the flush.
+/// Deletes compacted rows from the store, piece by piece. After each piece it pauses for as long as the piece took. It
+/// also waits for a running flush to end, because writes may have to wait for that flush.
 async fn sweep(view: View, floor: i64, since: Instant, flushing: Arc<AtomicBool>, metrics: Arc<Metrics>, drive: Drive) {
     loop {
         while flushing.load(Ordering::Acquire) {

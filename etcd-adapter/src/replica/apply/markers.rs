@@ -1,5 +1,5 @@
-//! Apply's part in checkpoints (see [`crate::replica::checkpoint`]): what it does after a marker, and with the content
-//! hashes that adapters report.
+//! Apply's part in checkpoints (see [`crate::replica::checkpoint`]): what apply does after a marker, and how it
+//! compares the content hashes that adapters report.
 //!
 //! A batch ends after a marker, so that the store then holds exactly the state of the marker's position. The content
 //! hash is computed on another thread, because it visits every key. The index drops no compacted versions meanwhile.
@@ -25,8 +25,8 @@ pub(super) fn marker(body: &EntryBody, applied: &Applied) -> Option<JournalId> {
 }
 
 impl Applier {
-    /// Remembers the checkpoints that are registered now, so that the replay is compared with each of them when it
-    /// reaches that checkpoint's position.
+    /// Remembers the checkpoints that are registered now, so that the replayed state can be compared with each
+    /// checkpoint at that checkpoint's position.
     pub fn check_against(&mut self, journal: &Description) {
         let registered = journal.checkpoints.iter().filter_map(|checkpoint| checkpoint.registered);
         self.registered = registered.map(|checkpoint| (checkpoint.position, checkpoint.hash.0)).collect();
@@ -55,7 +55,8 @@ impl Applier {
         let mut hash = self.view.with_state(ContentHash::new);
         let (view, proposer, walk) = (self.view.clone(), subscribers.proposer.clone(), self.snapshots.walk());
         let stop = CancellationToken::new();
-        // Cancels the hash of an earlier marker if it is still being computed, because that attempt was replaced.
+        // Cancels the hash of an earlier marker if it is still being computed, because this checkpoint replaces the
+        // earlier attempt.
         self.hashing = Some(stop.clone().drop_guard());
         self.drive.begin(move || {
             let _walk = walk;
@@ -63,7 +64,8 @@ impl Applier {
                 match view.with_state(|state| hash.step(state.index(), STEP_KEYS)) {
                     Ok(false) => {}
                     Ok(true) => return proposer.submit(Note::Content { marker, hash: hash.finish() }.command()),
-                    // The index has forgotten something in spite of `walk`. Then this adapter has nothing to report.
+                    // The index has forgotten versions although `walk` should prevent that. So this adapter has no hash
+                    // to report.
                     Err(_) => return,
                 }
             }

@@ -47,16 +47,17 @@ use etcd_state::mvcc::{
     Answer, Application, Applied, MetaKey, Outcome, Refusal, Revision, Skipped, State, Step, ValueLost,
 };
 
-/// Maximum number of runs (parts of the tail stream) that are applied and written together, if they have arrived.
+/// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply takes only runs that
+/// have already arrived.
 const RUNS_MAX: usize = 64;
-/// Bytes after which a batch is written, although more entries are ready. Counts written bytes, because an entry may
-/// write much more than its own length.
+/// Size in bytes above which a batch is written, even if more entries are ready. Counts written bytes, because an entry
+/// may write much more than its own length.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 /// Keys that one step changes before it releases the state to readers. A step of this size takes about a millisecond.
 const STEP_KEYS: usize = 1000;
 /// Pause between attempts to read the tail.
 const RETRY: Duration = Duration::from_millis(100);
-/// Time without an entry, while the journal has more, after which a tail stream is abandoned and another one opened.
+/// If a tail stream delivers no entry for this long although the journal has more entries, apply opens a new stream.
 const STARVED_AFTER: Duration = Duration::from_secs(2);
 
 /// Why apply ended. All of these end the process.
@@ -112,8 +113,8 @@ pub struct Subscribers {
     pub reads: ReadConfirmation,
     pub hub: Hub,
     pub leases: Arc<Mutex<LeaseClock>>,
-    /// Receives this process's member ID when its `Hello` is applied. Returns `false` if this process has served as
-    /// another member.
+    /// Receives this process's member ID when its `Hello` is applied. Returns `false` if this process has already
+    /// served under a different member ID.
     pub member: Box<dyn Fn(u64) -> bool + Send>,
 }
 
@@ -122,7 +123,7 @@ pub struct Applier {
     state: Arc<RwLock<State>>,
     store: Store,
     pub view: View,
-    /// The journal's key.
+    /// The hash that identifies the journal (see `boot::journal_key`).
     journal: u64,
     drive: Drive,
     pub apply_status: SharedApplyStatus,
@@ -147,18 +148,20 @@ pub struct Applier {
     last_flush: Instant,
     flushing: Arc<AtomicBool>,
     pub forget_after: Duration,
-    /// Records the served position before anything is published. An adapter that serves no other adapter's clients
-    /// needs none.
+    /// Records the served position before anything is published. `None` for an ephemeral adapter, and if the
+    /// environment supplies its own data directory.
     pub served_position: Option<ServedPosition>,
     /// Compactions whose old revisions the index still has, and when each was applied.
     compactions: VecDeque<(Instant, Revision)>,
-    /// The compaction that the index is forgetting now: when that began, and its revision.
+    /// The compaction whose versions the index is forgetting now. Holds the time when forgetting began, and the
+    /// compaction's revision.
     forgetting: Option<(Instant, Revision)>,
     /// Earliest time of the next step of forgetting.
     forget_next: Instant,
-    /// A compaction that the index has forgotten and that no sweep covers yet: when forgetting began, and its revision.
+    /// A compaction whose versions the index has forgotten, and whose rows still wait for a sweep. Holds the time when
+    /// forgetting began, and the compaction's revision.
     forgotten: Option<(Instant, Revision)>,
-    /// The running sweep. Aborted when the applier is dropped, because it holds the store open.
+    /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store open.
     sweep: Option<AbortOnDropHandle<()>>,
     /// The logical size after the last [`Applier::clear`].
     cleared: u64,
@@ -228,13 +231,13 @@ impl Applier {
         self.subscribers = Some(subscribers);
     }
 
-    /// Applies entries until `target` is reached, or an entry above this program's level.
+    /// Applies entries until `target` is reached, or until an entry is above this program's feature level.
     pub async fn catch_up(&mut self, journal: &dyn Journal, target: Position) -> Result<(), Fatal> {
         while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
             self.follow(journal, Some(target)).await?;
         }
-        // If the replay was so long that compacted data was dropped during it, drop the rest now, so that serving
-        // begins with a clean store.
+        // A long replay drops compacted data on the way. If this replay did, drop the remaining compacted data now, so
+        // that serving begins with a clean store.
         if self.store.swept() > 0 {
             self.clear().await?;
         }
@@ -475,7 +478,7 @@ impl Applier {
         let body = match command::decode(entry.payload.clone()) {
             Ok(body) => body,
             Err(DecodeError::AboveLevel { level }) => return Err(Stop::Level(level)),
-            // A restore leaves an empty entry at each position that the old journal used for itself.
+            // A restore leaves an empty entry at each position that the old journal used internally.
             Err(DecodeError::Malformed(_)) if entry.payload.is_empty() => {
                 tracing::debug!(position = %entry.position, "skipping an empty entry");
                 return Ok(None);
@@ -546,9 +549,9 @@ impl Applier {
         own_entries: &mut Vec<AppliedEntry>,
     ) -> Result<(), Fatal> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
-        // Report the end of the producer with the entry that ended it, because the producer's earlier entries must
-        // still be answered. The state cannot tell which entry that was, because it holds only the result of the whole
-        // batch.
+        // Report that the producer is gone only at the entry that ended the producer, because its earlier entries must
+        // still be answered. Use `applied.ended` to find that entry, because the state holds only the result of the
+        // whole batch.
         let ended = self.own.filter(|own| applied.ended.contains(own));
         if let [Command::Hello(hello)] = &body.commands[..]
             && body.producer == Position::NONE
@@ -558,7 +561,7 @@ impl Applier {
                 Some(Ok(Answer::Hello { member })) => {
                     if subscribers.proposer.has_sent_hello(hello.nonce) {
                         self.own = Some(applied.position);
-                        // The member was removed while this process had no contact, and another one was added in its
+                        // The member was removed while this process had no contact, and a new member was added in its
                         // place, perhaps as a learner. A process must never become another member.
                         if !(subscribers.member)(*member) {
                             return Err(Fatal::Removed);

@@ -23,7 +23,7 @@ pub struct JournalSource {
 }
 
 impl JournalSource {
-    /// The journal's connections live on the runtime that this is called on.
+    /// Call this on the runtime that should run the journal's connections.
     pub fn new(journal: Arc<dyn Journal>) -> JournalSource {
         JournalSource { journal, connections: Handle::current() }
     }
@@ -53,7 +53,7 @@ impl Journal for JournalSource {
                 }
             }
         }));
-        // The stream owns its reader.
+        // The stream owns the reading task, so that dropping the stream aborts the task.
         let runs = ReceiverStream::new(ahead).map(move |run| {
             let _owned = &reading;
             run

@@ -92,7 +92,7 @@ async fn a_large_run_of_entries_is_written_in_parts() {
     assert_eq!((memory.len(), observations(&applier.metrics.commit)), (40, 5));
 }
 
-/// One sweep should cover all of them, because each sweep reads the whole store.
+/// One sweep should cover all compactions that are due, because each sweep reads the whole store.
 #[tokio::test(start_paused = true)]
 async fn compactions_due_together_are_swept_once() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("sweeping")));
@@ -181,7 +181,7 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         applier.apply(vec![run(Position(3), &payloads[2..])]).unwrap();
         applier.store.flush().unwrap();
         applier.maintain().unwrap();
-        // The task determines only now which versions existed at the snapshot's position.
+        // Only now does the `opening` task determine which versions existed at the snapshot's position.
         let mut snapshot = opening.await.unwrap();
         assert_eq!((snapshot.position, snapshot.revision), (Position(3), KEYS as i64 + 1));
         assert_eq!(snapshot.versions(), KEYS, "the index has forgotten some");
@@ -227,7 +227,8 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     assert!(led.elapsed() >= GRACE, "the lease expired {:?} after the change of leader", led.elapsed());
 }
 
-/// Otherwise this adapter would refuse clients for as long as the other adapter is gone.
+/// If a departed producer's disagreement still counted, this adapter would refuse clients until the other adapter
+/// returned.
 #[tokio::test]
 async fn a_producer_that_left_no_longer_disputes() {
     let mut applier = applier(Arc::new(Memory::new()));
@@ -259,7 +260,7 @@ async fn a_producer_that_left_no_longer_disputes() {
     assert_eq!(doubts(&applier), (false, None));
 }
 
-/// Two builds that interpret an entry differently would otherwise drop their stores in turn, without end.
+/// Without a limit on replays, two builds that interpret an entry differently would drop their stores in turn for ever.
 #[tokio::test]
 async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
     let replays = Replays::default();
@@ -296,8 +297,8 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
     assert_eq!(apply_report(7), (true, true), "the agreement in between reset the count of replays");
 }
 
-/// Two adapters of a new version and two of an old version would otherwise replay for ever, because each agrees with
-/// the first adapter that reports.
+/// Suppose that two adapters run a new release and two an old one. Each may agree with the first adapter that reports.
+/// If that reset the count of replays, they would replay for ever.
 #[tokio::test]
 async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     let mut applier = applier(Arc::new(Memory::new()));
@@ -329,7 +330,7 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     assert!(applier.replays.begin(1), "all have the same state");
 }
 
-/// A process that is killed and restarts with this store must not trust it.
+/// If the process is killed, the next process must know that this store is disputed.
 #[tokio::test]
 async fn a_dispute_is_saved_in_the_store() {
     let status_report = StatusReport {
@@ -387,8 +388,8 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
     }
 }
 
-/// While the journal has no space, an adapter begins a new producer every second, and only a checkpoint frees the
-/// space.
+/// While the journal has no space, an adapter begins a new producer every second. Its content hash must still count
+/// then, because only a checkpoint frees space.
 #[tokio::test]
 async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("confirming")));
@@ -430,8 +431,9 @@ async fn sent(proposer: &Proposer, entries: usize) {
     }
 }
 
-/// Regression test: for each of these entries, apply used to notify the proposer that the producer was gone. The
-/// proposer then forgot all entries but the first, and proposed them again once the next producer had started.
+/// Regression test: one batch holds several entries of a producer, and also ends that producer. Apply used to notify
+/// the proposer after each of these entries that the producer was gone. The proposer then forgot all entries but the
+/// first, and proposed the forgotten entries again once the next producer had started.
 #[tokio::test(start_paused = true)]
 async fn applied_entries_are_answered_when_their_producer_ends() {
     let journal = Arc::new(MemoryJournal::new("applying"));
@@ -483,8 +485,8 @@ async fn the_timeout_of_a_stalled_tail_doubles() {
     assert_eq!(lengths[1..], [2, 4, 8, 16]);
 }
 
-/// Each node has an entry size limit of its own, and the node that described the journal accepts more than the
-/// present leader.
+/// Each node has an entry size limit of its own, and here the node that described the journal has a higher limit than
+/// the present leader.
 #[tokio::test(start_paused = true)]
 async fn a_command_too_large_for_the_leader_is_refused_alone() {
     let journal = Arc::new(MemoryJournal::with_entry_bytes_max("applying", 128 << 10));
@@ -500,7 +502,7 @@ async fn a_command_too_large_for_the_leader_is_refused_alone() {
     assert!(small.is_ok());
 }
 
-/// Perhaps only the old leader's disk was short of space.
+/// The new leader may have space, because the shortage may have been on the old leader's disk alone.
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     let journal = Arc::new(MemoryJournal::new("room"));
@@ -518,7 +520,7 @@ async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     assert!(proposer.propose(put("admitted"), None).await.is_ok());
 }
 
-/// Each refused write raises the alarm again, but only the first time must be logged.
+/// Each refused write raises the alarm again, but the alarm must be logged only once.
 #[tokio::test]
 async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("alarms")));

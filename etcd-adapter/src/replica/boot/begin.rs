@@ -1,16 +1,16 @@
 //! Chooses the state that an adapter starts from. It takes the first of these sources that is usable:
 //!
-//! 1. the local store, if it is this journal's and the journal still has the entries that come next;
+//! 1. the local store, if it belongs to this journal and the journal still has the entries that come next;
 //! 2. else the newest checkpoint that can be loaded;
 //! 3. else an empty store, if the journal still has its first entry.
 //!
 //! An unusable store is deleted only when it can be replaced: a checkpoint was read completely, or the journal still
-//! has its first entry. A store that is ahead of the journal is never deleted, because either the journal lost entries
-//! or it is a different journal, and an operator must examine the store and the journal.
+//! has its first entry. A store that is ahead of the journal is never deleted. In that case either the journal lost
+//! entries or the store belongs to a different journal, so an operator must examine both.
 //!
-//! The list of checkpoints comes from any node and may be old. Checkpoints are also replaced, and the journal trimmed
-//! up to them, while one is loaded. So if a checkpoint or the entries after it are gone, the list is fetched again, a
-//! limited number of times.
+//! The list of checkpoints comes from any node and may be old. Also, while a checkpoint is being loaded, newer
+//! checkpoints may replace it, and the journal may be trimmed up to those. So if a checkpoint or the entries after it
+//! are gone, the list is fetched again, a limited number of times.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,11 +28,11 @@ use crate::replica::env::{DataDirectory, Drive};
 use crate::replica::progress::{Loading, Progress, Step};
 use crate::replica::store::{Origin, Store, StoreError};
 
-/// Times that the journal is asked for a source before the start fails, and the pause between them.
+/// Maximum attempts to find a source in the journal before the start fails, and the pause between attempts.
 const TRIES_MAX: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Why the journal cannot continue a state.
+/// Why an adapter cannot follow the journal from a given state.
 #[derive(Debug, thiserror::Error)]
 pub enum Mismatch {
     #[error("it belongs to another journal")]
@@ -52,8 +52,9 @@ enum Local {
     Empty,
 }
 
-/// The position of the newest checkpoint, or [`Position::NONE`] if the journal has its first entry and no checkpoint.
-/// `None` if an adapter without a store could not begin at all.
+/// Finds where an adapter without a store would begin: at the position of the newest checkpoint. Without a checkpoint,
+/// returns `Some(Position::NONE)` if the journal still has its first entry, and otherwise `None`, because such an
+/// adapter could not begin at all.
 pub async fn newest(journal: &dyn Journal) -> Result<Option<Position>, Error> {
     let newest = registered(journal.describe().await?).map(|(_, checkpoint)| checkpoint.position).max();
     let is_whole = is_whole(journal.check_tail().await?.start);
@@ -69,7 +70,7 @@ fn registered(description: Description) -> impl Iterator<Item = (JournalId, Regi
     description.checkpoints.into_iter().filter_map(|checkpoint| Some((checkpoint.id, checkpoint.registered?)))
 }
 
-/// The sources of one start.
+/// What an adapter needs at a start to find and load its state.
 pub struct Sources<'a> {
     pub journal: &'a Arc<dyn Journal>,
     pub description: &'a Description,
@@ -138,7 +139,7 @@ impl Sources<'_> {
         )
     }
 
-    /// Opens the local store, and checks that the journal can continue it.
+    /// Opens the local store, and checks that the adapter can follow the journal from the store's state.
     async fn reopen(&self) -> anyhow::Result<Local> {
         let place = self.data_directory.place();
         let reading = self.open(|data_directory| {
@@ -185,7 +186,7 @@ impl Sources<'_> {
         Ok((store, State::new(cluster_id(self.description))))
     }
 
-    /// Fills a new store from a checkpoint, and closes it.
+    /// Fills a new store from a checkpoint, and closes the store.
     async fn load(&self, id: JournalId, checkpoint: Registered, new: Store) -> Result<State, CheckpointError> {
         let Registered { position, bytes, .. } = checkpoint;
         tracing::info!(%position, bytes, "loading a checkpoint");
@@ -198,7 +199,7 @@ impl Sources<'_> {
         Ok(state)
     }
 
-    /// Checks that a state is this journal's, and that the journal has the entries that come next.
+    /// Checks that a state belongs to this journal, and that the journal has the entries that come next.
     async fn check(&self, origin: Origin, state: &State) -> Result<(), Mismatch> {
         self.progress.enter(Step::Finding);
         if origin.journal != journal_key(self.description) || state.cluster() != cluster_id(self.description) {
@@ -241,9 +242,10 @@ impl Sources<'_> {
         }
     }
 
-    /// Opens a store. This may block for long, so it does not run on the thread that answers probes and systemd
-    /// meanwhile. Retries after an I/O error, because the store's previous user may be about to release its lock. That
-    /// user is an exiting process, or background work left from before the adapter restarted within this process.
+    /// Opens a store. This may block for long, so it runs on another thread, while this thread keeps answering probes
+    /// and systemd. Retries after an I/O error, because the store's previous user may be about to release its lock.
+    /// That user is either an exiting process or, if the adapter restarted within this process, background work of the
+    /// previous run.
     async fn open<T: Send + 'static>(
         &self,
         open: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
@@ -263,7 +265,7 @@ impl Sources<'_> {
     }
 }
 
-/// The journal's tail, as soon as it answers.
+/// Waits until the journal answers, and returns its tail.
 pub async fn tail_of(journal: &dyn Journal) -> Tail {
     ask("tail", || journal.check_tail()).await
 }

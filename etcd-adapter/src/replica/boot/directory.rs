@@ -1,4 +1,4 @@
-//! The store below the data directory, which should be on tmpfs.
+//! The store's place in the data directory. The data directory should be on tmpfs.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -82,7 +82,7 @@ fn remove(dir: &Path) -> io::Result<()> {
     done(std::fs::remove_dir_all(dir))
 }
 
-/// Logs that a data directory is on a disk.
+/// Logs a warning if the data directory is not on tmpfs.
 pub fn warn_if_not_in_memory(dir: &Path) {
     let Ok(mounts) = std::fs::read_to_string("/proc/mounts") else { return };
     let Ok(dir) = dir.canonicalize() else { return };

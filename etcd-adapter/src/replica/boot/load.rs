@@ -3,10 +3,11 @@
 //!
 //! A checkpoint is trusted only if the rebuilt state matches the hashes in the catalogue and in the checkpoint's
 //! manifest. The state hash covers the live data, and the content hash also covers the history. The records are written
-//! last, because a store without them counts as empty.
+//! last, because a store without records counts as empty, so an interrupted load is never used.
 //!
-//! Memory is bounded by the index, because values are written as they come. The pieces arrive on the runtime's threads
-//! and are read ahead; all other work runs on other threads, so the process counts as alive however large the state is.
+//! Memory use depends on the size of the index, not of the values, because values are written as they arrive. The
+//! runtime's threads only receive the pieces and read ahead. All other work runs on other threads, so the process
+//! passes its liveness checks however large the state is.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ use crate::replica::store::{Batch, Origin, Store, StoreError};
 
 /// Bytes of keys and values that are written at once.
 const PART_BYTES: usize = 32 << 20;
-/// Longest wait for the next piece. After it, the other checkpoint is tried, which may lie on nodes that answer.
+/// Longest wait for the next piece. After a timeout, the adapter tries the journal's other registered checkpoint, which
+/// may be on nodes that do answer.
 const PIECE_MAX: Duration = Duration::from_secs(30);
 /// Pause before a stream that broke is opened again.
 const RETRY: Duration = Duration::from_millis(200);
@@ -59,8 +61,8 @@ pub enum CheckpointError {
     Store(#[from] StoreError),
 }
 
-/// Fills `store`, which is empty and not used by anything else. `journal` is the key of the journal that the checkpoint
-/// belongs to, and `pieces` is the journal that holds its pieces.
+/// Fills `store` from a checkpoint. The store must be empty, and nothing else may use it. `journal` is the hash that
+/// identifies the adapters' journal. `pieces` is the checkpoint's own journal, which holds the checkpoint's pieces.
 pub async fn load(
     pieces: Arc<dyn Journal>,
     checkpoint: Registered,
@@ -166,7 +168,8 @@ impl NewStore {
         Ok(NewStore { decoder, restore, records, writer, part: Vec::new(), bytes: 0, rows: 0 })
     }
 
-    /// Takes the next pieces. Returns the manifest with the last one.
+    /// Decodes the next pieces and adds their contents. Returns the manifest once the checkpoint's last piece is
+    /// decoded.
     fn take(&mut self, pieces: &[Bytes]) -> Result<Option<Manifest>, CheckpointError> {
         let NewStore { decoder, restore, records, writer, part, bytes, rows } = self;
         let mut take = |item| {
@@ -224,8 +227,8 @@ impl NewStore {
     }
 }
 
-/// Writes rows on a second thread, while the first one decodes further rows. After a failure it discards further rows,
-/// so that the checkpoint can be verified to its end.
+/// Writes rows on a second thread, while the first thread decodes further rows. After a failed write, the writer
+/// discards all later rows, so that the checkpoint can be verified to its end.
 enum Writer {
     Thread {
         parts: SyncSender<Vec<Row>>,

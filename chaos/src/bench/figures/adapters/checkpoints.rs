@@ -23,7 +23,8 @@ const CLIENTS: usize = 256;
 /// Interval between two compactions. Kubernetes compacts every five minutes, but it writes much more slowly than this
 /// benchmark.
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
-/// Interval at which the checkpoints and the disk usage are sampled. It is hundreds of times shorter than an upload.
+/// Interval at which the checkpoints and the disk usage are sampled. The upload of one checkpoint takes hundreds of
+/// these intervals.
 const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 
 /// Measures all three figures under one load. Clients write as fast as they can, while checkpoints are written and the
@@ -89,7 +90,8 @@ async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: 
     Ok(Phase { is_upload, puts: puts? })
 }
 
-/// Compares each upload with the time before it. Leaves out the last phase, because the end of the load cut it short.
+/// Compares the puts during each upload with the puts in the phase before that upload. Leaves out the last phase,
+/// because the end of the load cut it short.
 fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
     let whole = &phases[..phases.len().saturating_sub(1)];
     let pairs: Vec<_> = whole.windows(2).filter(|pair| pair[1].is_upload).map(|pair| (&pair[0], &pair[1])).collect();

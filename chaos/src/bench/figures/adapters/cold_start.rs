@@ -1,4 +1,5 @@
-//! How long an adapter takes to serve without its store: it loads a checkpoint, then replays the journal after it.
+//! How long an adapter that starts without a store takes to become ready. The adapter loads a checkpoint, then replays
+//! the entries after the checkpoint.
 
 use std::time::Duration;
 
@@ -73,11 +74,11 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the objects, one checkpoint of them, and at least [`TAIL`] entries after it. Returns the bytes of the
-/// checkpoint and the number of these entries.
+/// Writes the objects, then one checkpoint, then at least [`TAIL`] more entries. Returns the size of the checkpoint in
+/// bytes, and the number of entries after the checkpoint.
 ///
-/// Checkpoints are disabled while the objects are written. An earlier checkpoint would delay the one that is needed
-/// here, because after an upload the adapter pauses for three times the upload's duration.
+/// Checkpoints are disabled while the objects are written. An earlier checkpoint would delay the checkpoint of all
+/// objects, because after an upload the adapter pauses for three times the upload's duration.
 async fn prepare(scene: &mut Scene, objects: u64) -> anyhow::Result<(u64, u64)> {
     const NEVER: u64 = 1 << 50;
     scene.checkpoint_after(NEVER).await?;

@@ -33,7 +33,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         let scene = Scene::adapters(plan, adapters).await?;
         let full = scene.load("full", closed_loop(Profile::Put, 256, KEYS, 256, plan.adapter_duration_s)).await?;
         let rate = (full.per_second / 2.0) as u64;
-        // Count the revisions that the loads `full` and `before` write, and add only as many as are still missing.
+        // The loads `full` and `before` also count toward `REVISIONS`, so write only the remaining revisions here.
         let mut put = full.answers + rate * BEFORE_S;
         while put < REVISIONS {
             let seconds = ((REVISIONS - put) as f64 / full.per_second).ceil() as u64;

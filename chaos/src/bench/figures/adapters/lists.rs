@@ -1,4 +1,4 @@
-//! Consistent lists right after a write, through a real kube-apiserver.
+//! Measures the latency of a consistent list right after a write, through a real kube-apiserver.
 
 use std::time::Duration;
 
@@ -53,8 +53,8 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
     Ok(())
 }
 
-/// Runs the driver against an API server with these endpoints: a single adapter, or all members of etcd.
-/// Returns the driver's output.
+/// Starts an API server and runs the driver against it. `endpoints` is the API server's storage: a single adapter, or
+/// all members of etcd. Returns the driver's output.
 async fn drive(
     endpoints: impl IntoIterator<Item = String>,
     scene: Scene,

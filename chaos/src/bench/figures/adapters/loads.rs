@@ -47,7 +47,7 @@ struct Target {
     of: fn(&Outcome) -> Option<f64>,
     comparison: Comparison,
     target: f64,
-    /// `x` stands for the ratio to etcd.
+    /// The unit `x` means that the figure is a ratio: the adapters' value divided by etcd's.
     unit: &'static str,
 }
 

@@ -77,7 +77,8 @@ pub async fn compact(endpoint: &str) -> anyhow::Result<i64> {
     Ok(revision)
 }
 
-/// The compression ratio of a concatenated sample of the values that the loads write.
+/// Measures how well the loads' values compress. Concatenates sample values, and returns their size after `gzip -1` as
+/// a fraction of the original size.
 fn compressed() -> anyhow::Result<String> {
     let sample = crate::bench::load::sample_values(256, OBJECT_BYTES);
     let mut gzip = Command::new("gzip").args(["-1", "-c"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;

@@ -1,5 +1,5 @@
-//! Benchmarks of adapters over three journal nodes, measured at the etcd client. They compare the adapters with three
-//! etcd members under the same load, or with the adapters under other conditions.
+//! Benchmarks of adapters over three journal nodes, measured at the etcd client. Some benchmarks compare the adapters
+//! with three etcd members under the same load. Others compare two runs of the adapters under different conditions.
 
 mod checkpoints;
 mod cold_start;

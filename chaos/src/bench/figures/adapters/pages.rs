@@ -60,7 +60,8 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
     Ok(())
 }
 
-/// The p50 of one kind of page, and the CPU time per answer (nearly all answers are of that kind).
+/// The p50 latency of one kind of page, and the servers' CPU time per answer. The CPU time is averaged over all
+/// answers, but nearly all answers are pages of that kind.
 fn cost(outcome: &Outcome, kind: &str) -> anyhow::Result<(f64, f64)> {
     let page = outcome.kinds.iter().find(|(name, _)| *name == kind).context("no page was answered")?;
     Ok((page.1.p50_us as f64, outcome.server_cpu_us.context("the servers are known")?))

@@ -1,5 +1,5 @@
-//! The servers that a benchmark runs against, called a scene: adapters on three journal nodes, or three etcd members.
-//! Each of these setups is one side of a comparison.
+//! A scene is the set of servers that a benchmark runs against: either adapters on three journal nodes, or three etcd
+//! members. Each scene is one side of a comparison.
 
 use std::future::pending;
 use std::path::{Path, PathBuf};
@@ -24,14 +24,14 @@ const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// The default name of the adapters' journal.
 const JOURNAL: &str = "kubernetes";
 
-/// Every figure is measured with one adapter, and with three on the same processors.
+/// Every figure is measured twice: with one adapter, and with three adapters that share the same processors.
 pub const ADAPTERS: [usize; 2] = [1, 3];
 
 pub fn name(adapters: usize, figure: &str) -> String {
     format!("adapter{adapters}_{figure}")
 }
 
-/// The name in reports of the setup with this many adapters. 0 stands for etcd.
+/// The label that reports use for a scene with this many adapters. 0 stands for etcd.
 pub fn side(adapters: usize) -> String {
     match adapters {
         0 => "etcd".into(),
@@ -97,7 +97,8 @@ impl Scene {
         Ok(nodes.filter_map(|node| node.pid()).chain(self.replica_pids()).collect())
     }
 
-    /// The processes that hold the data of clients.
+    /// The processes of all replicas. Here a replica is a server that holds the clients' keys: an adapter or an etcd
+    /// member.
     pub fn replica_pids(&self) -> Vec<u32> {
         match self {
             Scene::Adapters { adapters, .. } => adapters.iter().flat_map(Adapter::pids).collect(),
@@ -113,7 +114,7 @@ impl Scene {
         }
     }
 
-    /// The files of the first replica: an adapter's whole store, or the database of a member.
+    /// The files of the first replica: an adapter's whole store, or the database of an etcd member.
     pub fn replica_files(&self) -> PathBuf {
         match self {
             Scene::Adapters { memory, .. } => memory.path().join("a1"),
@@ -141,8 +142,8 @@ impl Scene {
         self.load("objects", closed_loop(Profile::Get, 256, objects, value_bytes, 1)).await.map(drop)
     }
 
-    /// If the load needs commit times, records when puts are committed by reading the journal at its leader. Returns
-    /// only on an error.
+    /// If the load needs commit times, reads the journal at its leader and records the time at which each put appears
+    /// there. Returns only on an error.
     async fn record_commits(&self, commits: Option<Commits>) -> anyhow::Result<()> {
         let (Scene::Adapters { cluster, .. }, Some(commits)) = (self, commits) else { return pending().await };
         let journal = cluster.journal(JOURNAL).await?;
@@ -184,7 +185,8 @@ impl Scene {
         adapter.wait_ready(COLD_START_MAX).await
     }
 
-    /// Stops the first adapter and deletes its store. Returns the time from its start until it is ready.
+    /// Stops the first adapter and deletes its store. Then starts the adapter again, and returns how long it takes to
+    /// become ready.
     pub async fn cold_start(&self) -> anyhow::Result<Duration> {
         let Scene::Adapters { adapters, .. } = self else { bail!("etcd needs its database") };
         let adapter = &adapters[0];
@@ -211,7 +213,8 @@ impl Scene {
     }
 }
 
-/// A closed loop on the whole scene. [`Scene::load`] fills in the endpoints and processes.
+/// Plans a closed-loop load: each client waits for its answer before it sends the next request. [`Scene::load`] fills
+/// in the endpoints and processes.
 pub fn closed_loop(profile: Profile, clients: usize, keys: u64, value_bytes: usize, seconds: u64) -> load::LoadPlan {
     load::LoadPlan {
         endpoints: Vec::new(),

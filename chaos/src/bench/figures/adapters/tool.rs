@@ -1,6 +1,6 @@
-//! Put throughput, measured with etcd's own `benchmark`, a Go program that etcd's users know. The result understates
-//! our advantage over etcd, because the program runs on the same cores as our servers and needs more CPU time than they
-//! do.
+//! Put throughput, measured with etcd's own `benchmark`, a Go program that etcd's users know. The program shares the
+//! cores with our servers, and needs more CPU time than the servers do. The result therefore understates our advantage
+//! over etcd.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +19,7 @@ const CLIENTS: [usize; 2] = [256, 1000];
 /// adapters reach, so that a run lasts much longer than the program's startup.
 const PUTS_PER_SECOND: u64 = 20_000;
 
-/// Puts per second of each pair, by number of adapters (0 for etcd) and clients.
+/// The puts per second of each repetition. The key is (number of adapters or 0 for etcd, number of clients).
 type Rates = BTreeMap<(usize, usize), Vec<f64>>;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {

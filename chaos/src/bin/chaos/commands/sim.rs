@@ -49,7 +49,8 @@ pub struct Args {
     timeout: u64,
 }
 
-/// Exit code for a violation. Any other non-zero code means that the simulation itself failed.
+/// The exit code when the simulation finds a violation. Any other non-zero code means that the simulation itself
+/// failed.
 const FOUND: i32 = 10;
 
 pub fn run(args: Args) -> anyhow::Result<()> {
