@@ -1,6 +1,6 @@
-//! Fuzz tests of what clients send, and of the readers of etcd's files: whole conversations over HTTP/2, requests of
-//! the JSON gateway, databases. Each target gets seeded mutations, and every input that was ever found to break it.
-//! `chaos/fuzz/` has the same targets for libFuzzer.
+//! Fuzz tests with three targets: whole conversations over HTTP/2, requests to the JSON gateway, and the readers of
+//! etcd's files. Each target gets seeded mutations, and every input that was ever found to break it. `chaos/fuzz/` has
+//! the same targets for libFuzzer.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
@@ -86,8 +86,7 @@ fn mutated(corpus: &[Vec<u8>], seed: u64) -> Vec<u8> {
                 let more: Vec<u8> = (0..len).map(|_| rng.random()).collect();
                 input.splice(at..at, more);
             }
-            // This arm repeats the end of the conversation. The last arm replaces the end with that of another
-            // conversation.
+            // This arm repeats the end of the input. The last arm replaces the end with the end of another input.
             5 => {
                 let again = input[at..].to_vec();
                 input.extend(again);

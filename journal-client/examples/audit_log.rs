@@ -6,8 +6,8 @@
 //! audit_log follow 127.0.0.1:7400,127.0.0.1:7410 reader.position
 //! ```
 //!
-//! The point of this example: every record has an id, made before it is first sent. So an unknown outcome is
-//! not a problem: the record is sent again, and readers skip an id that they have seen.
+//! The point of this example: the writer gives every record an id before it first sends the record. So an unknown
+//! outcome is not a problem: the record is sent again, and readers skip an id that they have seen.
 
 use std::collections::VecDeque;
 use std::path::Path;

@@ -22,7 +22,8 @@ use proto::Position;
 
 /// How many jobs the worker remembers. A duplicate is recognised only if it follows the original within this many jobs.
 const JOBS_REMEMBERED: usize = 1000;
-/// Positions between trims. A trim is itself an entry, so trimming after every job would be wasteful.
+/// The minimum number of positions between two trims. A trim is itself an entry, so trimming after every job would be
+/// wasteful.
 const TRIM_EVERY: u64 = 100;
 
 #[tokio::main(flavor = "current_thread")]
@@ -42,11 +43,11 @@ async fn open(endpoints: &str) -> anyhow::Result<RemoteJournal> {
     Ok(cluster.journal_or_create(&"jobs".parse()?, TrimPolicy::Free, 0).await?)
 }
 
-/// Appends jobs in order, over an appender of its own, with many in flight at once.
+/// Appends jobs in order, over a dedicated appender, with many jobs in flight at once.
 ///
-/// An appender ends at the first job that is not certainly appended. That job and all after it are appended
-/// again, in order, over another appender. A job whose outcome was unknown may then be in the queue twice,
-/// but it has the same name both times, so the worker does it once.
+/// An appender ends at the first job that is rejected or has an unknown outcome. That job and all after it are appended
+/// again, in order, over another appender. A job whose outcome was unknown may then be in the queue twice, but it has
+/// the same name both times, so the worker does it once.
 async fn put(journal: &RemoteJournal, count: usize) -> anyhow::Result<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
     let mut jobs: VecDeque<String> = (0..count).map(|n| format!("job-{now:x}-{n}")).collect();

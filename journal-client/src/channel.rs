@@ -1,4 +1,4 @@
-//! A gRPC channel that does not panic on any response.
+//! A gRPC channel that never panics, whatever the server responds.
 //!
 //! tonic panics when a status has details that are not base64. Any server at a configured address can send such
 //! details, and a journal node exits on every panic. So this wrapper removes them before tonic reads the status.

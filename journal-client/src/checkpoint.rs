@@ -30,13 +30,14 @@ pub struct Checkpoint {
 pub struct Registered {
     /// The last entry that the checkpoint covers.
     pub position: Position,
-    /// The pieces are the entries below this position of the checkpoint's own journal.
+    /// A position in the checkpoint's own journal. The entries below it are the checkpoint's pieces.
     pub end: Position,
     pub bytes: u64,
     pub hash: ContentHash,
     /// When it was registered, in milliseconds since 1970, by the clock of a node. Ignored by `finish_checkpoint`.
     pub registered_ms: u64,
-    /// Bytes in the journal after the checkpoint, as counted by the node that answered. Ignored by `finish_checkpoint`.
+    /// The size of the journal's entries after `position`, as counted by the node that answered. Ignored by
+    /// `finish_checkpoint`.
     pub tail_bytes: u64,
 }
 

@@ -668,7 +668,8 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
             let registered = it.registered.expect("all are registered");
             (it.id, Registered { registered_ms: 0, tail_bytes: 0, ..registered })
         });
-        // The last entry that the older checkpoint covers is not trimmed, so that a reader can compare it.
+        // The last entry that the older checkpoint covers is kept, so that a reader can check that the checkpoint
+        // belongs to this journal.
         checkpoints.collect::<Vec<_>>() == written[1..] && description.start == written[1].1.position
     })
     .await;

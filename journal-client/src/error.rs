@@ -65,7 +65,7 @@ impl Reason {
         )
     }
 
-    /// Whether the refusal concerns only the node that was asked, or only this moment, so that the current or next
+    /// Whether the refusal concerns only the node that was asked, or only this moment. If so, the current or next
     /// leader will accept the same request. The client retries such requests by itself. It returns all other transient
     /// refusals (no disk space, too many urgent entries, a membership change in progress) to the caller at once.
     pub fn is_node_specific(self) -> bool {
@@ -110,7 +110,8 @@ pub enum Error {
     /// A node answered something that the protocol forbids.
     #[error("protocol violated: {0}")]
     Protocol(String),
-    /// The journal is shorter than it was, so entries were lost and nothing read from it can be trusted.
+    /// The journal is shorter than it was. It has lost entries, so nothing that was read from the journal can be
+    /// trusted.
     #[error("the journal ends at {tail}, but reached {seen} before")]
     Shorter { tail: Position, seen: Position },
 }

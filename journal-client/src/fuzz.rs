@@ -5,8 +5,8 @@ use proto::journal::{TailReply, tail_reply};
 
 use crate::remote::RunReader;
 
-/// Feeds a run from the server to a reader. The reader must accept it whole or fail, and must never accept it
-/// twice.
+/// Feeds a run from the server to a reader. The reader must either accept the whole run or fail, and must never accept
+/// the same run twice.
 pub fn tail(reply: TailReply) {
     let Some(tail_reply::Kind::Run(run)) = reply.kind else { return };
     let mut reader = RunReader::new(Position(run.from));

@@ -41,12 +41,11 @@ impl Entry {
 
 /// One journal.
 ///
-/// - **Acknowledged means durable.** A position is answered only when a majority of the journal's
-///   nodes holds the entry on disk. Afterwards every reader sees it at that position, once, for as
-///   long as it is not trimmed.
+/// - **Acknowledged means durable.** An append returns a position only when a majority of the journal's nodes holds the
+///   entry on disk. Afterwards every reader sees the entry at that position, exactly once, until the entry is trimmed.
 /// - **Order.** The committed entries of one [`Appender`] keep the order of its calls; their positions rise. Between
-///   appenders there is only real-time order: if an append was answered before another was called, its position is
-///   lower.
+///   appenders there is only real-time order: if one append was answered before another was called, the first has the
+///   lower position.
 /// - **Readable entries are `[start, tail)`.** An append moves `tail`, a trim moves `start`; neither
 ///   ever goes back. Not every position holds an entry.
 /// - The implementation sends an entry again only after a node has rejected it for certain, for example because the
@@ -55,9 +54,9 @@ impl Entry {
 pub trait Journal: Send + Sync + 'static {
     /// Appends one entry, over a stream that all callers share. Concurrent calls have no order among themselves.
     ///
-    /// Refusals that concern the node and not the entry (no leader yet, leadership moved) are retried until
-    /// the implementation's deadline; an unknown outcome is never retried. Dropping the future cancels the
-    /// append, unless the entry was sent already.
+    /// If a refusal concerns the node and not the entry (no leader yet, leadership moved), the implementation retries
+    /// until its deadline. It never retries after an unknown outcome. Dropping the future cancels the append, unless
+    /// the entry was sent already.
     async fn append(&self, entry: Entry) -> Result<Position, AppendError>;
 
     /// Opens an append stream for this caller alone, to the current leader.
@@ -81,8 +80,8 @@ pub trait Journal: Send + Sync + 'static {
     async fn describe(&self) -> Result<Description, Error>;
 
     /// Begins a checkpoint of at most `bytes_max` bytes, for which the nodes reserve disk space. A journal has at most
-    /// one unfinished checkpoint, so this call also elects the writer. If an unfinished checkpoint exists, `replaces`
-    /// must name it. That checkpoint is then deleted, and its writer gets
+    /// one unfinished checkpoint, so this call also decides which caller writes the next checkpoint. If an unfinished
+    /// checkpoint exists, `replaces` must name it. That checkpoint is then deleted, and its writer gets
     /// [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal).
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error>;
 
@@ -94,15 +93,15 @@ pub trait Journal: Send + Sync + 'static {
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal>;
 }
 
-/// An ordered, pipelined append stream. It ends at the first entry that is not certainly in the journal.
+/// An ordered, pipelined append stream. It ends at the first entry whose final outcome is rejected or unknown.
 ///
 /// As long as every entry is acknowledged, an appender fails over from leader to leader. It leaves a leader as soon as
 /// it learns of a newer term. Entries that a leader rejected because it was transferring its leadership are sent to the
 /// next leader, in order.
 ///
-/// The appender ends at the first entry that is rejected for another reason, or is `Unknown`. Later entries are
-/// rejected too ([`Reason::StreamEnded`](crate::Reason)), but those already in flight may still be appended, or become
-/// `Unknown`. The caller then opens another appender.
+/// The appender ends at the first entry that is rejected for another reason, or is `Unknown`. Later entries that are
+/// already in flight may still be appended, or become `Unknown`. All other later entries are rejected
+/// ([`Reason::StreamEnded`](crate::Reason)). The caller then opens another appender.
 #[async_trait]
 pub trait Appender: Send + Sync {
     /// Sends entries in the order of the calls, and returns one ticket for each entry, in order.
@@ -138,8 +137,8 @@ impl Future for Ticket {
 
 pub type TailStream = BoxStream<'static, Result<Run, TailError>>;
 
-/// A gap-free piece of the journal: every position of `[from, to)` is among `entries` or holds no entry. The
-/// next run of the stream begins at `to`.
+/// A gap-free part of the journal: `entries` has all entries at the positions `[from, to)`. Some positions hold no
+/// entry. The next run of the stream begins at `to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
     pub from: Position,
@@ -159,7 +158,7 @@ pub struct TailEntry {
     /// When the leader admitted the entry, in milliseconds since 1970, by the leader's clock. The time may go backward
     /// from one entry to the next, because leaders change and clocks are adjusted.
     pub time_ms: u64,
-    /// The name of the certificate that appended the entry; empty if there was none.
+    /// The name in the certificate of the client that appended the entry; empty if the client had no certificate.
     pub writer: Arc<str>,
 }
 
@@ -198,7 +197,7 @@ pub struct Description {
     pub cluster_id: String,
     pub nodes: Vec<String>,
     pub entry_bytes_max: u64,
-    /// Bytes that the journal takes on the disk of the node that answered, without those of its checkpoints.
+    /// The journal's size on the disk of the node that answered. The journal's checkpoints are not included.
     pub disk_bytes: u64,
     /// The registered checkpoints, ordered by position, and then the unfinished one, if there is one.
     pub checkpoints: Vec<Checkpoint>,

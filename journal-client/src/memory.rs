@@ -18,7 +18,7 @@ use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, Reason, Refusal, TailError};
 use crate::journal::{Appender, Description, Entry, Journal, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy};
 
-/// Payload bytes in one run, at most, unless a single entry is larger.
+/// Limit on the payload bytes in one run. An entry that is larger gets a run of its own.
 const RUN_BYTES_MAX: usize = 1 << 20;
 
 /// An outcome that a test sets for an entry.
@@ -127,7 +127,7 @@ impl MemoryJournal {
 }
 
 impl Shared {
-    /// Appends entries in order. After the first rejection all others are rejected too.
+    /// Appends entries in order. Once an entry is rejected, all later entries are rejected too.
     fn append(&self, entries: Vec<Entry>) -> Vec<Result<Position, AppendError>> {
         let mut state = self.state.lock();
         let before = state.tail;

@@ -1,8 +1,8 @@
 //! Metrics of the library, through the `metrics` facade. They cost nothing unless the program installs a
 //! recorder, which it must do before it opens a journal.
 //!
-//! Entries are counted when a node reports their outcome, with one counter update per message. An entry that a leader
-//! rejects because leadership is moving is sent to the next leader, and counted again.
+//! Entries are counted when a node reports their outcome, with one counter update per message. If a leader rejects an
+//! entry because leadership is moving, the client sends the entry to the next leader, and counts it again.
 
 use metrics::{Counter, Gauge, Unit};
 use tokio::time::Instant;

@@ -1,8 +1,7 @@
 //! Encodes and decodes refusals on the wire. No other module knows their format.
 //!
-//! A refused call ends with a gRPC status whose details are an encoded `Refusal`; inside an append stream the
-//! same message says why entries were rejected. A status without such details is not a refusal: the outcome
-//! of the call is unknown.
+//! A refused call ends with a gRPC status whose details are an encoded `Refusal`; inside an append stream, a `Refusal`
+//! says why entries were rejected. A status without such details is not a refusal: the outcome of the call is unknown.
 
 use prost::Message;
 use proto::journal as wire;
@@ -10,8 +9,8 @@ use tonic::{Code, Status};
 
 use crate::error::{Error, Reason, Refusal};
 
-/// Size limit of a refusal's message in bytes, because it travels in HTTP/2 trailers, whose size is limited.
-/// Longer messages are cut.
+/// Size limit of a refusal's message, in bytes. Longer messages are cut, because a refusal travels in HTTP/2 trailers,
+/// whose size is limited.
 pub const MESSAGE_BYTES_MAX: usize = 1024;
 
 impl Refusal {
@@ -35,7 +34,8 @@ impl From<Refusal> for Status {
 impl From<Refusal> for wire::Refusal {
     fn from(mut refusal: Refusal) -> wire::Refusal {
         if refusal.message.is_empty() {
-            // An empty message encodes to zero bytes, which the receiver reads as "no refusal".
+            // With an empty `message`, the whole refusal could encode to zero bytes, which the receiver reads as "no
+            // refusal".
             refusal.message = "refused".into();
         }
         wire::Refusal {

@@ -1,7 +1,8 @@
 //! Writes log lines to stderr without ever blocking the process.
 //!
-//! A log collector may hold the pipe open without reading it. That must not block the process, especially not its
-//! shutdown. So a dedicated thread writes the lines, and lines beyond a byte limit are dropped and counted.
+//! A log collector may hold the pipe open without reading it. The process must still be able to run and, above all, to
+//! shut down. So a dedicated thread writes the lines, and when too many bytes are queued, new lines are dropped and
+//! counted.
 //!
 //! `tracing-appender` is not a substitute: it limits the number of lines and not their bytes, does not report dropped
 //! lines, and flushes only when a guard is dropped, which `process::exit` never does. Here, the process calls [`flush`]
@@ -79,7 +80,7 @@ impl Write for Lines {
     }
 }
 
-/// The log queue of this process, if it writes to a terminal.
+/// The log queue of this process, if stderr is a terminal.
 pub fn terminal() -> Option<Lines> {
     LINES.get().filter(|_| io::stderr().is_terminal()).cloned()
 }

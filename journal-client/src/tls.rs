@@ -1,8 +1,8 @@
 //! TLS configuration from certificate files, and reloading them without a restart.
 //!
-//! Each new connection checks the files (a few `stat` calls) and reads them again if one has changed. Files that are
-//! unreadable or do not match never replace a working configuration, and an expired certificate never replaces a valid
-//! one. In both cases the old configuration stays in use and the reason is logged. Rejected files are tried again,
+//! Each new connection checks the files (a few `stat` calls) and reads them again if one has changed. The new files are
+//! rejected if they are unreadable, if they do not belong together, or if they would replace a valid certificate with
+//! an expired one. The old configuration then stays in use, and the reason is logged. Rejected files are tried again,
 //! because the failure may be temporary. Established connections keep the certificates they were made with.
 
 mod clients;
@@ -35,7 +35,7 @@ pub struct Tls {
     pub ca: PathBuf,
     /// This side's certificate chain (PEM) and key (PEM). Optional for a client, required for a server.
     pub identity: Option<Identity>,
-    /// The name or IP address that the server's certificate must contain, if that is not the host of its
+    /// The name or IP address that the server's certificate must contain. `None`: the host part of the server's
     /// address.
     pub server_name: Option<String>,
 }
@@ -121,7 +121,7 @@ impl CertificateSource for Tls {
     }
 }
 
-/// Certificate files of a server that may also admit clients without a certificate.
+/// Certificate files and TLS options of a server. Unlike [`Tls`], it can also admit clients that have no certificate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FrontTls {
     pub identity: Identity,
@@ -151,8 +151,8 @@ impl FrontTls {
     }
 }
 
-/// TLS versions and cipher suites of a server. By default all that rustls supports, none of which is
-/// outdated.
+/// TLS versions and cipher suites of a server. The default is everything that rustls supports, because rustls supports
+/// nothing outdated.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TlsOptions {
     pub versions: Vec<&'static SupportedProtocolVersion>,
@@ -226,7 +226,7 @@ struct Failure {
 pub struct CertificateStatus {
     /// When the certificate in use expires, in Unix time.
     pub ends: i64,
-    /// The files have changed and cannot be used, so that the old certificate stays in use.
+    /// The files have changed and cannot be used, so the old certificate stays in use.
     pub reload_failed: bool,
 }
 
@@ -249,12 +249,13 @@ impl<T: Send + Sync, P: CertificateSource> PresentsCertificate for Reloading<T, 
 impl<T, P: CertificateSource> Reloading<T, P> {
     /// Reads the files at once, so that errors in them are reported at startup.
     pub fn new(tls: P, make: impl Fn(&P) -> Result<T, TlsError> + Send + Sync + 'static) -> Result<Self, TlsError> {
-        // Read the file metadata before the contents, so that the next check detects a change between the two.
+        // Read the file metadata before the contents. If a file changes between the two reads, the next check detects
+        // the change.
         let stamps = stamps(&tls);
         let value = Arc::new(make(&tls)?);
         let validity = validity(&tls);
-        // Log the error but do not fail, because the clock may be wrong until the machine has reached a time server,
-        // and because new files are picked up without a restart.
+        // If the certificate is not valid now, only log an error, because the clock may be wrong until the machine has
+        // reached a time server, and because new files are picked up without a restart.
         if let Some(error) = not_valid_now(&tls, validity.as_ref()) {
             tracing::error!(trouble = %Trouble::CERTIFICATE_EXPIRES, %error, "others will refuse this certificate");
         }

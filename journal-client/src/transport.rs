@@ -110,10 +110,10 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 /// HTTP/2 settings of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChannelOptions {
-    /// Flow-control window of one stream: bytes in flight to this process that it has not consumed yet.
+    /// Flow-control window of one stream: the peer may send this many bytes ahead of what this process has consumed.
     pub stream_window: u32,
-    /// Flow-control window of the whole connection. Each slow reader can hold one `stream_window` of it, so other
-    /// streams are blocked only when slow readers hold all of it.
+    /// Flow-control window of the whole connection. Each slow reader can use up at most `stream_window` bytes of this
+    /// window. Other streams are blocked only when slow readers have used up the whole window.
     pub connection_window: u32,
     pub keep_alive_interval: Duration,
     /// A peer that does not answer a keep-alive ping for this long counts as dead.
@@ -139,8 +139,8 @@ impl Default for ChannelOptions {
 #[error("`{0}` is not an address: expected host:port")]
 pub struct InvalidAddress(pub String);
 
-/// HTTP/2 to one node over one connection, which is established at the first call and again after it is lost.
-/// Must be called within a runtime.
+/// Creates an HTTP/2 channel to one node. The channel uses one connection: it connects at the first gRPC call, and
+/// reconnects if the connection is lost. Call this function within a runtime.
 pub fn channel(
     address: &str,
     connector: Arc<dyn Connector>,

@@ -21,7 +21,8 @@ fn authority() -> Authority {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Writes a key, a certificate for `names`, and the authority that its owner trusts.
+/// Writes three files: a key, a certificate for `names` signed by `issuer`, and the certificate of `trusts`, the
+/// authority that this side trusts.
 fn identity(dir: &Path, name: &str, names: &[&str], issuer: &Authority, trusts: &Authority) -> Tls {
     let key = KeyPair::generate().unwrap();
     let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
@@ -53,8 +54,8 @@ async fn echo(tls: Tls) -> String {
     address
 }
 
-/// Checks that both sides accept each other. In TLS 1.3 a client learns only from the first byte that comes
-/// back whether the server accepted it.
+/// Checks that both sides accept each other. Exchanges a byte, because in TLS 1.3 the server's first reply is the only
+/// sign that the server accepted the client.
 async fn connects(client: &TcpConnector, address: &str) -> std::io::Result<()> {
     let mut stream = client.connect(address).await?;
     stream.write_u8(42).await?;

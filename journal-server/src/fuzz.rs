@@ -1,5 +1,5 @@
-//! Fuzz targets: each is a function that takes any bytes. `chaos/fuzz/` runs them with libFuzzer, `tests/fuzz/` with
-//! seeded mutations of the corpus. Not a part of the node.
+//! Fuzz targets: each is a function that takes any bytes. `chaos/fuzz/` runs them with libFuzzer, and `tests/fuzz/`
+//! runs them with seeded mutations of the corpus. The node itself does not use them.
 //!
 //! A target returns a label for the outcome of the input. The labels show whether inputs get past the first checks. A
 //! target panics if an invariant is violated.
@@ -262,7 +262,7 @@ fn states() -> Vec<Vec<u8>> {
     commands.iter().map(|command| crate::state::encode_command(command).to_vec()).collect()
 }
 
-/// Decodes a node file with this body, after a valid length and checksum.
+/// Treats the bytes as the body of a node file: adds a valid length and checksum, and decodes the result.
 fn node_file(data: &[u8]) -> &'static str {
     let sealed = NodeFile::seal(data);
     match NodeFile::decode(&sealed) {

@@ -19,8 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The allocator's settings. A background thread of the allocator returns the memory of a burst to the system within a
-/// second or so, because jemalloc otherwise returns memory only during allocator calls, which an idle node does not
-/// make.
+/// second or so. Without that thread, jemalloc returns memory only during allocator calls, and an idle node makes none.
 #[allow(unsafe_code)]
 mod allocator {
     use std::ffi::{CStr, c_char};
@@ -96,8 +95,8 @@ fn log_to_stderr(log: &Log) -> std::io::Result<()> {
     let lines = Lines::to_stderr()?;
     let filter = tracing_subscriber::EnvFilter::new(&log.level);
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(move || lines.clone());
-    // The reader of the log may be gone. Reporting a failed write to the same closed stderr would panic and end the
-    // node.
+    // The process that reads stderr may be gone. A failed write would then be reported on the same closed stderr, which
+    // would panic and end the node.
     let builder = builder.log_internal_errors(false);
     if log.json {
         builder.json().init()

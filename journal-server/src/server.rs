@@ -124,7 +124,8 @@ impl Server {
 
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let health = Health::default();
-        // The live view queries this node like any other, and learns the addresses of the other nodes from its answer.
+        // The live view (the page that shows the cluster's state) queries this node as a client would, and learns the
+        // addresses of the other nodes from the answer.
         let cluster = Cluster::new(vec![advertise.clone()], connector.clone(), Settings::default())
             .map_err(|error| failure(ExitReason::Config, error))?;
         let live_view = LiveView::new(cluster.admin());
@@ -190,7 +191,7 @@ impl Server {
             let listener =
                 listener.map_err(|error| failure(ExitReason::Start, format!("cannot listen on {address}: {error}")))?;
             // This listener has its own connection count, because probes must be answered however many connections
-            // clients have. It does not authenticate callers, so the access rules do not apply to its pages.
+            // clients have. The listener does not authenticate callers, so the access rules do not apply to its pages.
             let pages = Pages { gate: None, ..front.pages };
             let front = Front { routes: None, tls: None, clients: Arc::default(), pages, ..front };
             tasks.spawn(front.accept(listener, fatal_error.clone(), stop.clone(), tasks.clone()));
@@ -419,8 +420,8 @@ impl journal_log::SyncWatch for Disk {
     }
 
     fn batch_begins(&self) -> Box<dyn Send + Sync> {
-        // The timer lets the health check detect a write batch that hangs. It is dropped without `done`, because only
-        // the duration of syncs is recorded.
+        // The timer lets the health check detect a write batch that hangs. The timer is dropped without a call to
+        // `done`, because only the duration of syncs is recorded.
         Box::new(self.sync_begins())
     }
 }

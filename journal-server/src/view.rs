@@ -1,8 +1,8 @@
 //! Combines the status reports of all nodes into one view of the cluster.
 //!
-//! Reports may contradict each other for a moment, and the report of a removed node may do so for ever. So each fact
-//! comes from its best source: a journal's state from its leader of the newest term, the member list from the leader of
-//! the catalogue, and a node's own state from that node.
+//! Reports may contradict each other for a moment, and the report of a removed node may stay wrong for ever. So each
+//! fact comes from its best source: a journal's state from its leader (the one with the newest term, if several nodes
+//! claim to lead), the member list from the leader of the catalogue, and a node's own state from that node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ pub struct Node {
     pub name: String,
     pub address: String,
     pub role: String,
-    /// Whether it answered this request.
+    /// Whether the node answered the status request.
     pub answers: bool,
     pub live: bool,
     pub ready: bool,
@@ -208,8 +208,8 @@ impl Node {
     }
 }
 
-/// The reports from which the member list is taken: the report of the catalogue's leader of the newest term, or all
-/// reports if the catalogue has no leader.
+/// Selects the reports from which the member list is taken. Normally this is only the report of the catalogue's leader.
+/// If several nodes claim to lead, the newest term wins. If no node does, all reports are used.
 fn member_list_sources<'a>(statuses: &[&'a NodeStatus]) -> Vec<&'a NodeStatus> {
     let term_led =
         |status: &NodeStatus| status.group(JournalId::SYSTEM).filter(|system| system.leads()).map(|system| system.term);
@@ -281,7 +281,8 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
     nodes
 }
 
-/// A member that did not answer. A node whose disk was lost comes back at the same address as a new node.
+/// Describes a member that did not answer. Another node may answer at the member's address, because a node that lost
+/// its disk comes back with a new id.
 fn unreachable_member(
     id: Option<String>,
     member: &proto::journal::MemberStatus,
@@ -397,8 +398,8 @@ fn policy(info: &proto::journal::JournalInfo, id: u64) -> String {
     }
 }
 
-/// Whether leaders refuse ordinary entries for lack of disk space, by the same rule as the leaders use: at least one
-/// voter reports a shortage, and the voters that report enough space are not a majority.
+/// Whether leaders refuse ordinary entries for lack of disk space. Applies the leaders' own rule: at least one voter
+/// reports a shortage, and at most half of the voters report enough space.
 fn is_out_of_space(nodes: &[Node]) -> bool {
     let voters: Vec<_> = nodes.iter().filter(|node| node.role == "voter").map(|node| node.disk.as_ref()).collect();
     let has_space = |disk: &&Disk| disk.space_level == "ok";

@@ -1,4 +1,5 @@
-//! Checkpoints on one real node: the clauses of the journal's contract, the disk space, and their restore.
+//! Checkpoints on one real node: the clauses of the journal's contract, the use of disk space, and restoring
+//! checkpoints.
 
 #![allow(clippy::unwrap_used)]
 
@@ -128,7 +129,7 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     let disk_bytes = |status: &NodeStatus, id| status.group(id).unwrap().disk_bytes;
     let trimmed = loop {
         let status = node.status().await;
-        // One interval of entries, the segment that is being written, and a spare one.
+        // What remains: the entries between the two checkpoints, the segment that is being written, and a spare one.
         if disk_bytes(&status, description.id) < 6 << 20 {
             break status;
         }
@@ -197,8 +198,8 @@ async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
     const DAMAGED: [u8; 3000] = [9; 3000];
     let mut lost = Node::start().await;
     let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;
-    // Use more positions than the 64 that a restore leaves before the first entry, so that the restored journal begins
-    // above position 1.
+    // A restore reserves 64 positions before the first restored entry. Append more entries than that, so that the
+    // restored journal begins above position 1.
     for ticket in journal.appender().await.unwrap().append(vec![Entry::new(vec![1]); 100]).await {
         ticket.await.unwrap();
     }
@@ -231,7 +232,7 @@ async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
     assert!(new.start > Position(1), "adapters would assume that nothing was trimmed");
 }
 
-/// A journal that was trimmed and restored once begins above position 1.
+/// The journal of this test begins above position 1, like a journal that was trimmed and then restored.
 #[tokio::test]
 async fn a_free_journal_needs_no_checkpoint_to_be_restored() {
     let mut lost = Node::start().await;

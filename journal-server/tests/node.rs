@@ -62,13 +62,13 @@ impl Drop for Node {
 fn a_closed_log_pipe_does_not_crash_the_node() {
     let mut node = Node::start("true");
     drop(node.log.take());
-    // The node logs into the closed pipe that it received the signal, and then shuts down gracefully.
+    // On the signal, the node writes a log line to the closed pipe, and then shuts down gracefully.
     assert!(Command::new("kill").arg(node.process.id().to_string()).status().unwrap().success());
     let end = node.process.wait().unwrap();
     assert!(end.success(), "{end}");
 }
 
-/// The reader of the log holds the pipe open and does not read.
+/// The log is stuck because the test keeps the node's stderr pipe open, but stops reading from it.
 #[test]
 fn a_node_answers_while_its_log_is_stuck() {
     let node = Node::start("export JOURNAL_LOG_LEVEL=debug");

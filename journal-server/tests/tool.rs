@@ -1,4 +1,4 @@
-//! The operator's tool on data directories: its reports on intact and damaged ones, and what it changes.
+//! Runs the operator's tool on intact and damaged data directories, and checks what the tool reports and changes.
 
 #![allow(clippy::unwrap_used)]
 

@@ -17,13 +17,14 @@ use tonic_prost::ProstEncoder;
 
 use crate::etcd::TxnRequest;
 
-/// Maximum number of fields that a message may have at its outermost level. An official client never sends more entries
-/// than this in one message, because each entry counts for at least [`crate::ENTRY_OVERHEAD_BYTES`].
+/// Maximum number of fields that a message may have at its outermost level. An official client stays within this limit,
+/// because it limits a message by bytes and counts each entry as at least [`crate::ENTRY_OVERHEAD_BYTES`].
 pub const FIELDS_MAX: usize = 1 << 16;
 
-/// Bytes of unknown fields that are always allowed, even in a message with fewer bytes of known fields. The allowance
-/// lets later releases add fields; without it their messages would be refused, which ends the stream. It does not let a
-/// message pin a buffer, because journal-server copies the payloads out of messages with few payload bytes.
+/// A message may have as many bytes of unknown fields as of known fields, but this many bytes are always allowed. The
+/// allowance lets later releases add fields; without it their messages would be refused, which ends the stream. The
+/// allowance cannot be used to pin a buffer, because journal-server copies the payloads if a message has few payload
+/// bytes.
 const UNKNOWN_BYTES_MIN: usize = 8 << 10;
 
 /// Maximum number of comparisons and operations in a Txn, including nested Txns, regardless of `--max-txn-ops`. An
@@ -117,7 +118,8 @@ impl<T, U: Message + Default + 'static> Decoder for EtcdCodec<T, U> {
 
 /// Decodes a message of etcd's protocol, which must lie in one chunk of the buffer.
 pub fn decode_etcd<U: Message + Default + 'static>(buffer: impl Buf) -> Result<U, Status> {
-    // An operation takes at least two bytes, so a short request cannot exceed the limit and is not counted.
+    // An operation takes at least two bytes, so only a long request can exceed the limit. Skip the counting for short
+    // ones.
     if TypeId::of::<U>() == TypeId::of::<TxnRequest>()
         && buffer.remaining() > 2 * TXN_OPERATIONS_MAX
         && operations(buffer.chunk(), TXN_DEPTH_MAX) > TXN_OPERATIONS_MAX
@@ -143,7 +145,7 @@ fn operations(txn: &[u8], depth: usize) -> usize {
     fields(txn).map(count).sum()
 }
 
-/// The fields at the outermost level of a message: their numbers and, unless they are varints, their bytes. Stops
+/// The fields at the outermost level of a message: the number and the bytes of each field (empty for a varint). Stops
 /// silently at malformed input, because the decoder reports that error.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {

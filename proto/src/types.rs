@@ -24,13 +24,14 @@ impl fmt::Display for Position {
     }
 }
 
-/// Identifies a journal permanently: the position of its creation in the catalogue. A name may be reused, but an id is
-/// never reused.
+/// Identifies a journal permanently: the position of the catalogue entry that created the journal. A name may be
+/// reused, but an id is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JournalId(pub u64);
 
 impl JournalId {
-    /// The catalogue's own group. No catalogue entry is at position 0, so no journal can have this id.
+    /// The catalogue's own group. This id is free, because the entries that create journals are always above position
+    /// 0.
     pub const SYSTEM: JournalId = JournalId(0);
 }
 

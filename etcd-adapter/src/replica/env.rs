@@ -160,8 +160,8 @@ impl Default for WallClock {
     }
 }
 
-/// How often this process has replayed the journal because other adapters had another state, without success so far.
-/// The count outlives the adapter that is replaced by each replay.
+/// How many times this process has replayed the journal because its state differed from that of other adapters. Counts
+/// only the replays since all adapters last agreed. Each replay replaces the running adapter, but the count survives.
 #[derive(Clone, Debug, Default)]
 pub struct Replays(Arc<AtomicU32>);
 
@@ -184,7 +184,7 @@ pub enum Drive {
     /// On threads of its own, in production.
     #[default]
     Threads,
-    /// In tasks of the runtime, which then does one thing after the other, in simulation.
+    /// In tasks of the runtime, in simulation. The runtime then does one thing at a time.
     Tasks,
 }
 
@@ -206,8 +206,8 @@ impl Drive {
     }
 }
 
-/// A thread with a runtime of its own, for tasks that may keep it busy for long. In simulation there is none, and the
-/// tasks run beside all others.
+/// A thread with a runtime of its own, for tasks that may keep it busy for long. In simulation there is no such thread,
+/// and the tasks run beside all others.
 pub struct Worker(Option<Runtime>);
 
 impl Worker {

@@ -5,8 +5,9 @@
 //! each restore raises the journal's generation, and the first entry after it raises the revision far above the old
 //! ones and compacts the past ([`Command::Restored`](etcd_state::command::Command::Restored)). Clients then relist.
 //!
-//! Every adapter that finds its state in an older generation appends that entry before it serves, because it cannot
-//! know whether another one has. Only the first of them has an effect.
+//! If an adapter's state belongs to an older generation, the adapter appends that entry before it serves. Every such
+//! adapter does so, because it cannot know whether another adapter has appended the entry already. Only the first of
+//! these entries has an effect.
 
 use journal_client::{AppendError, Entry, Journal};
 
@@ -23,8 +24,8 @@ const REVISIONS_PER_MS: u64 = 10;
 /// Appends the first entry of a generation. Returns false if the journal did not acknowledge it.
 pub async fn begin(generation: u64, revision: Revision, now_ms: u64, journal: &dyn Journal) -> bool {
     let raise = RAISE.max((REVISIONS_PER_MS * now_ms).saturating_sub(revision.unsigned_abs()));
-    // The entry is urgent, so that it is admitted even if the disks are nearly full, because no adapter serves without
-    // it.
+    // No adapter serves until this entry is in the journal. So the entry is urgent, and is admitted even if the disks
+    // are nearly full.
     match journal.append(Entry::urgent(encode(&EntryBody::restored(generation, raise)))).await {
         Ok(_) => true,
         Err(AppendError::Unknown(_)) => false,

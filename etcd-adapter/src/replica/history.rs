@@ -5,13 +5,14 @@
 //! the evidence, because each status report contains its adapter's state hash at a position.
 //!
 //! Status reports count as votes and not as proof, because an adapter with a wrong state also reported its hash. So a
-//! replay is disputed only if it differs from a majority of the producers that were live then, each in two reports in a
-//! row. The dispute ends once a majority agrees in the same way, because then the adapters that differed have been
-//! replayed, or an operator has accepted this replay on one of them.
+//! replay is disputed only if it differs from a majority of the producers that were live then. A producer counts once
+//! two of its reports in a row differ. The dispute ends once a majority agrees with the replay, again in two reports in
+//! a row. Such agreement means that the adapters that differed have replayed the journal too, or that an operator has
+//! accepted this replay on one of them.
 //!
-//! State hashes do not cover versions that were overwritten or deleted and can still be read. Registered checkpoints
-//! cover these versions. At the position of such a checkpoint, a replay must have the content hash that the adapters
-//! confirmed then.
+//! State hashes leave out past versions: those that were overwritten or deleted, but can still be read. Registered
+//! checkpoints cover these versions. At the position of such a checkpoint, a replay must have the content hash that the
+//! adapters confirmed then.
 //!
 //! Pure: the applier passes in what it reads, and acts on the result.
 
@@ -52,7 +53,8 @@ impl fmt::Display for Dispute {
 struct Vote {
     agrees: bool,
     in_a_row: u32,
-    /// The last position at which the producer agreed, and the first later one at which it differed.
+    /// The last position at which the producer agreed with the replay, and the first later position at which it
+    /// differed.
     agreed: Position,
     differs: Position,
 }
@@ -107,7 +109,8 @@ impl History {
         }
     }
 
-    /// Takes the comparison with a registered checkpoint, whose content a majority of the adapters had at `position`.
+    /// Records whether the replay's content hash `agrees` with the checkpoint that is registered at `position`. A
+    /// majority of the adapters had that checkpoint's content.
     pub fn on_checkpoint(&mut self, position: Position, agrees: bool) {
         if agrees {
             self.confirmed = position;
@@ -184,7 +187,8 @@ mod tests {
         assert!(report(&mut history, &[(TWO, 40, false)]).is_some());
     }
 
-    /// The adapters that differed were replayed, or this replay was accepted on another one.
+    /// Either the adapters that differed have replayed the journal too, or an operator accepted this replay on another
+    /// adapter.
     #[test]
     fn a_dispute_ends_once_a_majority_agrees_in_two_reports_in_a_row() {
         let dispute = Some(Dispute { agreed: ONE, differs: TWO, past: false });

@@ -7,26 +7,27 @@
 //!
 //! # What is promised
 //!
-//! An **interruption** is a time of two seconds or longer in which none of this adapter's entries gets into the
-//! journal, or a change of the journal's leader. It begins when this adapter sends its last entry that gets in
-//! beforehand. It ends when this adapter has applied its next entry, or the new leader's first entry. Meanwhile,
+//! An **interruption** is either a change of the journal's leader, or two seconds or more in which none of this
+//! adapter's entries gets into the journal. It is counted from the moment when this adapter sent the last entry that
+//! did get in. It ends when this adapter applies its own next entry, or the new leader's first entry. Meanwhile,
 //! renewals may be lost at every adapter. So the expiry of a lease is proposed only if
 //!
 //! 1. a full TTL has passed since the last renewal, not counting the interruptions in between, and
 //! 2. the last interruption ended at least [`GRACE`] ago, so that an owner whose renewal was lost has sent another one.
 //!
-//! So interruptions delay a lease by their own length and [`GRACE`], and a lease of an hour ends although the journal
-//! stalls every few minutes. Only a journal that stalls more often than every [`GRACE`] keeps all leases alive.
+//! So an interruption delays an expiry by at most the interruption's length plus [`GRACE`]. A lease of an hour still
+//! ends if the journal stalls every few minutes. Only a journal that stalls more often than every [`GRACE`] keeps all
+//! leases alive.
 //!
-//! *Proof.* The clock runs while the last of this adapter's entries that it has applied is younger than two seconds.
-//! `confirmed` is the clock's reading at the moment when that entry was sent, and no expiry is proposed for a lease
-//! that ends after `confirmed`. At an interruption the clock is set back to `confirmed`, so that no part of the
-//! interruption counts (1), and it proposes nothing until `confirmed` has risen by [`GRACE`] (2). Setting the clock
-//! back can only lengthen a lease that was renewed before, and never shorten it. A tick counts at most a second, so
-//! that time in which the process was paused does not count, either.
+//! *Proof.* An *own entry* is an entry that this adapter sent. The clock runs while the last applied own entry was sent
+//! less than two seconds ago. `confirmed` is the clock's reading at the moment when that entry was sent. An expiry is
+//! proposed only for a lease that ends at or before `confirmed`. At an interruption the clock is set back to
+//! `confirmed`, so that no part of the interruption counts (1). The clock then proposes nothing until `confirmed` has
+//! risen by [`GRACE`] (2). Setting the clock back can only lengthen a lease that was renewed before, and never shorten
+//! it. A tick counts at most a second, so that time in which the process was paused does not count, either.
 //!
-//! An idle adapter writes an entry once a second. If a proposal seems to be due and `confirmed` is too old to decide
-//! that, the clock asks for an entry.
+//! An idle adapter writes an entry once a second. If a proposal is due by the clock's reading, but not yet by
+//! `confirmed`, the clock asks for an extra entry, which advances `confirmed`.
 //!
 //! Pure: time is an argument.
 
@@ -48,8 +49,8 @@ const TICK_COUNTS_MAX: Duration = Duration::from_secs(1);
 /// Time after an interruption in which no lease expires. An owner whose renewal was lost repeats it after half a
 /// second, perhaps on a new connection to another adapter.
 pub const GRACE: Duration = Duration::from_secs(5);
-/// Time by which the other adapters propose an expiry later than the leader. So they propose only the expiries that the
-/// leader missed.
+/// How much longer than the leader the other adapters wait before they propose an expiry. So they propose only the
+/// expiries that the leader missed.
 const OTHERS_WAIT: Duration = Duration::from_secs(1);
 /// Time after which a proposal that had no effect is made again.
 const PROPOSE_AGAIN: Duration = Duration::from_secs(3);
@@ -80,18 +81,18 @@ pub struct LeaseClock {
     /// The reading at the last tick.
     now: Duration,
     last_tick: Instant,
-    /// The reading when the last applied own entry was sent.
+    /// The reading at the moment when this adapter sent the last of its entries that it has applied.
     confirmed: Duration,
     /// The clock is stopped, because this adapter's last applied entry is too old.
     stopped: bool,
     /// The reading before which nothing expires.
     quiet_until: Duration,
     leases: BTreeMap<i64, Timer>,
-    /// Leases by when their end is to be proposed, for the first time or again.
+    /// Leases, ordered by the reading at which their expiry is proposed next.
     order: BTreeSet<(Duration, i64)>,
     contacts: BTreeMap<Position, Contact>,
     silent_max: Duration,
-    /// The producer that leads, unless it is this adapter's own, and the reading when that was noticed.
+    /// The leader's producer (`None` if this adapter leads), and the reading when the clock noticed that leader.
     leader: (Option<Position>, Duration),
 }
 
@@ -101,12 +102,12 @@ pub struct DueActions {
     pub proposals: Vec<Command>,
     /// Another adapter leads, and has written nothing for too long.
     pub leader_is_silent: bool,
-    /// More proposals may be due. The clock can decide that once an entry that this adapter sends now is applied.
+    /// More proposals may be due. To find out, the clock needs this adapter to send an entry now and apply it.
     pub needs_entry: bool,
 }
 
 impl LeaseClock {
-    /// A producer that writes nothing for `silent_max` is proposed gone.
+    /// The clock proposes `Gone` for a producer that writes nothing for `silent_max`.
     pub fn new(now: Instant, silent_max: Duration) -> Self {
         LeaseClock {
             now: Duration::ZERO,
@@ -137,8 +138,8 @@ impl LeaseClock {
         }
     }
 
-    /// The clock's reading at `now`. It includes the time since the last tick, because the next tick adds that time,
-    /// and it must not count against a lease that begins at `now`.
+    /// The clock's reading at `now`. Includes the time since the last tick. Otherwise the next tick would charge that
+    /// time to a lease that begins only at `now`.
     fn reading(&self, now: Instant) -> Duration {
         self.now + now.saturating_duration_since(self.last_tick).min(TICK_COUNTS_MAX)
     }
@@ -178,17 +179,17 @@ impl LeaseClock {
         })
     }
 
-    /// The next `most` leases from this ID on, each with the reading at its end.
+    /// Returns up to `most` leases whose ID is at least `from`, each with the clock's reading at which it ends.
     pub fn ends(&self, from: i64, most: usize) -> Vec<(Duration, i64)> {
         self.leases.range(from..).take(most).map(|(id, timer)| (timer.ends, *id)).collect()
     }
 
-    /// Advances the clock, and returns what is due. `last_own_entry` is when the last applied own entry was sent.
-    /// `leader` is the producer that leads, or `None` if this adapter does.
+    /// Advances the clock, and returns what is due. `last_own_entry` is when this adapter sent the last of its entries
+    /// that it has applied. `leader` is the producer that leads, or `None` if this adapter does.
     pub fn tick(&mut self, now: Instant, last_own_entry: Option<Instant>, leader: Option<Position>) -> DueActions {
         let elapsed = now.saturating_duration_since(self.last_tick).min(TICK_COUNTS_MAX);
         self.last_tick = now;
-        // Before its first entry, the adapter has given every lease its full TTL, and no time has passed.
+        // The clock stands still until this adapter has applied its first entry, so every lease keeps its full TTL.
         let Some(last_own_entry) = last_own_entry else { return DueActions::default() };
         let age = now.saturating_duration_since(last_own_entry);
         if age >= OWN_ENTRY_WITHIN {
@@ -346,7 +347,8 @@ mod tests {
         assert!(world.clock.remaining(1, world.time).unwrap() <= 0);
     }
 
-    /// This must hold whenever the renewal falls between two ticks, and between two entries of an idle adapter.
+    /// This must hold at whatever moment the renewal comes, relative to the ticks and to the entries of an idle
+    /// adapter.
     #[tokio::test]
     async fn ls_8_a_lease_of_two_seconds_ends_within_two_and_a_half() {
         let mut world = World::new();
@@ -481,7 +483,7 @@ mod tests {
         }
         world.clock.on_entry(LEADER, Position(7), world.time);
         assert_between(silent_after(&mut world), 0.7, 0.95);
-        // The next one leads, and has written nothing for a while.
+        // The next adapter leads, and has written nothing for a while.
         let next = Position(5);
         world.clock.on_entry(next, Position(8), world.time);
         world.advance(0.9);

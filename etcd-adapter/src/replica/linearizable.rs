@@ -5,8 +5,8 @@
 //! confirms its leadership by a quorum round for every request.
 //!
 //! If commands wait to be sent, this adapter's next entry confirms the read instead ([`Proposer::confirm_read`]). That
-//! entry is first sent after the read arrived, so it follows every write that was acknowledged before the read. If it
-//! is not applied within 50 ms, the read falls back to a request.
+//! entry is first sent after the read arrived, so it follows every write that was acknowledged before the read. If the
+//! entry is not applied within 50 ms, the read falls back to a request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ const RETRY: Duration = Duration::from_millis(50);
 const OUTAGE: Duration = Duration::from_secs(3);
 /// Time after which a read that waits for an entry sends a request of its own.
 const ENTRY_WAIT_MAX: Duration = Duration::from_millis(50);
-/// If one answer confirms more reads than this, the next request waits for `REST`, so that it confirms many more reads
-/// at once. The reason is that a request costs the nodes as much as dozens of reads cost this adapter. With fewer
+/// If one answer confirms more reads than this, the next request is delayed by `REST`, so that many more reads share
+/// it. This pays off because one request costs the nodes as much as dozens of reads cost this adapter. With fewer
 /// reads, there is no delay.
 const MANY_READS: usize = 8;
 const REST: Duration = Duration::from_millis(1);
@@ -186,13 +186,14 @@ impl ReadConfirmation {
         self.shared.state.lock().last_answer
     }
 
-    /// The lag: how long this adapter has known of entries that it could have applied and has not.
+    /// The lag: how long this adapter has known of entries that it has yet to apply. Outages of the journal do not
+    /// count.
     pub fn behind_for(&self) -> Option<Duration> {
         self.shared.state.lock().behind.map(|(_, since)| since.elapsed())
     }
 
-    /// Asks the journal whenever reads wait, and every second otherwise. Ends when `stop` is cancelled, or when the
-    /// journal is shorter than it was, because then nothing here can be trusted.
+    /// Asks the journal whenever reads wait, and every second otherwise. Ends when `stop` is cancelled. Also ends if
+    /// the journal has become shorter, because then this adapter's state cannot be trusted.
     pub async fn run(
         self,
         journal: Arc<dyn Journal>,
@@ -271,7 +272,7 @@ impl ReadConfirmation {
     }
 }
 
-/// The journal ends before what this adapter has seen of it.
+/// The journal's tail is lower than a position that this adapter has already seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the journal ends at {tail}, and this adapter has seen it reach {seen}: it is not the same journal, or it lost entries"

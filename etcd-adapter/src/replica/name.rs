@@ -3,10 +3,11 @@
 //! A process takes its name by a `Hello`, which ends the producer that had the name before. After a crash, the
 //! restarted process should do so at once. But a second machine with the same `--name` must not end an adapter that
 //! runs. So the data directory has an [`Identity`], which is part of every `Hello`. A process that finds its own
-//! identity in the journal is a restart of the same adapter, and takes the name at once. One that finds another
-//! identity first waits for a sign of life: a status report which proves that the name's holder has applied an entry
-//! written after the waiting process started. Delayed entries of a dead process cannot prove that. Silence frees the
-//! name only if the journal kept its leader meanwhile, because a failover of the journal silences every adapter.
+//! identity in the journal is a restart of the same adapter, and takes the name at once. A process that finds another
+//! identity first waits for a sign of life from the name's holder. The sign is a status report which shows that the
+//! holder has applied an entry written after the waiting process started. Delayed entries of a dead process cannot show
+//! that. Silence frees the name only if the journal kept its leader meanwhile, because a failover of the journal
+//! silences every adapter.
 
 use std::time::Duration;
 
@@ -17,8 +18,9 @@ use tokio::time::{sleep, timeout};
 
 use etcd_state::command::{self, Command};
 
-/// How long another process waits for a sign of life before it takes the name. An adapter writes a status report at
-/// least every second, and the second report after the wait begins covers an entry that was written during the wait.
+/// How long another process waits for a sign of life before it takes the name. This is long enough for two status
+/// reports, because an adapter writes one at least every second. Two are needed, because only the second is sure to
+/// cover an entry that was written during the wait.
 const SILENT_MAX: Duration = Duration::from_millis(3500);
 /// Longest time for the journal's answer. Silence proves nothing while the journal is unreachable.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
@@ -46,8 +48,8 @@ impl Identity {
 #[error("another adapter runs under the name `{0}`: each needs its own --name")]
 pub struct InUse(pub String);
 
-/// Waits for a sign of life of `holder`, the producer that has this name. `tail` is where the journal ended after this
-/// process had begun.
+/// Waits until `holder`, the producer that has this name, has been silent for long enough. Fails if the holder shows a
+/// sign of life. `tail` is the journal's tail, read after this process started.
 pub async fn wait_until_free(name: &str, journal: &dyn Journal, tail: Position, holder: Position) -> Result<(), InUse> {
     tracing::info!(name, "another process had this name: checking whether it still runs");
     let mut term = term_of(journal).await;

@@ -13,13 +13,14 @@ const STEP_ROWS: usize = 1000;
 pub struct History {
     pub rows: Vec<Row>,
     /// The place (revision and sub-revision) where the next piece begins. `rows` has everything from the requested
-    /// place up to this one. It lies within a revision only if that revision is larger than a piece.
+    /// place up to `next`. `next` lies in the middle of a revision only if that revision is larger than a piece.
     pub next: At,
 }
 
 impl View {
-    /// Reads one piece of the rows from `from` to the end of the revision `upto`: whole revisions, or a part of a
-    /// single one that takes more than about `bytes_max`.
+    /// Reads the first piece of the rows between `from` and the end of the revision `upto`. The piece holds whole
+    /// revisions. Only a revision of more than about `bytes_max` bytes is split, and then the piece holds just a part
+    /// of that revision.
     pub fn history(&self, from: At, upto: Revision, bytes_max: usize) -> Result<History, ReadError> {
         let scan = |from, upto, rows_max| {
             let rows = self.store().scan(from, At::start_of(upto + 1), rows_max, bytes_max);
@@ -50,9 +51,9 @@ impl View {
         Ok(History { rows, next })
     }
 
-    /// The version that the key had before the revision of this row, for `prev_kv` of watchers. `None` if a
-    /// compaction deleted it, as in etcd. Also `None` if the row's revision created the key, even if the same
-    /// revision deleted an older one.
+    /// The version that the key had before the revision of this row, for `prev_kv` of watchers. `None` if a compaction
+    /// deleted it, as in etcd. Also `None` if the row's revision created the key, even if that revision first deleted
+    /// an older version of the key.
     pub fn previous(&self, row: &Row) -> Result<Option<Row>, ReadError> {
         if row.create == row.at.main {
             return Ok(None);
@@ -67,7 +68,8 @@ impl View {
     }
 
     /// Like [`View::previous`], for many rows in one read of the store. The rows lie close together, and so do the
-    /// versions before them. The result is shorter than `rows` if more would take over `bytes_max`, but never empty.
+    /// versions before them. The result is cut short if it would exceed `bytes_max`, but it always covers the first
+    /// row.
     pub fn all_previous(&self, rows: &[&Row], bytes_max: usize) -> Result<Vec<Option<Row>>, ReadError> {
         let (mut places, mut bytes) = (Vec::with_capacity(rows.len()), 0);
         for some in rows.chunks(STEP_ROWS) {

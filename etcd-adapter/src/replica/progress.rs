@@ -30,7 +30,7 @@ pub enum Step {
     Finding,
     /// The journal does not answer, for this reason.
     Waiting(String),
-    /// Reading the store that an earlier process left at this place.
+    /// Reading the store that an earlier process left. The string says where the store is.
     Reading(String),
     Loading(Arc<Loading>),
     Replaying(Arc<Replay>),
@@ -103,7 +103,7 @@ impl fmt::Display for Step {
 pub struct Loading {
     position: Position,
     began: Instant,
-    /// Bytes of all pieces, and of those that are loaded.
+    /// Bytes of all pieces. `loaded` counts the bytes that are loaded so far.
     pub bytes: u64,
     loaded: AtomicU64,
     rows: AtomicU64,
@@ -152,7 +152,7 @@ pub struct Replay {
     began: Instant,
     apply_status: SharedApplyStatus,
     metrics: Arc<Metrics>,
-    /// Entries that this process had applied before.
+    /// Number of entries that this process had applied before this replay began.
     before: u64,
 }
 

@@ -1,11 +1,11 @@
-//! Replay: applies the journal from where the store ends to where the journal ended at the start. No client is served
-//! before the end of the replay, which may take long ([`super::progress`]).
+//! Replay: applies the journal from where the store ends up to the tail that the journal had when the adapter started.
+//! No client is served before the end of the replay, which may take long ([`super::progress`]).
 //!
-//! The result is compared with the journal's own history ([`super::history`]). A replay that differs is made once
-//! more, because this machine's memory may be to blame. If it still differs, the adapter is not ready and proposes
-//! nothing, because its own status reports would count as votes for a state that may be wrong. It keeps applying
-//! entries, and becomes ready once an operator has accepted the replay, here or on another adapter, or once there is a
-//! checkpoint beyond the difference.
+//! The result is compared with the journal's own history ([`super::history`]). If the result differs, the replay is
+//! repeated once, because this machine's memory may be to blame. If the result still differs, the adapter is not ready
+//! and proposes nothing, because its own status reports would count as votes for a state that may be wrong. The adapter
+//! keeps applying entries. It becomes ready once an operator has accepted the replay, here or on another adapter, or
+//! once it can load a checkpoint from after the position where the states began to differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,14 +29,14 @@ use etcd_state::mvcc::State;
 
 /// Maximum number of times that a replay restarts because the journal was trimmed past the replay's position.
 const GAPS_MAX: u32 = 5;
-/// Interval at which an adapter whose replay is disputed checks whether others agree with it now, and interval between
-/// two log lines about the dispute.
+/// While a replay is disputed: the interval between two checks whether other adapters agree with it now, and the
+/// interval between two log lines about the dispute.
 const DISPUTED_EVERY: Duration = Duration::from_secs(1);
 const DISPUTED_LOG_EVERY: Duration = Duration::from_secs(60);
 /// Pause before the first entry of a generation is appended again.
 const RESTORED_AGAIN: Duration = Duration::from_secs(1);
 
-/// A replica that has applied all that the journal held when it began.
+/// A replica that has applied everything that the journal held when the replay began.
 pub struct ReplayedReplica {
     pub journal: Arc<dyn Journal>,
     pub description: Description,
@@ -98,7 +98,7 @@ pub async fn replay(
 }
 
 /// Applies a journal to its end without serving it. Fails if the result differs from the journal's history, or from a
-/// checkpoint in `history` that the replay passes.
+/// checkpoint that `history` lists at one of the replayed positions.
 pub async fn replay_once(
     config: &Config,
     env: &Env,
@@ -122,7 +122,7 @@ pub async fn replay_once(
     Ok((store, state))
 }
 
-/// Brings the state into the generation of the journal, if that was restored.
+/// If the journal was restored, appends and applies the entry that moves the state into the journal's new generation.
 async fn enter_generation(
     generation: u64,
     clock: &WallClock,
@@ -173,9 +173,9 @@ async fn catch_up_until_undisputed(
             applier.resume(None);
             break;
         }
-        // One more replay shows whether this machine's memory was to blame. A second replay is allowed once there is a
-        // checkpoint beyond the difference, because it starts from that checkpoint, whose state most adapters
-        // confirmed.
+        // Replay once more, to find out whether this machine's memory was to blame. Allow a second extra replay if
+        // there is a checkpoint at or after the difference. That replay starts from the checkpoint, whose state most
+        // adapters confirmed.
         if let Some(newest) = boot::newest(&**journal).await.ok().flatten()
             && env.replays.begin(if newest < dispute.differs { 1 } else { 2 })
         {

@@ -1,14 +1,14 @@
 //! Snapshots: everything that can be read at one position, for readers that take long (checkpoints, backups, hashes).
 //!
-//! Opening one copies nothing. Apply opens it between two batches: it records the position, revisions and hashes, and
-//! makes the store keep its present content, whatever is dropped later. The index is versioned, so the walk that lists
-//! which versions belong to the snapshot is exact while apply continues. The index drops no compacted versions during
-//! that walk. The walk is a part of opening, so a slow reader cannot prolong this pause. No sweep (deletion of
-//! compacted rows) begins while a snapshot is open, because the snapshot would keep the old files beside the rewritten
-//! ones.
+//! Opening a snapshot copies nothing. Apply opens it between two batches: apply records the position, revisions and
+//! hashes, and makes the store keep its present content, whatever is dropped later. A walk of the index then lists the
+//! versions that belong to the snapshot. The list is exact although apply continues, because the index is versioned and
+//! drops no compacted versions during the walk. The walk is a part of opening, so a slow reader cannot delay the
+//! index's cleanup. No sweep (deletion of compacted rows) begins while a snapshot is open, because the snapshot would
+//! keep the old files beside the rewritten ones.
 //!
 //! A snapshot takes space, so it can be revoked: the oldest is closed when the store runs short of space, and its
-//! reader gets an error. Short reads and watchers never hold one.
+//! reader gets an error. Short reads and watchers never hold a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ struct Request {
     opened: oneshot::Sender<(Snapshot, IndexHold)>,
 }
 
-/// The index forgets nothing while clones of this exist.
+/// While a clone of this value exists, the index keeps the versions that a compaction made obsolete.
 #[derive(Clone, Default)]
 pub struct IndexHold(Arc<()>);
 
@@ -95,8 +95,9 @@ impl Snapshots {
         }
     }
 
-    /// Opens the snapshots that are requested for now (`None`), or for after the marker of a checkpoint. Only apply may
-    /// call this, when everything that it applied is written.
+    /// Opens the requested snapshots. With `None`, opens those that are wanted as soon as possible. With a checkpoint's
+    /// id, opens those that wait for that checkpoint's marker. Only apply may call this, and only when everything that
+    /// it applied is written.
     pub fn serve(&self, marker_of: Option<JournalId>, view: &View) -> Result<(), StoreError> {
         loop {
             let request = {
@@ -135,12 +136,13 @@ impl Snapshots {
         }))
     }
 
-    /// Keeps the index from forgetting, for a walk that takes seconds at most.
+    /// Makes the index keep its compacted versions until the returned value is dropped. Only for a walk of the index
+    /// that takes seconds at most.
     pub fn walk(&self) -> IndexHold {
         self.0.lock().walks.clone()
     }
 
-    /// Whether the index may forget: no walk of the index is under way.
+    /// Whether the index may drop compacted versions: no walk of the index is under way.
     pub fn may_forget(&self) -> bool {
         Arc::strong_count(&self.0.lock().walks.0) == 1
     }
@@ -231,8 +233,8 @@ impl Snapshot {
         }
     }
 
-    /// Puts the versions in order. There may be millions of them, so this is left to the reader, which blocks anyway.
-    /// The thread that opens a snapshot must not sort, because it also sends writes or serves clients.
+    /// Puts the versions in order. There may be millions of them, so sorting is left to the reader, which blocks
+    /// anyway. The thread that opens a snapshot must not sort, because it also sends writes or serves clients.
     fn sort(&mut self) {
         if !std::mem::replace(&mut self.is_sorted, true) {
             self.places.sort_unstable();

@@ -29,8 +29,8 @@ const STEP_KEYS: usize = 1000;
 /// Maximum number of values, and about the maximum bytes of keys and values, that a read fetches before it yields.
 const FETCH_ROWS: usize = 1000;
 const FETCH_BYTES: usize = 4 << 20;
-/// Bytes of memory that a key in a response takes while the response is built, beside its key and value: the index
-/// entry found, the message and its envelope.
+/// Memory overhead in bytes for each key of a response that is being built. It covers the index entry that was found,
+/// the message and its envelope, but not the key and value themselves.
 const KEY_BYTES: usize = 224;
 /// Maximum number of key counts that are cached for the next pages of paginated reads.
 const PAGES_MAX: usize = 4096;
@@ -41,8 +41,8 @@ const PAGE_KEY_BYTES_MAX: usize = 4 << 10;
 /// Interval at which a reader checks whether the applied entries are published yet. Publishing takes one write to the
 /// store.
 const PUBLISHED_EVERY: Duration = Duration::from_millis(1);
-/// Longest wait until applied entries are published. An entry that takes long also holds back those that were applied
-/// just before it.
+/// Longest wait until applied entries are published. The wait can be long, because an entry that is slow to apply also
+/// delays publishing the entries just before it.
 const PUBLISHED_MAX: Duration = Duration::from_secs(1);
 
 /// Yields between two steps of a long read, so that other connections of this thread are served.
@@ -86,7 +86,7 @@ pub struct TxnRead {
     pub pages: Vec<Page>,
 }
 
-/// The state that reads may show: that after the last entry whose changes are written to the store.
+/// The state that reads may show: the state after the last entry whose changes are written to the store.
 #[derive(Debug, Clone, Copy)]
 pub struct Published {
     pub revision: Revision,
@@ -129,7 +129,7 @@ struct Inner {
     learners: AtomicBool,
     auth: AtomicBool,
     term: AtomicU64,
-    /// Versions that are visible only below this revision may be deleted already.
+    /// A version may be deleted already if only reads below this revision can see it.
     forgotten: AtomicI64,
     /// Cached key counts for pagination: how many keys remain from a key on, at a revision.
     pages: Mutex<Pages>,
@@ -166,12 +166,13 @@ impl View {
 
     /// Makes everything up to this revision readable. Only the applier calls this, after the changes are written.
     ///
-    /// The versions that a compaction makes unreadable are deleted much later than this, so a read that began just
+    /// The versions that a compaction makes unreadable are deleted long after this call, so a read that began just
     /// before the compaction still finds them.
     pub fn publish(&self, published: Published) {
         self.0.logical_bytes.store(published.logical_bytes, Ordering::Relaxed);
         self.0.learners.store(published.learners, Ordering::Release);
-        // Store this before the revision, so that data that permissions protect is never shown without a check.
+        // Store this before the revision, so that a reader that sees protected data also sees that it must check
+        // permissions.
         self.0.auth.store(published.auth, Ordering::Release);
         self.0.term.store(published.term, Ordering::Release);
         // The revision is stored before the compact revision, because a reader that saw the new compact revision with
@@ -181,8 +182,8 @@ impl View {
         self.0.applied.store(published.applied.0, Ordering::Release);
     }
 
-    /// Announces that versions which are visible only below `floor` are about to be deleted. Call it before deleting
-    /// them, because reads check this floor to tell a deleted version from a lost one.
+    /// Announces the deletion of the versions that only reads below `floor` can see. Call it before deleting them,
+    /// because reads check this floor to tell a deleted version from a lost one.
     pub fn will_forget(&self, floor: Revision) {
         self.0.forgotten.fetch_max(floor, Ordering::AcqRel);
     }
@@ -205,7 +206,7 @@ impl View {
         self.store().swept() >= self.compact_revision()
     }
 
-    /// Rises whenever another adapter leads.
+    /// The term of the adapters. It rises with each change of their leader.
     pub fn term(&self) -> u64 {
         self.0.term.load(Ordering::Acquire)
     }
@@ -280,8 +281,8 @@ impl View {
             let published = self.revision();
             let revision = if request.revision <= 0 { published } else { request.revision };
             match self.range_at(request, revision, published, claim).await {
-                // The request asked for the current revision, and that has been compacted during the read: retry at
-                // the new one.
+                // The request asked for the current revision, and that revision was compacted during the read. Retry at
+                // the new current revision.
                 Err(ReadError::Refused(Refusal::Compacted)) if request.revision <= 0 && published < self.revision() => {
                 }
                 answer => return self.record_failure(answer),
@@ -303,8 +304,8 @@ impl View {
             self.expect_next_page(request, revision, &selection);
             Ok(Page { revision: published, kvs, more: selection.more, count: selection.count })
         };
-        // A compaction during the read does not matter until the versions are deleted, which is much later. Otherwise,
-        // a client that compacts all the time would keep every long read from ending.
+        // A compaction during the read fails the read only once the versions are deleted, which is much later. If every
+        // compaction failed it, a client that compacts all the time would keep every long read from finishing.
         match self.in_time(At::end_of(revision), page.await) {
             Err(ReadError::Late) => Err(Refusal::Compacted.into()),
             page => page,
@@ -322,8 +323,8 @@ impl View {
         self.in_time(bound, page.await)
     }
 
-    /// Returns [`ReadError::Late`] if versions visible at `bound` may be deleted by now. The result of the read does
-    /// not count then, not even an error about a missing row, because the deletion explains it.
+    /// Returns [`ReadError::Late`] if versions visible at `bound` may be deleted by now. In that case `read` is
+    /// discarded, even if it is an error about a missing row, because the deletion explains that error.
     pub(super) fn in_time<T>(&self, bound: At, read: Result<T, ReadError>) -> Result<T, ReadError> {
         if At::end_of(self.0.forgotten.load(Ordering::Acquire)) > bound {
             Err(ReadError::Late)
@@ -385,7 +386,7 @@ impl View {
             let last = comparison.step(self.0.state.read().index(), STEP_KEYS);
             let places = comparison.wanted();
             self.0.store.visit(&places, &mut |_, row| comparison.compare_value(row.value))?;
-            // A step may visit deleted keys only, so a step without a live key does not end the comparison.
+            // Continue even if this step found no live key, because all the keys that it visited may be deleted ones.
             if last || comparison.has_failed() {
                 return Ok(comparison.holds());
             }
@@ -435,8 +436,8 @@ impl View {
     }
 
     async fn select(&self, request: Range, bound: At, claim: &mut Claim) -> Result<Selection, ReadError> {
-        // Clients ask for further pages at the explicit revision of the first one, so only such requests have a
-        // cached count.
+        // Only a request with an explicit revision can have a cached count, because clients ask for further pages at
+        // the revision of the first page.
         let cached_count = match request.revision {
             ..=0 => None,
             revision => self.0.pages.lock().counts.get(&page_key(&request, revision)).copied(),
@@ -505,8 +506,8 @@ impl View {
         }
     }
 
-    /// Reads the keys and values of a part into one buffer, because a page has thousands of them, and an allocation
-    /// for each would cost more than its content.
+    /// Reads the keys and values of a part into one buffer, because a page has thousands of them, and allocating each
+    /// separately would cost more than copying it.
     fn fetch_part(&self, part: &[Found], kvs: &mut Vec<mvccpb::KeyValue>) -> Result<(), ReadError> {
         let places: Vec<At> = part.iter().map(|found| found.version.at).collect();
         let before = kvs.len();
@@ -555,7 +556,8 @@ impl View {
     }
 }
 
-/// Values that were read in steps, for a sort that asks for all of them once, in the same order.
+/// Values that were read ahead in steps. The sort then asks for all of them in one call, in the order in which they
+/// were read.
 struct ValuesRead(Cell<Vec<Bytes>>);
 
 impl Values for ValuesRead {

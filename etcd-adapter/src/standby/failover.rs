@@ -42,7 +42,8 @@ pub struct Failover {
     permits: Arc<Semaphore>,
 }
 
-/// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded clients.
+/// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded clients: they finish their
+/// calls on the standby adapters, and reconnect.
 pub struct Forwarding {
     _accepting: JoinSet<()>,
     recall: CancellationToken,

@@ -30,7 +30,8 @@ const URLS_BYTES_MAX: usize = 64 << 10;
 /// A message from the supervisor.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Order {
-    /// Accept clients. If standby adapters are serving them, first apply everything that the clients have seen there.
+    /// Accept clients. If standby adapters are serving the clients (`served_elsewhere`), first apply everything that
+    /// the clients have seen on those adapters.
     Accept {
         #[serde(default)]
         served_elsewhere: bool,
@@ -67,7 +68,7 @@ pub struct Report {
 #[serde(default)]
 pub struct Inside {
     pub position: u64,
-    /// Keys of the entry that are done.
+    /// Number of the entry's keys that apply has processed so far.
     pub keys: u64,
     pub seconds: u64,
 }
@@ -224,7 +225,8 @@ mod tests {
         assert_eq!(report, Report { ready: true, inside: Some(inside), ..Report::default() });
     }
 
-    /// The receiver would discard a partial message together with the next message on the same line.
+    /// If a message were sent only in part, the next message would continue its line, and the receiver would discard
+    /// both.
     #[tokio::test]
     async fn a_slow_reader_receives_only_whole_messages() {
         let (ours, theirs) = UnixStream::pair().unwrap();

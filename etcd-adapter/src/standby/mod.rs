@@ -3,14 +3,14 @@
 //! and its clients.
 //!
 //! Only one of the two processes accepts clients at a time, except during the handover. The adapter process accepts
-//! them while it is ready. While it is not (it is starting, it has died, it has lost the journal), the supervisor
-//! accepts them and forwards them to a standby adapter on another machine. This is the failover; see
-//! [`tunnel`](crate::process::tunnel). Without a ready standby adapter, clients wait in the sockets' accept queues, and
-//! an adapter process that has only lost the journal keeps serving the requests that need no journal. `policy` makes
-//! these decisions.
+//! them while it is ready. While the adapter process is starting, dead, or cut off from the journal, the supervisor
+//! accepts the clients and forwards them to a standby adapter on another machine. This is the failover; see
+//! [`tunnel`](crate::process::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues. The
+//! exception is an adapter process that is merely cut off from the journal: it keeps serving the requests that work
+//! without the journal. `policy` makes these decisions.
 //!
-//! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although there are
-//! entries. It is not killed for a journal outage or for an entry that takes long
+//! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although entries
+//! are waiting. It is not killed for a journal outage or for an entry that takes long
 //! ([`liveness`](crate::process::liveness)).
 
 pub(crate) mod failover;
@@ -134,7 +134,7 @@ struct Supervisor {
     was_ready: bool,
     children: u64,
     restarts: Restarts,
-    /// The long-running entry, as it was last logged.
+    /// The entry that is taking long to apply, with its progress at the time of the last log line about it.
     inside: Option<Inside>,
 }
 
@@ -168,9 +168,9 @@ impl Supervisor {
                 Next::After(why) => why,
             };
             let code = why.downcast_ref().map_or(Some(0), |AdapterExited(status)| status.code());
-            // Do not restart a process that exits before any adapter process has been ready, because an operator has to
-            // correct the problem that it logged. A process that was killed by a signal has no exit code, and is
-            // restarted.
+            // Give up if the process exits before any adapter process has been ready, because an operator has to
+            // correct the problem that the process logged. A process that was killed by a signal has no exit code, and
+            // is restarted.
             if code == Some(FOR_GOOD.into()) || (code.is_some() && !self.was_ready) {
                 return Err(why);
             }
@@ -356,8 +356,8 @@ impl Supervisor {
         }
     }
 
-    /// Reads the configuration for the next adapter process. Returns whether it is usable, and logs the reason if it is
-    /// not.
+    /// Reads the configuration for the next adapter process. If the configuration is unusable, logs the reason and
+    /// returns false.
     fn reload(&mut self) -> bool {
         match self.reread() {
             Ok(()) => true,
@@ -395,7 +395,8 @@ impl Supervisor {
         }
     }
 
-    /// Called when the adapter process accepts clients. Recalls the forwarded clients.
+    /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded clients from the
+    /// standby adapters.
     fn accepted(&mut self) {
         self.forwarding = None;
         if !std::mem::replace(&mut self.was_ready, true) {
@@ -417,7 +418,8 @@ mod tests {
 
     use super::*;
 
-    /// The pause may take five minutes, and the operator has installed another program or corrected the file.
+    /// The pause may take five minutes. An operator who has installed another program or corrected the configuration
+    /// file should not have to wait that long.
     #[tokio::test]
     async fn a_reload_ends_the_pause_before_a_restart() {
         let listen = "--listen-client-urls=http://127.0.0.1:0";

@@ -23,7 +23,7 @@ use crate::process::tunnel::{Answer, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Interval between probes of all standby adapters: while none is needed, and while one is needed.
+/// Intervals between probes of all standby adapters. The shorter interval applies while a standby adapter is needed.
 const PROBE_EVERY_IDLE: Duration = Duration::from_secs(30);
 const PROBE_EVERY_NEEDED: Duration = Duration::from_secs(1);
 /// Failures in a row after which a standby adapter is logged as unusable. Fewer may only mean that it is starting.
@@ -31,7 +31,8 @@ const WARN_AFTER: u32 = 5;
 
 /// All standby adapters that are known.
 pub struct StandbyAdapters {
-    /// This adapter's name, and the directory whose served position file names its journal.
+    /// This adapter's name and data directory. The file with the served position, in that directory, tells which
+    /// journal the adapter belongs to.
     name: String,
     data_dir: PathBuf,
     secured: Option<TcpConnector>,
@@ -42,14 +43,14 @@ pub struct StandbyAdapters {
 
 #[derive(Debug, Clone, Default)]
 struct StandbyState {
-    /// When the standby adapter answered that it is ready, if that was its last answer.
+    /// The time of the last probe, if the standby adapter answered "ready" to it.
     ready: Option<Instant>,
     failures: u32,
 }
 
 impl StandbyAdapters {
-    /// Connections between adapters use TLS if the URL requires it. Clients that connected with TLS are never forwarded
-    /// to another machine without TLS.
+    /// Connections between adapters use TLS if the URL requires it. If a client connected with TLS, its tunnel to
+    /// another machine must use TLS, too.
     pub fn new(config: &Config) -> Result<StandbyAdapters, TlsError> {
         let clients_have_tls = config.listen_client.iter().any(|url| url.tls);
         let client_tls = |tls: &FrontTls| {
@@ -88,7 +89,7 @@ impl StandbyAdapters {
         self.known.lock().values().filter(|known| known.ready.is_some()).count()
     }
 
-    /// The latest time at which a standby adapter answered that it is ready, among those that have not failed since.
+    /// The time of the latest "ready" answer. Only standby adapters whose last probe succeeded count.
     pub fn last_ready(&self) -> Option<Instant> {
         self.known.lock().values().filter_map(|known| known.ready).max()
     }
@@ -98,8 +99,8 @@ impl StandbyAdapters {
         self.needed.send_if_modified(|before| std::mem::replace(before, needed) != needed);
     }
 
-    /// Probes all standby adapters periodically until the returned handle is dropped. Logs broken ones even while they
-    /// are not needed, because during a failover it is too late to repair them.
+    /// Probes all standby adapters periodically until the returned handle is dropped. Logs a broken standby adapter
+    /// even outside a failover, so that an operator can repair it before it is needed.
     pub fn start_probing(self: &Arc<Self>) -> AbortOnDropHandle<()> {
         let all = self.clone();
         let mut needed = all.needed.subscribe();
@@ -155,7 +156,7 @@ impl StandbyAdapters {
             Err(why) => {
                 state.ready = None;
                 state.failures = state.failures.saturating_add(1);
-                // A standby adapter that answers "not ready" is not broken, so it is not logged.
+                // Log only broken standby adapters. One that answers "not ready" is working.
                 let is_only_unready = why.get_ref().and_then(|why| why.downcast_ref()) == Some(&Answer::NotReady);
                 if state.failures == WARN_AFTER && !is_only_unready {
                     tracing::warn!(

@@ -1,9 +1,9 @@
 //! The supervisor's policy: decides on failover, restart, and the backoff between restarts, based on the reports of its
 //! adapter process and of other adapters. Pure: the caller passes the time.
 //!
-//! When the journal fails over, no adapter is ready for some seconds, and then all become ready almost at once. So an
-//! adapter fails its clients over only if another adapter reports ready twice, some time apart, while this adapter is
-//! not ready. Otherwise all adapters would push their clients to each other.
+//! When the journal changes its leader, no adapter is ready for some seconds, and then all become ready almost at once.
+//! So an adapter fails its clients over only if it stays unready while other adapters answer "ready" twice, some time
+//! apart. Otherwise all adapters would push their clients to each other.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use super::link::Report;
 use crate::process::drain::SPREAD;
 
 /// Consecutive checks without a report after which the adapter process counts as dead: ten seconds. Checks are counted
-/// instead of seconds, because the supervisor cannot receive reports while the whole machine is paused.
+/// instead of seconds, so that a pause of the whole machine does not count as silence. The supervisor cannot receive
+/// reports during such a pause.
 const SILENT_CHECKS_MAX: u32 = 20;
 /// How long the adapter process may be unready before its clients are sent to a ready adapter. Short enough that the
 /// clients leave before streams that require a leader fail with "no leader".
@@ -22,8 +23,8 @@ const SEND_AWAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum time between the first and the last "ready" answer from other adapters before the clients are failed over.
 /// Longer than the time that it takes all adapters to notice that the journal answers again.
 const READY_TWICE: Duration = Duration::from_millis(500);
-/// How long the adapter process must be ready after a failover before it gets its clients back, because it may be about
-/// to fail again.
+/// How long the adapter process must be ready after a failover before it gets its clients back. The supervisor waits
+/// because the process may be about to fail again.
 const TRUSTED_AFTER: Duration = Duration::from_secs(5);
 /// Age at which another adapter's last "ready" answer expires.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(5);
@@ -49,7 +50,7 @@ pub enum Step {
 /// The decisions about one adapter process.
 pub struct SupervisionPolicy {
     report: Report,
-    /// When the adapter process last became ready, or not ready.
+    /// When the readiness of the adapter process last changed.
     since: Instant,
     /// The time since which other adapters have been continuously ready while this adapter was not.
     others_since: Option<Instant>,
@@ -61,7 +62,7 @@ pub struct SupervisionPolicy {
     renewal: Option<Renewal>,
 }
 
-/// A planned restart: another adapter process is to take over.
+/// A planned restart: a new adapter process will replace the present one.
 struct Renewal {
     begun: Instant,
     /// When the clients were sent away.
@@ -104,7 +105,7 @@ impl SupervisionPolicy {
         !self.report.ready || !self.report.accepts || self.renewal.is_some()
     }
 
-    /// `other` is when another adapter last answered that it is ready.
+    /// Decides the next step. `other` is the time of the last "ready" answer from another adapter.
     pub fn decide(&mut self, now: Instant, other: Option<Instant>) -> Step {
         if self.silent > SILENT_CHECKS_MAX {
             return Step::Kill("it reports nothing any more".into());
@@ -272,8 +273,9 @@ mod tests {
         assert_eq!(scene.at(67_000, true), Step::Accept);
     }
 
-    /// Each case is a failover of the journal or a failure of this adapter, which became unready after one second. Each
-    /// moment lists the time, whether this adapter is ready, and when another adapter last answered "ready".
+    /// In each case, this adapter becomes unready after one second, because the journal changes its leader or because
+    /// the adapter itself fails. Each moment lists the time, whether this adapter is ready, and when another adapter
+    /// last answered "ready".
     #[test]
     fn clients_leave_only_to_adapters_that_stay_ready() {
         type Moment = (u64, bool, Option<u64>);

@@ -17,8 +17,8 @@ use super::link::{self, Link, Order, Report};
 use crate::config::{Config, program};
 use crate::front::listen::ClientListener;
 
-/// The first argument of an adapter process, which distinguishes it from a supervisor. It must be the same in all
-/// releases, because a supervisor may start a program that was upgraded meanwhile.
+/// The first argument that makes the program run as an adapter process instead of a supervisor. The argument must be
+/// the same in all releases, because a supervisor may start a program that was upgraded meanwhile.
 pub const CHILD: &str = "child";
 
 /// The program, arguments and configuration with which each adapter process is started.

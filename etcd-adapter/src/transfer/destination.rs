@@ -23,7 +23,7 @@ pub fn journal_of(matches: &ArgMatches) -> anyhow::Result<Journal> {
     }
 }
 
-/// A journal that does not exist yet.
+/// The journal that a transfer will create.
 pub struct Destination {
     cluster: Cluster,
     name: JournalName,
@@ -49,8 +49,8 @@ impl Destination {
     }
 
     /// Creates the journal with this content. On failure, no journal is left behind. Set `raise` if clients may
-    /// remember revisions above those of the content. The first adapter then raises the revision above them, so that
-    /// clients relist.
+    /// remember revisions above those of the content. The first adapter then raises the revision above the remembered
+    /// ones, so that clients list their keys again.
     pub async fn fill(&self, content: &mut Content, raise: bool) -> anyhow::Result<()> {
         let (name, admin) = (&self.name, self.cluster.admin());
         let generation = content.state().generation() + u64::from(raise);

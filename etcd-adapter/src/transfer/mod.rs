@@ -1,9 +1,9 @@
 //! Moves the whole state of a cluster: out of etcd's files or a journal, and into a new journal or an etcd file.
 //! Clients find their keys with the same revisions, versions and leases.
 //!
-//! 1. [`Content::read`] reads an etcd database, and applies the commands that follow it in the member's log. Apply
-//!    gives them the revisions that etcd gave them. [`Content::replay`] replays a journal, and compares the result with
-//!    the journal's history. The target is not touched until the whole source has been read.
+//! 1. [`Content::read`] reads an etcd database, and applies the newer commands from the etcd member's write-ahead log.
+//!    These commands get the same revisions as in etcd. [`Content::replay`] replays a journal, and compares the result
+//!    with the journal's history. The target is not touched until the whole source has been read.
 //! 2. [`Content::write`] writes the result as a checkpoint, and registers the checkpoint as its last step. The journal
 //!    begins after the checkpoint ([`FIRST`]), so an adapter that starts too early finds no initial state, and fails.
 //!    [`Content::write_file`] writes an etcd database instead.
@@ -37,9 +37,9 @@ use crate::replica::env::Env;
 use crate::replica::replay::replay_once;
 use crate::replica::store::{Batch, Origin, Staged, Store};
 
-/// The first position of the new journal. A journal must not begin at 1, because an adapter would assume that it holds
-/// the complete history. The margin is needed because a restored journal begins up to 64 positions before the journal
-/// that it continues.
+/// The first position of the new journal. It must be above 1, because an adapter assumes that a journal that begins at
+/// 1 holds the complete history. It is far above 1, because a later restore creates a journal that begins up to 64
+/// positions earlier than the original.
 pub const FIRST: Position = Position(1000);
 
 /// Bytes of keys and values that are written to the store at once.
@@ -55,12 +55,14 @@ pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 pub struct Content {
     state: State,
     store: Store,
-    /// Entries at the end of the log that may or may not have been committed. They are left out.
+    /// Number of entries at the end of etcd's write-ahead log that may or may not have been committed. They are left
+    /// out.
     pub undecided: usize,
 }
 
 impl Content {
-    /// Reads a database and, for a member's database, the log entries that follow it. `store` must be empty.
+    /// Reads an etcd database. If it comes from a member's data directory, also applies the newer entries of that
+    /// member's write-ahead log (`log`). `store` must be empty.
     pub async fn read<F: Read + Seek, R: Read>(
         reader: &mut Reader<F>,
         log: Option<Tail<R>>,
@@ -136,8 +138,8 @@ impl Content {
         Ok(store.write(&batch.seal(state, origin))?)
     }
 
-    /// The state at the end of a journal. Fails if the state differs from the one that the journal's adapters reported
-    /// at the time, or from a checkpoint in `history` that the replay passes.
+    /// The state at the end of a journal. On the way, the replay compares its state with the hashes that the journal's
+    /// adapters reported at the time, and with each checkpoint in `history` that it passes. Fails if they differ.
     pub async fn replay(
         config: &Config,
         env: &Env,
@@ -152,8 +154,8 @@ impl Content {
         &self.state
     }
 
-    /// Reads the next rows that are visible at or above the compact revision, starting at `from`, and advances `from`
-    /// past them. `None` after the last row.
+    /// Reads the next rows, starting at `from`, and advances `from` past them. Returns only the rows that are visible
+    /// at or above the compact revision. `None` after the last row.
     fn rows(&self, from: &mut At) -> anyhow::Result<Option<Vec<Row>>> {
         let mut rows = self.store.scan(*from, At::end_of(self.state.revision()), PIECE_ROWS, PIECE_BYTES)?;
         let Some(last) = rows.last() else { return Ok(None) };

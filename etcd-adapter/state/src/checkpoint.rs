@@ -31,7 +31,8 @@ use crate::mvcc::{At, Key, MetaKey, Revision, Row};
 pub const PIECE_BYTES: usize = 256 << 10;
 /// The zstd level. Level 1 is fast enough for a store of some gigabytes, and halves the size of Kubernetes' objects.
 const COMPRESSION_LEVEL: i32 = 1;
-/// Limit on one record or row when reading, in bytes. No valid row reaches it, because journal entries are shorter.
+/// Limit on one record or row when reading, in bytes. Every valid row is below this limit, because a row comes from a
+/// journal entry, and entries are shorter.
 const ITEM_BYTES_MAX: usize = 256 << 20;
 /// Approximate number of bytes that one step decompresses. Limited because a small piece may expand to very many bytes.
 const STEP_BYTES: usize = 256 << 10;
@@ -97,8 +98,8 @@ impl Encoder {
         Encoder::with_pieces_of(PIECE_BYTES)
     }
 
-    /// Like [`Encoder::new`], with pieces of at most `bytes_max`, for a journal whose entries must be shorter than
-    /// [`PIECE_BYTES`].
+    /// Like [`Encoder::new`], but with pieces of at most `bytes_max`. Needed if a journal limits its entries to less
+    /// than [`PIECE_BYTES`].
     pub fn with_pieces_of(bytes_max: usize) -> io::Result<Encoder> {
         let stream = Compressor::new(vec![PART], COMPRESSION_LEVEL)?;
         let piece_bytes = bytes_max.clamp(2, PIECE_BYTES);
@@ -237,8 +238,8 @@ impl Decoder {
         Ok(Decoder { stream, rest, last, records: 0, rows: 0, bytes: 0, ended: false })
     }
 
-    /// Calls `take` with each item that the next piece completes. For the last piece, checks that nothing is missing
-    /// and returns the manifest.
+    /// Decodes the next piece, and calls `take` with each item that is now complete. For the last piece, checks that
+    /// nothing is missing and returns the manifest.
     pub fn piece<E: From<Unreadable>>(
         &mut self,
         piece: &Bytes,

@@ -8,8 +8,8 @@
 //! beginning, and it must arrive at the revisions that clients received years ago, even where a bug caused them. So any
 //! change to a command's effect, to a refusal or to a hash needs a new feature level, even if the change is a bug fix.
 //! Entries whose level ([`command::EntryBody::level`]) is below the new level keep the old effect. Recorded journals
-//! test this (`etcd-adapter/tests/mvcc/recorded.rs`), and adapters compare each replay with the hashes that the journal
-//! holds.
+//! test this (`etcd-adapter/tests/mvcc/recorded.rs`), and an adapter that replays the journal compares its state hashes
+//! with those in the journal's status reports.
 
 pub mod checkpoint;
 pub mod command;

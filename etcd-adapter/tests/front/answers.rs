@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use crate::world::{World, bytes, config};
 
 const MIB: usize = 1 << 20;
-/// The metric of the answer memory, which is half of the budget.
+/// The metric of the answer memory in use. Answers may use half of the adapter's total memory budget.
 const ANSWERS: &str = "adapter_memory_bytes{part=\"answers\"}";
 /// Bytes of all values under `big/`.
 const BIG: usize = 8 * MIB;
@@ -71,7 +71,7 @@ async fn ask_in_json_and_do_not_read(address: &str) -> Unread {
 }
 
 /// Requests all keys under `big/`. With `ignores_socket`, the client grants large flow-control windows but never reads
-/// the socket. Without it, the client reads the socket but never extends its windows.
+/// the socket. Otherwise, the client reads the socket but never extends its windows.
 async fn ask_and_do_not_read(address: &str, ignores_socket: bool) -> Unread {
     let socket = TcpStream::connect(address).await.unwrap();
     let mut builder = h2::client::Builder::new();
@@ -189,7 +189,7 @@ async fn the_list_of_all_leases_takes_memory_of_the_budget() {
     assert_eq!(shared.memory.answers.held(), 0);
 }
 
-/// Reads everything with a streamed range, and returns its length.
+/// Reads all keys under `big/` with a streamed range, and returns the encoded size of the result in bytes.
 async fn stream(mut kv: KvClient<Channel>) -> Result<usize, Status> {
     let mut pieces = kv.range_stream(everything()).await?.into_inner();
     let mut all = RangeResponse::default();
@@ -219,8 +219,8 @@ async fn answers_as_large_as_the_budget_are_sent_one_at_a_time() {
     assert_eq!(gauge(&world, ANSWERS).await, 0);
 }
 
-/// A small request may ask for more data than fits in memory. If that killed the adapter, it would be killed again and
-/// again, because clients retry the request.
+/// A small request may ask for more data than fits in memory. If such a request killed the adapter, the adapter would
+/// die again and again, because clients retry the request.
 #[tokio::test]
 async fn an_answer_above_the_budget_is_refused_or_streamed() {
     let mut world = world(BIG / 4).await;

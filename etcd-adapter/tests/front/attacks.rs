@@ -1,4 +1,4 @@
-//! A client that sends very many HTTP/2 frames of one kind, over a socket, while another one makes calls.
+//! One client floods its socket with HTTP/2 frames of one kind, while a second client makes ordinary calls.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::world::{World, bytes, config};
 const BYTES: usize = 10_000_000;
 /// Bytes that the client sends in one write.
 const PIECE_BYTES: usize = 64 << 10;
-/// The memory budget of the adapter. All connections together may use a quarter of it, and one connection a quarter of
-/// the part that is still free.
+/// The memory budget of the adapter. All connections together may use a quarter of the budget. A single connection may
+/// use a quarter of what is still free in that share.
 const MEMORY_BYTES: usize = 128 << 20;
 const CONNECTION_BYTES_MAX: usize = MEMORY_BYTES / 4 / 4;
 const HELD: &str = "adapter_memory_bytes{part=\"connections\"}";
@@ -91,7 +91,8 @@ async fn no_kind_of_frame_delays_others_or_takes_their_memory() {
     let mut world = World::of(config).await;
     world.put("k", "v").await;
     for (kind, frames) in KINDS {
-        // The adapter releases the memory of the last client once it has noticed the end of the connection.
+        // Wait until the adapter has noticed that the previous attacker's connection ended, and has released its
+        // memory.
         let released = async {
             while gauge(&world, HELD).await > PIECE_BYTES {
                 sleep(Duration::from_millis(5)).await

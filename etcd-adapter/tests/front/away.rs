@@ -1,5 +1,5 @@
-//! Requests during a drain: which responses clients get when they are sent to another adapter, and that no write
-//! happens twice.
+//! Requests during a drain. These tests check which responses clients get when they must move to another adapter, and
+//! that no write happens twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ async fn a_failover_refuses_unsent_requests_and_answers_sent_ones() {
     }
 }
 
-/// A standby adapter serves this adapter's clients while this adapter knows of entries that it has not applied.
+/// The clients stay on the standby adapter for as long as their own adapter lags behind the journal.
 #[tokio::test]
 async fn clients_return_only_to_an_adapter_that_caught_up() {
     let journal = MemoryJournal::new("away");

@@ -22,7 +22,8 @@ use crate::world::{Watching, bytes, from};
 
 /// Number of resource kinds of a Kubernetes API server. Each has its own watch stream.
 const KINDS: usize = 59;
-/// The last key that changes below each prefix before the streams reopen.
+/// The name of the key that is written last below each prefix. A reopened stream has caught up once it delivers this
+/// key.
 const MARKER: &[u8] = b"marker";
 
 fn prefix(kind: usize) -> String {
@@ -85,8 +86,8 @@ async fn reopen(endpoint: Endpoint, kind: usize, revision: i64) -> usize {
     }
 }
 
-/// Prints the cost of reopening all streams of an API server in the past. `BEHIND=50000` sets how many revisions behind
-/// they start.
+/// Prints the cost of reopening all watch streams of an API server at a past revision. `BEHIND=50000` sets how many
+/// revisions behind they start.
 #[test]
 #[ignore = "a benchmark"]
 fn cost_of_streams_that_reopen_in_the_past() {

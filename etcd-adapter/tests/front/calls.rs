@@ -1,4 +1,5 @@
-//! Calls that tonic would not send: with deadlines, and with headers that break a rule.
+//! Calls that are built by hand, because tonic would not send them as they are: calls with deadlines, and calls with
+//! invalid headers.
 
 use std::time::Duration;
 
@@ -73,7 +74,7 @@ async fn lock_and_watch_calls_end_at_their_deadline() {
     let ended = call(&world, post("/etcdserverpb.Watch/Watch").header("grpc-timeout", "300m"), &watch, true).await;
     assert_eq!((ended.0, ended.1), (200, Some(4)));
     assert!(began.elapsed() >= Duration::from_millis(600) && began.elapsed() < Duration::from_secs(8));
-    // The contender has left the queue.
+    // The lock call that timed out must leave the lock's queue, so its key must disappear.
     let left = RangeRequest { key: bytes("name/"), range_end: bytes("name0"), count_only: true, ..Default::default() };
     while world.range(left.clone()).await.unwrap().count > 1 {
         assert!(began.elapsed() < Duration::from_secs(8), "the contender's key is never deleted");

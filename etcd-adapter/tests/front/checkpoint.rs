@@ -1,4 +1,4 @@
-//! Makes checkpoints of a journal in memory. Tests of the library and an example use this file, too.
+//! Makes checkpoints of an in-memory journal. The library's tests use this file too, and so does an example.
 
 use bytes::Bytes;
 use etcd_adapter::replica::apply::Applier;
@@ -26,7 +26,7 @@ impl Checkpoints {
         Checkpoints { journal: journal.clone(), store, applier }
     }
 
-    /// Registers a checkpoint that covers all current entries of the journal. Returns the position of the last one.
+    /// Registers a checkpoint that covers all current entries of the journal. Returns the position of the last entry.
     pub async fn register(&mut self) -> Position {
         self.register_changed(|_| ()).await
     }

@@ -1,5 +1,5 @@
-//! Checkpoints: they hold the state at their position, the journal is trimmed up to them, and an adapter that stops
-//! midway or has a wrong state cannot register a bad checkpoint.
+//! A checkpoint holds the state at its position, and allows the journal to be trimmed up to there. An adapter cannot
+//! register a bad checkpoint, even if it stops midway or has a wrong state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ use crate::faulty_journal::{FaultyJournal, Step};
 use crate::proposals::report_false_hash;
 use crate::world::{bytes, noise};
 
-/// Makes these adapters write a checkpoint once the entries after the last one amount to 20,000 bytes.
+/// With this flag, an adapter writes a checkpoint once the entries since the previous checkpoint amount to 20,000
+/// bytes.
 const TAIL: &str = "--checkpoint-tail-bytes=20000";
 
 fn config(name: &str, dir: &str, more: &[&str]) -> Config {
@@ -138,7 +139,7 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     }
 }
 
-/// An adapter in simulated time, without sockets, whose store outlives it.
+/// An adapter that runs in simulated time and has no sockets. Its store (`kept`) outlives the adapter.
 struct Simulated {
     adapter: Adapter,
     faulty: FaultyJournal,
@@ -238,8 +239,8 @@ async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     assert_eq!(ContentHash::of(&restore(&journal, &next).await.0), next.registered.unwrap().hash.0);
 }
 
-/// Equal content hashes are not enough, because they do not cover leases and users. While the state hashes differ, it
-/// is unknown which adapter is right: it may even be the adapter that rebuilds its store.
+/// Equal content hashes are not enough, because they do not cover leases and users. While the state hashes differ,
+/// nobody knows which adapter is right. Even the adapter that rebuilds its store may have had the right state.
 #[tokio::test(start_paused = true)]
 async fn no_checkpoint_is_registered_while_state_hashes_differ() {
     let journal = MemoryJournal::new("checkpoints");
@@ -247,7 +248,7 @@ async fn no_checkpoint_is_registered_while_state_hashes_differ() {
         Simulated::start(&journal, "one", Arc::default()).await,
         Simulated::start(&journal, "two", Arc::default()).await,
     ];
-    // The delay is shorter than the silence after which a producer is declared gone.
+    // Slow down the upload. The delay stays below the time after which a silent producer is declared gone.
     adapters.iter().for_each(|one| one.faulty.slow_down(Duration::from_secs(1)));
     adapters[0].put("k", 30_000).await;
     until("a checkpoint is begun", async || !checkpoints(&journal).await.is_empty()).await;
@@ -295,7 +296,7 @@ async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
     assert!(pieces > 2 && (0.2..=0.25).contains(&share), "{share} for {pieces} pieces");
 }
 
-/// An adapter without clients writes a status report each second.
+/// The journal gets entries even without clients, because an adapter writes a status report each second.
 #[tokio::test(start_paused = true)]
 async fn an_idle_cluster_does_not_grow() {
     const DAYS: u64 = 2;

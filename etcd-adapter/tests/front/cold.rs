@@ -126,7 +126,8 @@ async fn a_running_adapter_reloads_after_a_trim_gap() {
         put(&first, "k", value, 0).await;
         checkpoints.register().await;
     }
-    // The tail stream still holds one run that it read earlier, so silence the stream.
+    // The open tail stream still holds one run that it read before the trim. Silence that stream, so that it never
+    // delivers the run.
     lagging.silence_tails();
     lagging.pause_tails(false);
     let error = timeout(TIMEOUT, other.failed()).await.expect("the adapter must detect the gap");
@@ -135,7 +136,7 @@ async fn a_running_adapter_reloads_after_a_trim_gap() {
     assert_eq!(get(&second, "k").await.unwrap(), "3");
 }
 
-/// The journal is trimmed while the adapter waits for it, between loading the checkpoint and the replay.
+/// The adapter has loaded a checkpoint and waits for the entries to replay. Meanwhile, the journal is trimmed.
 #[tokio::test]
 async fn a_replay_that_meets_a_gap_restarts_from_a_checkpoint() {
     let journal = MemoryJournal::new("cold");
@@ -161,7 +162,8 @@ async fn a_replay_that_meets_a_gap_restarts_from_a_checkpoint() {
     assert_eq!(get(&second, "k").await.unwrap(), "3");
 }
 
-/// If it did not, a restart would turn a read-only cluster into an unavailable one.
+/// A cluster with a full journal is read-only. If an adapter needed journal space to start, a restart would make that
+/// cluster unavailable.
 #[tokio::test]
 async fn an_adapter_starts_and_serves_reads_on_a_full_journal() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("cold"));

@@ -11,7 +11,7 @@ use crate::world::start;
 const ACCEPTED: &[(&str, &str)] = &[
     // The adapter treats a connection without the HTTP/2 preface as HTTP/1.1.
     ("http2/3.5", "Sends invalid connection preface"),
-    // Late frames of closed streams are normal, and ignored.
+    // The adapter ignores frames that arrive after their stream was closed, because such frames are normal.
     ("http2/5.1", "closed: "),
     ("http2/6.1", "Sends a DATA frame on the stream that is not in"),
     ("http2/5.1.1", "Sends stream identifier that is numerically smaller than previous"),
@@ -55,7 +55,7 @@ async fn h2spec_finds_no_failure_that_is_not_accepted() {
         }
         return;
     }
-    // h2spec opens as many streams as it may, so there has to be a limit.
+    // Set a limit, because h2spec opens as many streams as the server allows.
     let adapter = start(&["--max-concurrent-streams", "100"], "http://127.0.0.1:0").await;
     let port = adapter.addresses[0].rsplit(':').next().unwrap().to_owned();
     let folder = tempfile::tempdir().unwrap();

@@ -180,7 +180,8 @@ async fn srv_3_metrics_of_the_stock_dashboards_exist() {
     let ours = page.types.keys().filter(|name| name.starts_with("adapter_"));
     let unlisted: Vec<_> = ours.filter(|name| !handbook.contains(&format!("`{name}`"))).collect();
     assert!(unlisted.is_empty(), "not in docs/OPERATIONS.md: {unlisted:?}");
-    // An alert on a metric that no adapter exports would never fire, and a panel would stay empty.
+    // Adapters must export every metric that our alerts and panels use. Otherwise the alert would never fire, or the
+    // panel would stay empty.
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations");
     let texts =
         ["alerts.yaml", "grafana/etcd-adapter.json"].map(|text| std::fs::read_to_string(docs.join(text)).unwrap());
@@ -194,7 +195,7 @@ async fn srv_3_metrics_of_the_stock_dashboards_exist() {
     assert_eq!(buckets("etcd_network_peer_round_trip_time_seconds"), 17);
 }
 
-/// If the series did not exist from the start, the panel of failed calls would have no data until the first failure.
+/// The series must exist from the start, so that the panel of failed calls has data even before the first failure.
 #[tokio::test]
 async fn srv_3_each_method_has_a_series_for_each_code() {
     let page = scrape(&World::new().await).await;

@@ -133,8 +133,8 @@ async fn if_two_adapters_differ_the_older_rebuilds_first() {
     wrong.faulty.corrupt_next_put();
     right.put("k", "written").await;
     assert_eq!(wrong.get("k").await, "corrupted");
-    // With one against one there is no majority. The older adapter is rebuilt first, which costs only time if it was
-    // right.
+    // With one against one there is no majority. The older adapter rebuilds its store first. If its state was right,
+    // the rebuild only costs time.
     let right = right.rebuild().await;
     assert_eq!(right.get("k").await, "written");
     let wrong = wrong.rebuild().await;
@@ -178,13 +178,14 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
 
     let flag = format!("--accept-replay={}", disputed_position.into_inner().unwrap());
     let accepted = tokio::time::timeout(Duration::from_secs(10), start(&[&flag])).await.unwrap().unwrap();
-    // The next adapter needs no flag, because the status reports of this adapter confirm its replay.
+    // The next adapter needs no flag, because its replay matches the status reports of the accepted adapter.
     let two = tokio::time::timeout(Duration::from_secs(10), Replica::start(&journal, "two")).await.unwrap();
     assert_eq!(two.get("k").await, "written");
     accepted.shutdown().await;
 }
 
-/// The store is kept, because it may be right, and it cannot be rebuilt from a journal whose first entries are trimmed.
+/// The adapter keeps its store, because the store may be right, and because the journal's first entries, which a
+/// rebuild needs, are trimmed.
 #[tokio::test]
 async fn a_replay_is_skipped_where_the_journal_was_trimmed() {
     let journal = MemoryJournal::new("divergence");

@@ -1,5 +1,5 @@
-//! Fault injection: one adapter receives the journal's entries corrupted or not at all, to test the effect on that
-//! adapter and on the others.
+//! Fault injection: corrupts or withholds the entries that one adapter receives from the journal. Tests then check the
+//! effect on that adapter and on the others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +31,7 @@ pub struct FaultyJournal {
     corrupts_piece: Arc<AtomicBool>,
     /// The next put arrives with a different value than was written.
     corrupts_put: Arc<AtomicBool>,
-    /// Number of calls to `silence_tails`. A tail stream delivers nothing more once this number has risen.
+    /// Number of calls to `silence_tails`. A tail stream goes silent if this number rises after the stream was opened.
     silenced: watch::Sender<u64>,
     /// Traffic is held in both directions, and delivered once the hold ends.
     held: watch::Sender<bool>,
@@ -39,7 +39,7 @@ pub struct FaultyJournal {
     tails_paused: watch::Sender<bool>,
     /// The tail streams pause again after they have delivered the next run (batch of entries).
     pauses_after_run: Arc<AtomicBool>,
-    /// The journal has lost its last entries, and its client knows it.
+    /// `check_tail` fails with `Error::Shorter`, as if the journal had lost its last entries.
     shorter: Arc<AtomicBool>,
     /// The journal reports `TrimPolicy::Free`, which lets any client trim it. Adapters need `TrimPolicy::Checkpointed`.
     any_trim: Arc<AtomicBool>,

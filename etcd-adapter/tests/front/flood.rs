@@ -1,4 +1,4 @@
-//! A client that requests watch progress without a pause.
+//! A client that floods its watch stream with progress requests.
 
 use std::future::poll_fn;
 use std::time::Duration;

@@ -32,7 +32,7 @@ async fn empty_journal() -> MemoryJournal {
     journal
 }
 
-/// Imports, and starts an adapter on the result.
+/// Imports an etcd database into a new journal, and starts an adapter on that journal.
 async fn import<R: Read>(file: &[u8], log: impl FnOnce(&Reader<Cursor<Vec<u8>>>) -> Option<Tail<R>>) -> Imported {
     let mut reader = Reader::new(Cursor::new(recorded(file))).unwrap();
     let (log, store) = (log(&reader), Store::memory(Arc::new(Memory::new())));
@@ -92,7 +92,7 @@ async fn mt_11_an_adapter_continues_from_the_files_of_a_stopped_etcd() {
     imported.check(60, &[(60, 1_776_115_385), (152, 1_094_868_989), (162, 3_327_125_440)]).await;
 }
 
-/// If it were started, the adapter would serve an empty cluster to clients that expect their data.
+/// An adapter that started on such a journal would serve an empty cluster to clients that expect their data.
 #[tokio::test]
 async fn an_unfinished_import_is_not_started_as_a_new_journal() {
     let journal = empty_journal().await;

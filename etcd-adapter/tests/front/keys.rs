@@ -1,6 +1,7 @@
-//! Tests of the rules of etcd's KV service that the adapter's API layer helps to implement.
+//! Tests of etcd's KV service. They cover the rules in which the adapter's API layer plays a part.
 //!
-//! A prefix of a test's name, such as `hdr_2` or `kv_r2`, is the id of the row in `docs/SURFACE.md` that it proves.
+//! A prefix of a test's name, such as `hdr_2` or `kv_r2`, is the id of the row in `docs/SURFACE.md` that the test
+//! proves.
 
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::range_request::{SortOrder, SortTarget};

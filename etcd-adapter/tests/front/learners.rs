@@ -1,5 +1,5 @@
-//! Learners: a member that was added as a learner serves no clients until it is promoted, even if it could. Clients,
-//! probes and kubeadm see the same as with etcd.
+//! Learners: a member that was added as a learner refuses most client calls until it is promoted, even if it has caught
+//! up. Clients, probes and kubeadm see the same behaviour as with etcd.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -114,7 +114,7 @@ fn refused<T>(what: &str, answer: Result<T, Status>) {
     assert_eq!((status.code(), status.message()), (Code::FailedPrecondition, REFUSED), "{what}");
 }
 
-/// A member that serves, and a running learner.
+/// Starts a voting member and a learner. Returns both, and the learner's item in the member list.
 async fn with_learner(journal: &MemoryJournal) -> (Node, Node, Member) {
     let one = Node::start(&FaultyJournal::wrap(journal), "one", "https://127.0.0.1:23801", "new").await;
     one.put("k", "v").await.unwrap();
@@ -229,7 +229,7 @@ async fn cl_5_a_restarted_learner_is_still_a_learner() {
     refused("Put", again.put("k", "v").await);
     one.promote_in_time(added.id).await;
     again.adapter.shutdown().await;
-    // The flags of its first start do not make it a learner again.
+    // The member stays promoted, although it restarts with the same flags that it had as a learner.
     let again = Node::start(&FaultyJournal::wrap(&journal), "two", PEER_URL, "existing").await;
     again.put("k", "v").await.unwrap();
     assert!(again.probe("/readyz").await.0);
@@ -282,7 +282,7 @@ async fn cl_3_a_learner_that_stopped_is_not_promoted() {
     // By now the learner has reported that it is ready.
     tokio::time::sleep(Duration::from_secs(2)).await;
     learner.adapter.abandon().await;
-    // The learner is silent, but not declared gone yet.
+    // After this wait, the learner has sent no status report for some seconds, but is not declared gone yet.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let lines: Vec<_> = one.members().await.into_iter().map(|m| m.name).collect();
     assert!(lines.contains(&"two".to_owned()), "{lines:?}");
@@ -297,7 +297,7 @@ async fn cl_3_a_learner_that_lags_is_promoted_once_it_has_caught_up() {
     let added = one.add_learner().await;
     let faulty = FaultyJournal::wrap(&journal);
     let _two = Node::start(&faulty, "two", PEER_URL, "existing").await;
-    // The learner's status reports reach the journal, but it receives no entries.
+    // The learner receives no entries, but its status reports still reach the journal.
     faulty.pause_tails(true);
     for number in 0..1500 {
         one.put("k", &number.to_string()).await.unwrap();

@@ -48,7 +48,7 @@ async fn ls_3_an_unknown_lease_gets_ttl_zero_on_an_open_stream() {
     }
 }
 
-/// Models a client with many leases, which repeats a renewal that is not answered within half a second.
+/// Models a client that holds many leases. Such a client repeats a renewal if the answer takes more than half a second.
 #[tokio::test]
 async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
     let journal = MemoryJournal::new("leases");
@@ -86,7 +86,7 @@ async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
     faulty.hold(true);
     // A put with `ignore_value` is counted as large, because the existing value may be large. So each of these Txns
-    // uses the whole budget for commands in flight, and a few more use the whole budget for waiting commands.
+    // uses the whole budget for commands in flight, and a few more Txns fill the budget for waiting commands.
     let put = |key: u32| {
         let put = PutRequest { key: bytes(&key.to_string()), ignore_value: true, ..Default::default() };
         RequestOp { request: Some(request_op::Request::RequestPut(put)) }

@@ -26,7 +26,7 @@ fn keys() -> usize {
     std::env::var("LONG_KEYS").map_or(40_000, |keys| keys.parse().unwrap())
 }
 
-/// Enough for some millions of keys.
+/// Long enough even if `LONG_KEYS` is several million.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 async fn start(data_directory: &Arc<InMemory>) -> (Adapter, KvClient<Channel>) {
@@ -43,8 +43,8 @@ async fn start(data_directory: &Arc<InMemory>) -> (Adapter, KvClient<Channel>) {
     (adapter, KvClient::new(channel))
 }
 
-/// Regression test: the link to the supervisor, proposals and reads used to share a thread with apply, and stalled with
-/// it.
+/// Regression test: the link to the supervisor, proposals and reads used to run on the thread that applies entries, so
+/// a slow entry stalled them all.
 #[tokio::test]
 async fn an_entry_that_takes_long_stops_no_other_task() {
     const STALL: Duration = Duration::from_secs(1);
@@ -90,8 +90,8 @@ fn everything() -> (bytes::Bytes, bytes::Bytes) {
     (bytes("k/"), bytes("k0"))
 }
 
-/// Gets a key over a separate connection until `task` has finished. Returns the number of gets, and the duration of the
-/// slowest.
+/// Reads one key again and again over a separate connection, until `task` has finished. Returns the number of gets, and
+/// the duration of the slowest.
 async fn gets_during<T>(world: &World, task: &tokio::task::JoinHandle<T>) -> (usize, Duration) {
     let endpoint = Endpoint::from_shared(format!("http://{}", world.adapter.addresses[0])).unwrap();
     let mut kv = KvClient::new(endpoint.connect().await.unwrap());

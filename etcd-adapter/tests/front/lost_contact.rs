@@ -1,6 +1,6 @@
 //! Adapters and journals that lose contact. An adapter that writes no status reports is declared gone. Its late entries
-//! then have no effect, and it rejoins once it reaches the journal again. An adapter that receives no entries detects
-//! this by itself.
+//! then have no effect, and it rejoins once it reaches the journal again. An adapter that stops receiving entries
+//! notices the loss of contact by itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -180,7 +180,7 @@ async fn a_restart_fences_entries_of_the_previous_process() {
     faulty.hold(true);
     let late = tokio::spawn(put(channel.clone(), "late"));
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Another process with the same name starts while the stream of the first one still holds the put.
+    // Another process with the same name starts while the put is still held in the first process's append stream.
     let (_again, again) = start(&FaultyJournal::wrap(&journal), "same").await;
     put(again.clone(), "after").await.unwrap();
     faulty.hold(false);
@@ -263,7 +263,7 @@ async fn a_quiet_adapter_detects_a_stale_tail() {
     assert_eq!(KvClient::new(second).range(read).await.unwrap().into_inner().count, 1);
 }
 
-/// A txn that only compares contains no range whose `serializable` flag could permit a stale answer.
+/// Only the `serializable` flag of a range can permit a stale answer, and this txn has no range: it only compares.
 #[tokio::test]
 async fn tx_6_a_read_only_txn_is_linearizable() {
     let journal = MemoryJournal::new("silence");
@@ -305,7 +305,7 @@ async fn timeouts_and_cancellations_have_different_codes() {
     kv.put(within(short, asked.clone())).await.unwrap_err();
     lock.lock(within(short, LockRequest { name: bytes("l"), lease: 0 })).await.unwrap_err();
     tokio::time::timeout(short, kv.put(within(long, asked))).await.unwrap_err();
-    // By then the adapter has noticed that the client canceled the call.
+    // Give the adapter time to notice that the client canceled the call.
     tokio::time::sleep(short).await;
     let page = ask_http1(&adapter.addresses[0], "/metrics").await;
     for (code, method, service) in [
@@ -319,8 +319,8 @@ async fn timeouts_and_cancellations_have_different_codes() {
     }
 }
 
-/// After such a loss, the adapter's state includes entries that other adapters never receive, or receive with different
-/// content.
+/// The adapter must stop, because it has applied the lost entries. Other adapters never receive those entries, or
+/// receive different entries at the same positions.
 #[tokio::test]
 async fn an_adapter_stops_if_its_journal_lost_entries() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
@@ -331,7 +331,8 @@ async fn an_adapter_stops_if_its_journal_lost_entries() {
 }
 
 /// Both adapters know of an entry that they have not applied. The adapter that still reaches the journal is stuck, and
-/// must fail the check. The adapter that is cut off from the journal must pass it, because a restart would not help.
+/// must fail the liveness check. The adapter that is cut off from the journal must pass the check, because a restart
+/// would not help.
 #[tokio::test]
 async fn only_a_stuck_adapter_fails_its_liveness_check() {
     let journal = MemoryJournal::new("silence");
@@ -350,7 +351,8 @@ async fn only_a_stuck_adapter_fails_its_liveness_check() {
         assert!(began.elapsed() < Duration::from_secs(20), "the stuck adapter still passes /livez");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // If the outage made the other adapter fail its liveness probe, it would do so within a second.
+    // Wait long enough: if the outage wrongly failed the other adapter's liveness probe, the failure would show within
+    // a second.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let alive = page(&other, "/livez").await;
     assert!(alive.starts_with("HTTP/1.1 200"), "{alive}");

@@ -1,4 +1,4 @@
-//! Tests of an adapter in this process over its sockets, rule by rule.
+//! These tests run an adapter inside the test process, and check it over its sockets, rule by rule.
 //!
 //! A test whose name begins with an id (`w_7`, `kv_r2`) checks the rule with that id in `docs/SURFACE.md`.
 

@@ -60,7 +60,8 @@ async fn cl_4_5_an_unstarted_learner_can_be_removed_but_not_promoted() {
     assert_eq!(removed.members.len(), 1);
 }
 
-/// An entry that the journal never accepts would block all later entries.
+/// Without the limit, the URLs could make an entry too large for the journal, and that entry would block all later
+/// entries.
 #[tokio::test]
 async fn member_urls_above_the_request_limit_are_refused() {
     let world = World::with(&["--max-request-bytes=1000"]).await;

@@ -91,8 +91,8 @@ impl Drop for Process {
     }
 }
 
-/// Starts the program with these variables. Returns its address once it logs that it serves. Later log lines are not
-/// read.
+/// Starts the program with these variables. Waits for the log line that says it is ready, and returns the process and
+/// its address. Later log lines are not read.
 fn start(variables: &[(&str, &str)]) -> (Process, String) {
     let listen = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
     let mut command = Command::new(PROGRAM);
@@ -153,7 +153,8 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
             let answer = ask(UnixStream::connect(&socket).await.unwrap(), "/health").await;
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         }
-        // The first client's connection was accepted. Once it closes, the next client gets its file descriptor.
+        // The first client's connection was accepted. Once that connection closes, its file descriptor is free for the
+        // next client.
         assert!(ask(clients.remove(0), "/health").await.starts_with("HTTP/1.1 200"));
         drop(clients);
         assert!(ask_http1(&address, "/health").await.starts_with("HTTP/1.1 200"));
@@ -231,7 +232,8 @@ async fn log_outputs_and_slow_request_warnings_are_configurable() {
     }
 }
 
-/// A unit of `Type=notify` waits for the notification, on a socket with a path or an abstract name.
+/// systemd waits for this notification if the unit has `Type=notify`. The notification socket may have a path or an
+/// abstract name.
 #[test]
 fn systemd_is_notified_of_readiness_and_stop() {
     let dir = tempfile::tempdir().unwrap();

@@ -52,7 +52,8 @@ async fn hash_of(channel: &Channel, revision: i64) -> u32 {
     MaintenanceClient::new(channel.clone()).hash_kv(request).await.unwrap().into_inner().hash
 }
 
-/// Writes on two adapters, while the journal loses answers, entries and leaders. The seed determines the faults.
+/// Sends writes through two adapters, while the journal loses answers, entries and leaders. The seed determines the
+/// faults.
 async fn every_write_once(seed: u64) {
     let journal = journal();
     let (one, first) = start(&journal, "one").await;
@@ -191,7 +192,7 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
     let mut kv = KvClient::new(channel.clone());
     let put = PutRequest { key: bytes("a"), ..Default::default() };
     kv.put(put.clone()).await.unwrap();
-    // The rejection may also hit a status report. The journal rejects only that one entry.
+    // The journal rejects only the next entry, which may be a status report instead of a put.
     journal.next(Fate::Rejected(Reason::OutOfSpace));
     use proto::etcd::request_op::Request;
     let op = |request| proto::etcd::RequestOp { request: Some(request) };
@@ -272,7 +273,7 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
     assert!(metrics.contains("adapter_versions 1\n"), "{metrics}");
 }
 
-/// Writes the entries of an adapter that does not exist, with a false state hash.
+/// Poses as an adapter: writes a `Hello`, and then a status report with a false state hash.
 pub async fn report_false_hash(journal: &MemoryJournal, name: &str) {
     use etcd_state::command::{EntryBody, Hello, StatusReport, encode};
     let hello = Hello {

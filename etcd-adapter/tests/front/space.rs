@@ -1,4 +1,5 @@
-//! When writes are refused for lack of space: the quota, the disk space of the store, and that of the journal.
+//! Tests of writes that are refused for lack of space. There are three limits: the quota, the store's disk space, and
+//! the journal's disk space.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -78,7 +79,7 @@ impl Replica {
         Ok(KvClient::new(self.channel()).put(put).await?.into_inner().header.unwrap().revision)
     }
 
-    /// Deletes and compacts, which must work even without space.
+    /// Deletes the key and compacts. Both must work even when there is no space.
     async fn free_space(&self, key: &str) {
         let delete = DeleteRangeRequest { key: bytes(key), ..Default::default() };
         let deleted = KvClient::new(self.channel()).delete_range(delete).await.unwrap().into_inner();
@@ -145,8 +146,8 @@ async fn an_alarm_disarmed_too_early_is_raised_again() {
     assert_eq!(one.alarms().await, 1);
 }
 
-/// Without the sweep of compacted versions, the alarm would stop writes on all adapters because of data that can no
-/// longer be read.
+/// The adapter must first sweep (delete) the compacted versions from its store. Otherwise, data that can no longer be
+/// read would raise the alarm and stop writes on all adapters.
 #[tokio::test]
 async fn garbage_is_swept_before_nospace_is_raised() {
     let journal = MemoryJournal::new("space");
@@ -182,7 +183,8 @@ async fn a_full_store_is_opened_again_without_its_ballast() {
     one.until_puts_are(true).await;
 }
 
-/// The returning adapter has just applied the compacted versions, which the others have already dropped.
+/// While it catches up, the restarted adapter applies versions that the other adapter has already compacted and
+/// dropped.
 #[tokio::test]
 async fn compacted_data_does_not_count_after_a_restart() {
     let journal = MemoryJournal::new("space");
@@ -280,8 +282,8 @@ async fn a_full_journal_refuses_commands_as_a_whole() {
     }
 }
 
-/// If it did not end, a backup over a slow link would keep the store from dropping old rows, until all writes are
-/// refused.
+/// The snapshot must end. Otherwise, a backup over a slow link would keep the store from dropping old rows, until all
+/// writes are refused.
 #[tokio::test]
 async fn mt_10_a_slow_snapshot_ends_when_space_is_needed() {
     let journal = MemoryJournal::new("space");

@@ -58,7 +58,8 @@ async fn the_store_is_reopened_and_only_what_came_since_is_replayed() {
     assert!(applied.parse::<u32>().unwrap() < 50, "{applied} entries were applied");
 }
 
-/// A different adapter with this name would wait 3.5 s to find out whether the first one still runs.
+/// The restarted adapter is recognized by the identity in its data directory. A different adapter with the same name
+/// would wait 3.5 s to find out whether the crashed adapter still runs.
 #[tokio::test]
 async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
     let journal = MemoryJournal::new("starts");
@@ -80,7 +81,7 @@ async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
     assert!(best < Duration::from_secs(2), "ready after {best:?}");
 }
 
-/// A store that opens only when the test permits it, and fails if that takes too long.
+/// A data directory whose store opens only when the test permits it. Opening fails if the permission takes too long.
 struct Slow(Mutex<Option<mpsc::Receiver<()>>>, InMemory);
 
 impl DataDirectory for Slow {
@@ -134,7 +135,7 @@ async fn probes_are_answered_while_the_store_opens_slowly() {
     starting.await.unwrap().unwrap();
 }
 
-/// The log has the same line as `/readyz`.
+/// The adapter logs the same progress line that `/readyz` shows.
 #[tokio::test]
 async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
     let journal = MemoryJournal::new("starts");

@@ -104,7 +104,7 @@ async fn a_unix_socket_serves_as_a_port_does() {
     start(&[], &format!("unix://{}", path.display())).await;
 }
 
-/// Permissions are granted to this common name.
+/// The common name matters because it is the user whose permissions apply.
 #[tokio::test]
 async fn a_connection_has_the_common_name_that_its_client_proved() {
     let authority = Authority::new();
@@ -178,7 +178,7 @@ impl Authority {
     }
 }
 
-/// An adapter with the certificate `server`, which trusts this CA.
+/// Starts an adapter that presents the certificate `server` and trusts this CA.
 pub async fn start_secured(authority: &Authority, flags: &[&str]) -> Adapter {
     let flag = |name: &str, file: &str| format!("--{name}={}", authority.path(file).display());
     let tls_flags =
@@ -187,7 +187,7 @@ pub async fn start_secured(authority: &Authority, flags: &[&str]) -> Adapter {
     start(&flags, "https://127.0.0.1:0").await
 }
 
-/// A client that expects the server to have this name, and presents this certificate or none.
+/// Connects a TLS client that expects the server to be called `name`. The client presents `cert_and_key`, if given.
 pub async fn secured(
     address: &str,
     ca: &Path,
@@ -243,7 +243,7 @@ async fn certificates_are_demanded_and_replaced_without_a_restart() {
     reads(good).await.unwrap();
 }
 
-/// Alerts fire before a certificate expires, and when its replacement cannot be used.
+/// Alerts use these metrics to warn of a certificate that expires soon, and of a new certificate that cannot be loaded.
 #[tokio::test]
 async fn certificate_expiry_and_tls_failures_are_reported() {
     let authority = Authority::new();
@@ -295,7 +295,8 @@ async fn srv_5_revoked_and_unlisted_certificates_are_refused() {
     let adapter = start_secured(&authority, &[revoked.as_str(), names]).await;
     let accepts = async |file: &str| client(&adapter, file).await;
     assert!(accepts("first").await && accepts("second").await && !accepts("other").await);
-    // The list is in DER, as etcd requires. It is past its next-update time, but revoked certificates stay revoked.
+    // The revocation list is in DER, as etcd requires. The list is past its next-update time, but revoked certificates
+    // stay revoked.
     std::fs::write(&list, authority.revoke(&["server", "first"]).der()).unwrap();
     assert!(!accepts("first").await && accepts("second").await);
 

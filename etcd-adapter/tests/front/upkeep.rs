@@ -1,5 +1,4 @@
-//! Maintenance: automatic compaction by the adapter that leads, defragmentation, which has nothing to do, and
-//! snapshots.
+//! Maintenance: automatic compaction (done by the leading adapter), defragmentation (a no-op), and snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Users, roles, tokens and certificates, as clients see them. The rules themselves are tested as tables in
+//! Users, roles, tokens and certificates, as clients see them. The rules themselves have table-driven tests in
 //! `etcd-state`.
 
 use std::sync::Arc;
@@ -104,8 +104,8 @@ impl Client {
         self.ask::<()>("Auth/UserGrantRole", request).await.unwrap();
     }
 
-    /// Adds `root`, and `alice`, who may read and write the prefix `a/`, and enables authentication. Returns a
-    /// logged-in client for each.
+    /// Adds the users `root` and `alice`, and enables authentication. `alice` may read and write the prefix `a/`.
+    /// Returns a logged-in client for each user.
     async fn enable_auth(&self) -> (Client, Client) {
         self.ask::<()>("Auth/RoleAdd", AuthRoleAddRequest { name: "a".into() }).await.unwrap();
         let (key, range_end) = (bytes("a/"), bytes("a0"));
@@ -202,7 +202,8 @@ async fn au_8_a_login_needs_the_right_password() {
     }
 }
 
-/// Users and roles count towards no quota, and every adapter keeps all of them in memory.
+/// Users and roles need a limit of their own, because the quota ignores them and every adapter keeps all of them in
+/// memory.
 #[tokio::test]
 async fn users_and_roles_have_a_limited_size() {
     let world = World::with(&[CHEAP_BCRYPT]).await;
@@ -240,7 +241,8 @@ async fn au_12_a_certificates_common_name_is_the_user() {
     assert_eq!(wrong.put("b").await, INVALID);
 }
 
-/// Kamaji stores the data of many tenants' API servers in one etcd. These are its calls to create and delete a tenant.
+/// Kamaji stores the data of many tenants' API servers in one etcd. This test makes the calls with which Kamaji creates
+/// and deletes a tenant.
 #[tokio::test]
 async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
     let authority = Authority::new();

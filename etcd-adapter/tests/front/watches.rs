@@ -115,7 +115,8 @@ async fn w_9_10_a_revision_is_one_response_in_order() {
     assert_eq!((kv.create_revision, kv.version, kv.lease), (0, 0, 0), "a deletion has only its key and revision");
 }
 
-/// Clients infer from the header which revisions a response covers, and from its length whether the watch keeps up.
+/// A response's header tells clients which revisions the response covers. The length of the response tells them whether
+/// the watch keeps up.
 #[tokio::test]
 async fn w_9_only_responses_of_the_past_merge_revisions() {
     let mut world = World::new().await;
@@ -168,8 +169,8 @@ async fn w_11_a_recreated_key_has_no_previous_value() {
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { prev_kv: true, ..from("a", 0) }).await;
     let first = world.put("a", "1").await;
-    // etcd permits this delete and a put in one txn, because its overlap check treats this range as empty, although the
-    // range covers every key.
+    // This range covers every key, but etcd's overlap check treats it as empty. So etcd permits the delete and the put
+    // in one txn.
     let all = DeleteRangeRequest { key: bytes("\0"), range_end: bytes("\0"), ..Default::default() };
     let put = PutRequest { key: bytes("a"), value: bytes("2"), ..Default::default() };
     let success = [RequestDeleteRange(all), RequestPut(put)].map(|request| RequestOp { request: Some(request) });
@@ -182,7 +183,7 @@ async fn w_11_a_recreated_key_has_no_previous_value() {
     assert_eq!((events[2].kv.clone().unwrap().version, events[2].prev_kv.clone()), (1, None));
 }
 
-/// Compacted versions stay in the store and in memory for a while.
+/// Compacted versions stay in the store and in memory for a while, but watchers must not see them.
 #[tokio::test]
 async fn w_11_a_watch_from_the_compaction_hides_older_values() {
     let mut world = World::new().await;
@@ -287,7 +288,7 @@ async fn w_14_an_event_replaces_the_next_progress_message() {
     let mut world = World::with(&["--watch-progress-notify-interval=200ms"]).await;
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { progress_notify: true, ..from("a", 0) }).await;
-    // A pause of the machine can delay one tick, so a single round proves nothing.
+    // Try several rounds, because a pause of the machine can delay one tick of the progress timer and spoil a round.
     for _ in 0..5 {
         watching.next().await;
         let tick = Instant::now();
@@ -419,8 +420,9 @@ async fn a_watch_from_the_past_catches_up_without_a_gap() {
     assert_eq!(revisions, (first..first + 600).collect::<Vec<_>>());
 }
 
-/// The adapter sends progress early only when a consistent list of an API server waits for that server's watch cache.
-/// In all other cases it behaves like etcd, which sends no progress between its ticks unless a client requests it.
+/// Like etcd, the adapter normally sends progress only at the ticks of its timer, or when a client requests it. The one
+/// exception: the adapter sends progress at once when an API server's consistent list is waiting for that server's
+/// watch cache.
 #[tokio::test]
 async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     let mut world = World::new().await;
@@ -455,7 +457,8 @@ async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     assert!(watching.is_silent().await);
 }
 
-/// Each watcher stays until its client cancels it, and its keys may be as long as a request.
+/// Watchers need a memory limit, because each one stays until its client cancels it, and because the keys of its range
+/// may be as large as a whole request.
 #[tokio::test]
 async fn one_stream_cannot_fill_the_memory_with_watchers() {
     let config = Config { memory_bytes: 32 << 20, ..config(&[], "http://127.0.0.1:0") };
@@ -478,7 +481,8 @@ async fn one_stream_cannot_fill_the_memory_with_watchers() {
     assert!(!greedy.create(from("a", 0)).await.canceled);
 }
 
-/// If they could not, a client that reads its events slowly would cause other clients' new watches to be canceled.
+/// If new watches needed the same memory as events, one client that reads its events slowly would get the new watches
+/// of other clients canceled.
 #[tokio::test]
 async fn watches_can_be_created_while_events_fill_the_memory() {
     let world = World::new().await;
@@ -490,7 +494,7 @@ async fn watches_can_be_created_while_events_fill_the_memory() {
     }
 }
 
-/// If no memory were left for events, watchers that are behind would get only one piece of the log every three seconds.
+/// If no memory were left for events, the catch-up reader would read only one batch of past events every three seconds.
 #[tokio::test]
 async fn the_watchers_of_many_streams_leave_memory_for_events() {
     let config = Config { memory_bytes: 32 << 20, ..config(&[], "http://127.0.0.1:0") };

@@ -1,4 +1,5 @@
-//! Compares apply and reads with the model: answers, events, revisions, and reads at every revision.
+//! Checks the state machine against the reference model (`model.rs`): answers, events, revisions, and reads at every
+//! revision.
 
 use etcd_state::command::{Command, Range, Txn};
 use etcd_state::mvcc::{Outcome, Refusal};

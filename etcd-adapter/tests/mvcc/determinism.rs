@@ -12,7 +12,7 @@ use proto::Position;
 use crate::generate;
 use crate::replica::{Replica, entries};
 
-/// How often a replica writes, flushes, crashes and compacts, in entries, and how large its steps are.
+/// A replica's pace: after how many entries it writes, flushes, crashes and compacts, and how large its steps are.
 #[derive(Clone, Copy, Debug)]
 struct Pace {
     write_every: usize,
@@ -83,7 +83,7 @@ fn journal(commands: Vec<Vec<Command>>) -> Vec<(Position, bytes::Bytes)> {
 
 type Records = Vec<(MetaKey, Vec<u8>)>;
 
-/// All records and rows, as a replica would copy them.
+/// Copies all records and rows of a replica, in the form that `restore` takes.
 fn copy(replica: &Replica, results: &[Applied]) -> (Records, Vec<Row>) {
     let state = replica.state.read();
     let keys: std::collections::BTreeSet<MetaKey> =
@@ -101,8 +101,8 @@ fn restore(records: &Records, rows: &[Row]) -> Result<State, Unusable> {
     restore.finish()
 }
 
-/// Apply may continue between the steps of a content hash, as long as the index forgets no version that the hash
-/// covers.
+/// A content hash is computed in steps. Entries may be applied between these steps, as long as the index keeps every
+/// version that the hash covers.
 #[test]
 fn a_content_hash_in_steps_covers_the_state_at_its_start() {
     let (mut replica, _memory) = Replica::memory();
@@ -182,14 +182,14 @@ proptest! {
             None => drop(rows.remove(victim - records.len())),
         }
         if let Ok(restored) = restore(&records, &rows) {
-            // The state hash does not cover the position, so the store's own checksums must detect a flipped bit
-            // there.
+            // The state hash does not cover the applied position, so the store's own checksums must detect a flipped
+            // bit in that field.
             prop_assert_eq!(restored.hash(), state.hash());
         }
     }
 
-    /// The content hash is needed because the state hash does not notice a missing version between the last compaction
-    /// and now.
+    /// The content hash is needed because the state hash stays the same if an old version is missing, even one that is
+    /// not compacted yet.
     #[test]
     fn the_content_hash_covers_exactly_the_readable_rows(
         commands in vec(generate::any_command(), 1..30),

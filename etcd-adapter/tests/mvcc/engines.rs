@@ -212,8 +212,8 @@ fn a_sweep_deletes_only_forgotten_rows() {
     assert_eq!(state.hash(), replica.state.read().hash());
 }
 
-/// A sweep compacts the store one range (piece) at a time. If a failed piece counted as swept, a later tombstone could
-/// be dropped while the values that it hides are still in that piece.
+/// A sweep compacts the store one range (piece) at a time. A piece whose compaction failed still holds old values. If
+/// that piece counted as swept, the tombstones that hide those values could be dropped too early.
 #[test]
 fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     let dir = tempfile::tempdir().unwrap();
@@ -239,7 +239,8 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     assert_eq!(replica.store.swept(), 0);
 }
 
-/// If the engine's threads took the index lock, a thread that is preempted while it holds the lock would block apply.
+/// The engine's threads must work without the index lock. If such a thread were preempted while holding the lock, no
+/// entry could be applied.
 #[test]
 fn rows_are_dropped_without_the_index_lock() {
     let dir = tempfile::tempdir().unwrap();
@@ -292,7 +293,8 @@ fn a_flipped_bit_in_the_store_is_reported_as_damage() {
 
 const VICTIM: &str = "ETCD_ADAPTER_TEST_VICTIM";
 
-/// The journal that [`victim`] applies. It can be generated again for comparison.
+/// The journal that [`victim`] applies. It is deterministic, so the parent process can generate the same journal for
+/// comparison.
 fn victims_journal() -> Vec<(Position, EntryBody)> {
     let put = |n: usize| {
         Command::Put(etcd_state::command::Put {
@@ -366,7 +368,7 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         assert_eq!(reference.state.read().hash(), found.hash(), "at {}", found.applied());
         recovered_positions.push(found.applied());
 
-        // The rows that the compaction had not dropped yet are dropped now, and nothing else.
+        // The reopened store must drop the remaining compacted rows, and keep all other rows.
         let mut again = Replica::open(rocks(dir.path()));
         let before = again.kv_hash(again.state.read().revision());
         again.forget(usize::MAX);

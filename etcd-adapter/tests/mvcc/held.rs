@@ -1,4 +1,5 @@
-//! Reads do not block apply, and retained data does not keep more memory alive than it needs.
+//! Tests of what is held, and for how long: reads must not block the applying of entries, and retained data must keep
+//! only the memory that it needs.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -71,8 +72,8 @@ fn a_long_read_claims_memory_for_all_its_keys_at_once() {
     });
 }
 
-/// Steps must be short, because all other connections of the thread wait during a step, and because the process exits
-/// if a thread is blocked for long.
+/// Steps must be short, because all other connections on the same thread wait during a step, and because the process
+/// exits if a thread is blocked for long.
 #[test]
 fn a_sort_by_value_reads_the_values_in_steps() {
     const KEYS: usize = 10_000;
@@ -154,7 +155,7 @@ fn a_txn_over_too_many_keys_is_refused() {
     let replies = applied.pop().unwrap().replies;
     assert_eq!(replies[0].result, Err(Refusal::TooManyKeys));
     assert_eq!(replies[1].result, Ok(Answer::DeleteRange { deleted: 1000, prev: vec![] }));
-    // Half of the keys are deleted, so a Txn over budget needs twice as many comparisons.
+    // Half of the keys are deleted now, so a Txn needs twice as many comparisons to exceed the budget.
     let view = View::new(replica.state.clone(), replica.store.clone());
     let read = |txn: &Txn| block_on(view.txn(txn, &mut Claim::unbounded())).map(|read| read.succeeded);
     let more = Txn { compare: [&excessive.compare[..], &excessive.compare].concat(), ..Default::default() };
@@ -193,7 +194,8 @@ fn a_late_answer_is_refused() {
     assert_eq!(view.broken(), None);
 }
 
-/// The compaction deletes the version after the index lookup and before the read from the store.
+/// A race: the index lookup still finds the previous version, but a compaction deletes that version before it is read
+/// from the store.
 #[test]
 fn an_event_survives_a_compaction_of_its_previous_value() {
     let (mut replica, memory) = Replica::memory();
@@ -235,8 +237,8 @@ fn a_read_of_the_current_revision_never_fails_as_compacted() {
     });
 }
 
-/// The memory limit for watchers' rows counts only the size of the rows, but a row's entry may be ten thousand times as
-/// large.
+/// The memory limit for watchers counts only the size of the rows that they hold. The journal entry that a row came
+/// from may be ten thousand times as large.
 #[test]
 fn a_small_value_does_not_keep_its_entry_in_memory() {
     struct Entry {
@@ -271,7 +273,8 @@ impl Values for CountingValues<'_> {
     }
 }
 
-/// Batches keep the Txn short. This matters because apply may hold the index lock exclusively, and then all reads wait.
+/// Batches keep the Txn short. This matters because the Txn may be applied under the exclusive index lock, which blocks
+/// all reads.
 #[test]
 fn a_writing_txn_reads_compared_values_in_batches() {
     let (mut replica, _memory) = Replica::memory();
@@ -302,7 +305,7 @@ fn a_writing_txn_reads_compared_values_in_batches() {
     }
 }
 
-/// All reads wait while apply decides a command with the index locked exclusively.
+/// Deciding a large Txn under the exclusive index lock would block all reads.
 #[test]
 fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
     let put = |n: usize| Op::Put(Put { key: format!("k{n}").into(), ..Default::default() });

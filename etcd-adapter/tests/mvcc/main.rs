@@ -1,5 +1,5 @@
-//! Tests of `mvcc` and `store` against a simple reference model, and of replicas against each other: the results must
-//! not depend on batching, the engine, garbage collection or restarts.
+//! Compares `mvcc` and `store` with a simple reference model, and replicas with each other. The results must not depend
+//! on batching, the engine, garbage collection or restarts.
 
 #![allow(clippy::unwrap_used)]
 

@@ -43,7 +43,7 @@ pub struct Model {
     pub events: Vec<(i64, Event)>,
 }
 
-/// The content as one command changes it.
+/// A working copy of the content while one command runs, and the events of that command so far.
 struct Work {
     now: Content,
     events: Vec<Event>,
@@ -147,7 +147,8 @@ impl Model {
 
     fn event(&self, key: &[u8], work: &mut Work) {
         let now = work.now.get(key).cloned();
-        // As in etcd, the creation of a key has no previous value, although the same Txn may have deleted the key.
+        // As in etcd, the creation of a key has no previous value, even if the key existed before this Txn and the Txn
+        // deleted it first.
         let is_creation = now.as_ref().is_some_and(|kv| kv.create > self.revision);
         let prev = self.now().get(key).filter(|_| !is_creation).cloned();
         work.events.push((key.to_vec(), now, prev));

@@ -79,7 +79,7 @@ struct Adapter {
     producer: Option<Position>,
     nonce: u64,
     next_seq: u64,
-    /// Entries sent and not seen applied. They must be sent again after a break.
+    /// Entries that the adapter has sent but has not yet seen applied. It must send them again after the stream breaks.
     unresolved: Vec<EntryBody>,
     waiting: Vec<u8>,
     answered: Vec<u8>,
@@ -218,7 +218,8 @@ impl Adapter {
     }
 }
 
-/// Explores all interleavings of two commands and two breaks or give-ups, with entries delayed or lost in any way.
+/// Explores all interleavings of two commands and two faults. In a fault, the stream breaks or the adapter gives up its
+/// producer. Entries may be delayed or lost in any way.
 #[test]
 fn no_interleaving_applies_a_command_twice_or_out_of_order() {
     let mut seen = HashSet::new();
@@ -442,7 +443,8 @@ fn each_change_of_the_leading_producer_begins_a_term() {
     assert_eq!((state.leader(), state.term(), state.next_leader()), (two, 4, one));
 }
 
-/// Adapters of different versions read the same entry, and only some of them know the note.
+/// A note (`Command::Note`) must leave the state unchanged, because adapters of different versions read the same entry,
+/// and only some of them understand the note.
 #[test]
 fn a_note_has_no_effect_on_the_state() {
     let applied = |notes: Vec<Command>| {

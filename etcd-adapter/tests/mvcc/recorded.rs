@@ -1,8 +1,8 @@
-//! Recorded journals (golden files): the entries of old versions must keep their effect.
+//! Recorded journals (golden files): entries that old releases wrote must keep their effect.
 //!
-//! The other tests compare a program with itself, or with the correct behaviour. Neither kind of test notices when a
-//! bug fix changes the effect of an old entry, and with it the revisions that clients hold. Each release adds a file to
-//! `recorded/` and changes none of the others:
+//! The other tests compare a program with itself, or with the correct behaviour. Both kinds of test still pass if a bug
+//! fix changes the effect of an old entry, although such a fix also changes revisions that clients hold. Each release
+//! adds a file to `recorded/` and changes none of the others:
 //!
 //!     RECORD=0.2.0 cargo test -p etcd-adapter --test mvcc -- --ignored record
 //!
@@ -163,7 +163,7 @@ impl Recorder {
         self.producers.insert(name, (self.position, 1));
     }
 
-    /// Writes an entry as `name`, after a new `Hello` if its producer has ended.
+    /// Writes an entry as the adapter `name`. If that adapter has no live producer, writes a new `Hello` first.
     fn propose(&mut self, name: &'static str, commands: Vec<Command>) {
         self.propose_with_callers(name, commands, vec![]);
     }
@@ -258,7 +258,7 @@ fn users(recorder: &mut Recorder) {
     }
 }
 
-/// Random commands from two adapters, with entries in between that are skipped or ignored.
+/// Records random commands from two adapters. In between come entries that the state machine must skip or ignore.
 fn random_commands(recorder: &mut Recorder) {
     let mut runner = TestRunner::deterministic();
     let commands = vec(generate::any_command(), 0..4);

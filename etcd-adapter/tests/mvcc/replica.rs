@@ -51,7 +51,7 @@ impl Replica {
         (Replica::open(Store::memory(memory.clone())), memory)
     }
 
-    /// Opens a store as a starting process does: with the flushed state, or empty.
+    /// Opens a store as a process does at startup: loads the flushed state, or begins with an empty state.
     pub fn open(store: Store) -> Replica {
         let state = store.load().unwrap().map_or_else(|| State::new(CLUSTER), |(_, state)| state);
         let state = Arc::new(RwLock::new(state));
@@ -119,7 +119,7 @@ impl Replica {
         self.store.write(&sealed).unwrap();
     }
 
-    /// Runs `steps` steps of garbage collection on the index. If the index is then done, also sweeps the store.
+    /// Runs `steps` steps of garbage collection on the index. If that finishes the collection, also sweeps the store.
     pub fn forget(&mut self, steps: usize) {
         let Some(flushed) = self.store.flushed().unwrap() else { return };
         let floor = flushed.compact_revision;
@@ -211,7 +211,7 @@ impl Replica {
         Seen::Txn(txn.succeeded, ops.collect())
     }
 
-    /// The events of written changes, as a watcher with previous values gets them.
+    /// The events that a watcher with `prev_kv` gets for these changes. The changes must be in the store already.
     pub fn events(&self, changes: &[Row]) -> Vec<(i64, Event)> {
         let view = View::new(self.state.clone(), self.store.clone());
         let event = |row: &Row| {

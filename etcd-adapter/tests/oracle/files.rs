@@ -1,5 +1,5 @@
-//! etcd's files, in both directions: a real etcd starts from a snapshot that an adapter saved, and files that real
-//! etcds wrote are read with the same revisions, leases and hashes.
+//! Tests etcd's file formats in both directions. A real etcd must start from a snapshot that an adapter saved. And when
+//! we read the files of a real etcd, we must get the revisions, leases and hashes that this etcd reported.
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read, Seek};
@@ -97,8 +97,8 @@ async fn grant(channel: &Channel, id: i64, ttl: i64) {
     LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap();
 }
 
-/// A history with everything that a database can hold: several levels of pages, values of several pages, deletions,
-/// keys that were created again, leases, and revisions with many changes.
+/// Writes a history with everything that a database can hold: several levels of pages, values of several pages,
+/// deletions, keys that were created again, leases, and revisions with many changes.
 async fn write(channel: &Channel) {
     for (id, ttl) in [(7, 1000), (8, 2000), (9, 3000)] {
         grant(channel, id, ttl).await;
@@ -118,7 +118,7 @@ async fn write(channel: &Channel) {
     self::put(channel, "/k/11".into(), b"again".into(), 0).await;
 }
 
-/// Adds the user `root`, and `alice` who may read what begins with `/k/`.
+/// Adds the user `root`, and the user `alice`, who may read the keys that begin with `/k/`.
 async fn add_users(channel: &Channel) {
     let mut auth = AuthClient::new(channel.clone());
     let reader = || "reader".to_owned();
@@ -132,9 +132,9 @@ async fn add_users(channel: &Channel) {
     }
 }
 
-/// Returns `HashKV` at each revision from the last compaction on, and all leases with their granted TTLs. For the
-/// compact revision itself, etcd returns a cached hash from before the compaction until it restarts. Such a hash is
-/// left out.
+/// Returns `HashKV` at each revision from the last compaction on, and all leases with their granted TTLs. Until etcd
+/// restarts, it answers for the compact revision itself with a hash that it cached before the compaction. The result
+/// leaves out such a hash.
 async fn hashes_and_leases(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeMap<i64, i64>) {
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let latest = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
@@ -280,7 +280,7 @@ impl Content {
         Content { state: restore.finish().unwrap(), rows }
     }
 
-    /// Applies the entries of etcd's log that the database lacks. Returns the number of commands applied.
+    /// Applies the entries that are in etcd's log but not yet in the database. Returns the number of commands applied.
     fn follow<R: Read>(&mut self, tail: &mut Tail<R>) -> usize {
         let name = "importer".to_owned();
         let (peer_urls, client_urls, replaces) = (Vec::new(), Vec::new(), Position::NONE);
@@ -345,8 +345,8 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     assert!(auth.users().values().all(|user| user.password.as_ref().unwrap().0.starts_with("$2a$10$")));
     assert_eq!(auth.roles()["reader"].permissions()[0].range_end, "/k0");
 
-    // `etcdutl` can raise the revision during a restore. It does so by writing a scheduled compaction and a version
-    // without a key into the database.
+    // `etcdutl` can raise the revision during a restore. It does so by writing a scheduled compaction and a row with an
+    // empty key into the database.
     let raised = dir.path().join("raised");
     let args = ["snapshot", "restore", file.to_str().unwrap(), "--data-dir", raised.to_str().unwrap()];
     run(&etcdutl, &[&args[..], &["--bump-revision", "1000", "--mark-compacted"]].concat());
@@ -382,8 +382,8 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
 /// The compact revision, and the hashes at some revisions, including the last revision.
 type Reported<'a> = (i64, &'a [(i64, u32)]);
 
-/// Reads a snapshot, and the database and the log of a killed member. `commands` is the expected number of commands in
-/// the log.
+/// Checks files that were recorded from an etcd. The snapshot must match `saved`. The database and the log are those of
+/// a killed member, and together must match `left`. `commands` is the expected number of commands in the log.
 fn check_recorded([snapshot, database, log]: [&[u8]; 3], saved: Reported<'_>, commands: usize, left: Reported<'_>) {
     let open = |file| Reader::new(Cursor::new(zstd::stream::decode_all(file).unwrap())).unwrap();
     let check = |content: Content, (compacted, hashes): Reported<'_>| {
@@ -403,7 +403,8 @@ fn check_recorded([snapshot, database, log]: [&[u8]; 3], saved: Reported<'_>, co
     check(member, left);
 }
 
-/// etcd 3.5.21 wrote these files, and reported the hashes. The database was copied into one with pages of 1 KiB.
+/// etcd 3.5.21 wrote these files, and reported the hashes. The database file here is a copy of the original, with a
+/// page size of 1 KiB.
 #[test]
 fn files_of_etcd_3_5_keep_their_hashes() {
     check_recorded(
@@ -418,7 +419,7 @@ fn files_of_etcd_3_5_keep_their_hashes() {
     );
 }
 
-/// etcd 3.6.17 wrote these files, and reported the hashes, when `record` ran it.
+/// etcd 3.6.17 wrote these files and reported the hashes. The script `record` in this directory recorded both.
 #[test]
 fn files_of_etcd_3_6_keep_their_hashes() {
     check_recorded(

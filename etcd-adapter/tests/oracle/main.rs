@@ -1,5 +1,5 @@
-//! The differential oracle: named cases of etcd's API surface and random sequences run against an adapter and against
-//! etcd itself, and every answer is compared.
+//! The differential oracle sends the same requests to an adapter and to etcd itself, and compares every answer. The
+//! requests come from named cases that cover etcd's API, and from random sequences.
 //!
 //! The program is in `chaos/peers/oracle`. It embeds etcd, starts the adapters that it needs, and prints how to
 //! reproduce a failure.
@@ -21,7 +21,8 @@ fn oracle() -> Option<PathBuf> {
     peer("oracle")
 }
 
-/// A program of `chaos/peers`, built if it is missing. Prints the reason and returns `None` if it cannot be built.
+/// Returns the path of a program of `chaos/peers`, and builds the program if it is missing. If the build fails, prints
+/// the reason and returns `None`.
 fn peer(name: &str) -> Option<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("chaos/peers").join(name).join("build");
     let built = Command::new(script).stderr(Stdio::inherit()).output().unwrap();

@@ -1,7 +1,8 @@
 //! The operator's calls to a cluster: journals, node status, membership, leadership.
 //!
-//! A call goes to the leader of the group that it changes, found by following the leader hints in refusals.
-//! It is repeated only if the first attempt certainly had no effect, or if repeating it is harmless.
+//! A call goes to the leader of the Raft group that it changes. The client finds that leader by following the leader
+//! hints in refusals. It repeats a call only if the first attempt certainly had no effect, or if a repetition is
+//! harmless.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,7 +24,7 @@ use crate::error::Error;
 use crate::journal::TrimPolicy;
 use crate::refusal::{error_of_status, never_sent};
 
-/// The state of a node as it reports it: the wire type itself, because programs only display it.
+/// The status that a node reports about itself. This is the wire type, because programs only display the status.
 pub use proto::journal::StatusReply as NodeStatus;
 
 /// A journal as the catalogue records it.
@@ -38,7 +39,7 @@ pub struct JournalInfo {
     pub lineage: Lineage,
     /// Raised by every restore.
     pub generation: u64,
-    /// The journal that this one belongs to.
+    /// The parent journal, if any: see [`NewJournal::parent`].
     pub parent: Option<JournalId>,
 }
 
@@ -55,8 +56,8 @@ pub struct NewJournal {
     /// The position at which the journal begins, as if everything below had been trimmed. The first entry comes after
     /// this position, because every new leader uses up one position.
     pub first: Position,
-    /// The parent of this journal. A caller has the same permissions for the child as for the parent, and the
-    /// child is deleted with it.
+    /// The parent of this journal. A caller has the same permissions for the child as for the parent, and deleting the
+    /// parent also deletes the child.
     pub parent: Option<JournalId>,
 }
 
@@ -70,7 +71,7 @@ impl NewJournal {
 /// A change of the cluster's membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Adds the node that waits at this address, as a learner (without a vote).
+    /// Adds the joining node at this address as a learner (a member without a vote).
     AddLearner {
         address: String,
     },
@@ -226,7 +227,8 @@ impl Admin {
         }
     }
 
-    /// The status of all nodes by address: the nodes that this client knows, and all members that their answers list.
+    /// The status of all nodes, by address. Asks the nodes that this client knows, and then every other member that
+    /// appears in an answer.
     pub async fn status_of_all(&self) -> BTreeMap<String, Result<NodeStatus, Error>> {
         let mut all = BTreeMap::new();
         let mut to_ask = self.nodes.addresses();
@@ -261,8 +263,8 @@ impl Admin {
     }
 
     /// Describes the remaining steps of a change; `None` once it is complete. A node's answer counts only if the node
-    /// has applied the catalogue entry that records the change, and still follows the catalogue (as a member or as its
-    /// leader).
+    /// has applied the catalogue entry that records the change, and still receives the catalogue's updates (because it
+    /// is a member, or leads the catalogue).
     pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
@@ -352,8 +354,8 @@ impl Admin {
                 Error::Unavailable(_) => nothing_happened || repeat == Repeat::Always,
                 Error::Unconfirmed(_) | Error::Protocol(_) | Error::Shorter { .. } => false,
             };
-            // Only the first hint in a row is followed without a pause, because stale nodes may point at each
-            // other in a circle.
+            // Follow a leader hint at once, but pause if the hinted node answers with another hint, because stale nodes
+            // may point at each other in a circle.
             let follow_now = hint.is_some() && hinted.is_none();
             let wait = if follow_now { Default::default() } else { backoff.next_delay() };
             if !retry || Instant::now() + wait >= deadline {
@@ -446,8 +448,8 @@ impl From<Change> for change::Change {
 mod tests {
     use super::*;
 
-    /// A node that has applied the catalogue below `applied` and reports the change recorded at `change`, if
-    /// any.
+    /// The status of a node that has applied the catalogue's entries below `applied`. `change` is the position of the
+    /// membership change that the node reports, or 0 for none.
     fn node(member: bool, role: &str, applied: u64, change: u64) -> NodeStatus {
         let member = wire::MemberStatus { node_id: if member { 1 } else { 2 }, ..Default::default() };
         let system = wire::GroupStatus { role: role.into(), applied, ..Default::default() };

@@ -24,8 +24,8 @@ pub(super) struct Bounds {
 
 // ---- many callers --------------------------------------------------------------------------
 
-/// One append stream for many callers. The driver opens it when the first entry arrives, and again at the
-/// next leader while entries are waiting.
+/// One append stream for many callers. The driver task opens the stream when the first entry arrives. After the stream
+/// ends, the task opens another one at the current leader as soon as entries are waiting.
 pub(super) struct SharedAppender {
     queue: Arc<Queue>,
 }
@@ -70,9 +70,9 @@ async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
     }
 }
 
-/// Tries one leader after another. Entries that reach their deadline meanwhile are answered with the last refusal. A
-/// permanent refusal is returned as the error, and applies to all waiting entries. Returns `None` once no entry is
-/// waiting.
+/// Opens a stream for the waiting entries, trying one leader after another. Entries that reach their deadline meanwhile
+/// are answered with the last refusal. A permanent refusal is returned as the error, and applies to all waiting
+/// entries. Returns `None` once no entry is waiting.
 async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<Option<AppendStream>, Refusal> {
     let mut backoff = Backoff::new();
     let mut last = Refusal::new(Reason::NotLeader, "no node has answered yet");
@@ -99,7 +99,7 @@ async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> R
     }
 }
 
-/// Runs `work`, and meanwhile rejects with `why` the entries that reach their deadline.
+/// Runs `work`. Meanwhile, each waiting entry that reaches its deadline is rejected with `why`.
 async fn expiring<T>(queue: &Queue, leader: &Leader, why: &Refusal, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     loop {

@@ -1,8 +1,8 @@
-//! The linearizable tail, with one request for all callers that wait (batching as in ReadIndex).
+//! Asks the leader for the linearizable tail. All waiting callers share one request (batching as in ReadIndex).
 //!
-//! An answer is valid only for callers that arrived before its request was sent. So one request is in flight
-//! at a time, and callers that arrive meanwhile share the next one. A failed attempt is sent again, and then
-//! also serves the callers that arrived in between.
+//! An answer is valid only for callers that arrived before its request was sent. So one request is in flight at a time,
+//! and callers that arrive meanwhile share the next one. If a request fails, it is sent again, and the retry also
+//! serves the callers that have arrived since.
 
 use std::sync::Arc;
 
@@ -123,8 +123,8 @@ impl CheckTail {
     }
 }
 
-/// A linearizable tail cannot be below a tail that was seen before the request. If it is, the journal has
-/// lost entries, and nothing read from it can be trusted.
+/// A linearizable tail cannot be below a tail that was seen before the request. A lower tail means that the journal has
+/// lost entries, so nothing that was read from the journal can be trusted.
 fn not_below(tail: Tail, seen: Position) -> Result<Tail, Error> {
     if tail.tail >= seen { Ok(tail) } else { Err(Error::Shorter { tail: tail.tail, seen }) }
 }

@@ -1,7 +1,8 @@
 //! Tracks the leader of a journal, and the newest term and highest tail that this client has seen.
 //!
-//! Leader hints are followed until they fail. A node that failed as leader of a term is not tried again in
-//! that term, unless a majority of the nodes still report it as the leader, or no node reports another leader.
+//! The client uses the node that a leader hint names until a call to that node fails. It then avoids the node for the
+//! rest of the term. It tries the node again in that term only if a majority of the nodes still report it as the
+//! leader, or if it is the only leader that any node reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -38,7 +39,7 @@ pub(crate) struct Leader {
 #[derive(Default)]
 struct State {
     address: Option<String>,
-    /// Nodes that were named as leader of the newest term and failed.
+    /// Nodes that were named as leader of the newest term, but did not answer as a leader would.
     failed: BTreeSet<String>,
     /// The node that reports that it is not ready to lead, and since when.
     unready: Option<(String, Instant)>,
@@ -127,8 +128,9 @@ impl Leader {
         Position(self.highest_tail.load(Ordering::Relaxed))
     }
 
-    /// Refreshes the member list from the serving node every [`MEMBERS_REFRESH_INTERVAL`]. A stream can last for weeks
-    /// while members are replaced. Without the refresh, the client might know no running node when the leader fails.
+    /// Asks the node at the address `serving` for the member list, at most once per [`MEMBERS_REFRESH_INTERVAL`]. A
+    /// stream can last for weeks while members are replaced. Without the refresh, all other nodes that the client knows
+    /// might be gone by the time the leader fails.
     ///
     /// A reader whose node is silent passes `None`, and then all nodes are asked. The silent node may be partitioned,
     /// in which case only the other nodes know a higher tail or a newer term.
@@ -180,11 +182,13 @@ impl Leader {
         state.failed.insert(address.to_owned());
     }
 
-    /// Handles a refusal, which may name the leader. Returns whether it named a node that has not failed.
+    /// Handles a refusal, which may name the leader. Returns true if the client adopts the named node as the leader,
+    /// which it does only for a node that is not marked as failed.
     pub fn refused(&self, address: &str, refusal: &Refusal) -> bool {
         if refusal.reason == Reason::NotReady && refusal.leader.is_none() && self.may_become_ready(address) {
             // The node is probably a new leader whose first entry is not committed yet, so there is no other leader to
-            // try. If it stays unready, it cannot run the journal at present, and the other nodes know the real leader.
+            // try. If the node stays unready for longer than `UNREADY_MAX`, it cannot run the journal at present, and
+            // the code below makes the client ask the other nodes for the real leader.
             return false;
         }
         self.failed(address);
@@ -282,7 +286,7 @@ impl Leader {
         if reply.leader.is_some() {
             self.saw_term(reply.term);
         }
-        // Ignore the member list of a node in an older term, because the list may be stale.
+        // If the node is still in an older term, ignore its member list, because the list may be stale.
         if reply.term >= self.newest_term() {
             self.nodes.update_members(&reply.nodes);
         }

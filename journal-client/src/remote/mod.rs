@@ -48,11 +48,11 @@ pub struct Settings {
     pub attempt_timeout: Duration,
     /// Like `attempt_timeout`, for calls that change the cluster.
     pub admin_timeout: Duration,
-    /// Which node tails are read from.
+    /// The node from which tail streams read.
     pub tail_from: TailFrom,
     /// Waiting entries are packed into messages of about this many bytes.
     pub message_bytes_max: usize,
-    /// Bytes of unanswered entries per appender. Above it, callers wait (backpressure).
+    /// Bytes of unanswered entries per appender. Above this limit, callers wait (backpressure).
     pub unanswered_bytes_max: usize,
     pub channel: ChannelOptions,
 }

@@ -19,10 +19,10 @@ use tonic::{Request, Status};
 use crate::error::{Error, Reason, Refusal};
 use crate::transport::{Channel, ChannelOptions, Connector, InvalidAddress, channel, check_address};
 
-/// Limit on received messages, in bytes: the largest entry, or a run of many small ones.
+/// Size limit of a received message, in bytes. It must fit the largest entry, or a run of many small entries.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// Limit on remembered addresses beyond the configured ones.
+/// Limit on the number of addresses that the client learns from member lists, in addition to the configured ones.
 const DISCOVERED_MAX: usize = 64;
 
 pub(crate) struct Nodes {

@@ -1,16 +1,17 @@
-//! The queue of one appender: its waiting and sent entries, each with the caller to answer. Pure bookkeeping under one
-//! lock, without I/O.
+//! The queue of one appender: its waiting and sent entries, each with a channel for the answer to its caller. Pure
+//! bookkeeping under one lock, without I/O.
 //!
 //! The queue must never report an uncertain outcome as certain. An entry counts as *sent* from the moment it is put
-//! into a message. Before that, it is certainly not in the journal; afterwards, only the server can confirm that it is
-//! not. So entries are put into a message as late as possible: when the connection asks for more bytes and fewer than
-//! [`SMALL_MESSAGES`] messages are unanswered.
+//! into a message. Before that, the entry is certainly absent from the journal. Afterwards, only the server can confirm
+//! its absence. So entries are put into a message as late as possible: when the connection asks for more bytes and
+//! fewer than [`SMALL_MESSAGES`] messages are unanswered.
 //!
 //! This is also how batches form (group commit on the client's side): all entries waiting at that moment go into one
 //! message. A single caller never waits, many callers share the cost of one message, and no timer is involved.
 //!
-//! Invariants: `returned`, then `sent`, then `waiting` hold the entries in the order of the calls; every
-//! entry is answered exactly once; `sent_bytes` is the total size of `sent`, including the overhead of each entry.
+//! Invariants of [`State`]: The lists `returned`, `sent` and `waiting`, read in that order, hold the entries in the
+//! order of the calls. Every entry is answered exactly once. `sent_bytes` is the total size of `sent`, including the
+//! overhead of each entry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,19 +34,18 @@ const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 /// Who owns the entries, which decides whether rejected entries are sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// One caller's entries, in order. Entries are sent again only if the leader rejected them, and all entries after
-    /// them, because leadership moved. The first entry that fails in any other way ends the appender.
+    /// One caller's entries, in order. An entry is sent again only if the leader rejected it because leadership moved,
+    /// and also rejected all entries after it. The first entry that fails in any other way ends the appender.
     Own,
-    /// Entries of many callers, without an order among them. Entries rejected for a reason that concerns the
-    /// node and not the entry are sent again. Entries whose caller no longer waits are dropped, unless they
-    /// were sent already.
+    /// Entries of many callers, without an order among them. A rejected entry is sent again if the reason concerns the
+    /// node and not the entry. An unsent entry is dropped if its caller has stopped waiting.
     Shared,
 }
 
 /// How one append stream ended.
 #[derive(Debug)]
 pub(super) enum End {
-    /// The server ended it with a refusal, so entries that it did not answer were not accepted.
+    /// The server ended the stream with a refusal, so all entries that are still unanswered count as rejected.
     Refused(Refusal),
     /// Any other end. Entries that were sent and not answered may be in the journal.
     Lost(String),
@@ -87,10 +87,10 @@ struct State {
     closed: bool,
     /// The reason for which new entries are refused, once the appender has ended.
     ended: Option<Refusal>,
-    /// Whether an entry was rejected or has an unknown outcome, and will not be sent again. An appender of `Kind::Own`
-    /// cannot continue then, because it would skip that entry.
+    /// Whether an entry has failed for good: it was rejected or has an unknown outcome, and the queue will not send it
+    /// again. An appender of `Kind::Own` must end then, because continuing would skip that entry.
     broken: bool,
-    /// Whether the first entry that this stream rejected was urgent.
+    /// Whether the first entry that the server rejected on this stream was urgent.
     rejects_urgent: Option<bool>,
     last_position: Position,
     /// Wakes the connection task that polls [`Requests`] for the next message.
@@ -99,7 +99,7 @@ struct State {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// No stream, or one that the server has not opened yet: entries must not be taken.
+    /// There is no stream, or the server has not opened it yet. All entries must stay in the queue.
     Idle,
     Open {
         entry_bytes_max: usize,
@@ -222,7 +222,7 @@ impl Queue {
 
     // ---- the stream's side -----------------------------------------------------------------
 
-    /// Begins a stream and returns its number. It takes no entries until it is open.
+    /// Begins a stream and returns its number. The stream gets entries only after [`Queue::open`].
     pub fn begin(&self) -> u64 {
         let mut state = self.state.lock();
         assert!(state.sent.is_empty(), "the last stream was not finished");
@@ -281,7 +281,7 @@ impl Queue {
         !self.state.lock().sent.is_empty()
     }
 
-    /// Number of entries in flight, and bytes of all unanswered ones.
+    /// Returns the number of sent entries that await an answer, and the bytes of all unanswered entries, sent or not.
     pub fn in_flight(&self) -> (usize, usize) {
         let sent = self.state.lock().sent.len();
         (sent, self.budget_bytes.saturating_sub(self.budget.available_permits()))
@@ -296,7 +296,8 @@ impl Queue {
         }
         let entries = state.answered(count)?;
         state.last_position = Position(last);
-        // An entry after a rejected one was committed, so the rejected ones can no longer keep their order.
+        // If rejected entries wait in `returned`, this commit has overtaken them, so sending them again would break the
+        // order.
         state.broken |= !state.returned.is_empty();
         let request_waker = if state.waiting.is_empty() { None } else { state.request_waker.take() };
         drop(state);
@@ -373,7 +374,7 @@ impl Queue {
 
     // ---- the driver's side -----------------------------------------------------------------
 
-    /// Returns when entries wait for a stream, or when the appender has ended.
+    /// Waits until there are entries that need a stream, or until the appender is closed or has ended.
     pub async fn wanted(&self) -> Wanted {
         loop {
             {
@@ -447,7 +448,7 @@ pub(super) enum Wanted {
     Nothing,
 }
 
-/// Entries that are not known to be committed, each with the error for its caller.
+/// Entries that were rejected or have an unknown outcome, each with the error for its caller.
 type Answers = Vec<(Pending, AppendError)>;
 
 /// Entries that were not sent yet, and their total size in bytes, including the overhead of each entry.
@@ -487,7 +488,7 @@ impl Waiting {
 }
 
 impl State {
-    /// Whether waiting entries are held back to form a larger message, until earlier messages are answered.
+    /// Whether the waiting entries must wait for answers to earlier messages. Holding them back forms a larger message.
     fn is_held(&self) -> bool {
         self.messages.len() >= SMALL_MESSAGES && self.waiting.bytes < LARGE_MESSAGE_BYTES
     }
@@ -672,7 +673,7 @@ fn unknown(entries: Vec<Pending>, why: String) -> Answers {
 }
 
 /// Whether the reason for rejecting the first entry also applies to a later entry. The server rejects an entry together
-/// with all entries that follow it, even if they would be acceptable.
+/// with all entries that follow it, even if those later entries would be acceptable.
 fn applies_to_later_entry(reason: Reason, first_is_urgent: bool, is_urgent: bool) -> bool {
     match reason {
         Reason::TooLarge | Reason::BadChecksum => false,

@@ -1,4 +1,4 @@
-//! Checks the runs of a tail stream, so that readers can rely on having no gaps.
+//! Checks the runs of a tail stream, so that a reader never misses an entry without noticing.
 
 use std::sync::Arc;
 
@@ -98,7 +98,7 @@ mod tests {
         wire::TailEntry { position, payload: payload.into(), crc, time_ms: 0, writer: 0 }
     }
 
-    /// Runs of a journal, with random empty positions and run boundaries.
+    /// Consecutive runs of a journal. The runs have random lengths, and random positions hold no entry.
     fn any_runs() -> impl Strategy<Value = Vec<wire::TailRun>> {
         let piece = (
             proptest::collection::vec(

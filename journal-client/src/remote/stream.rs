@@ -17,8 +17,8 @@ use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
 
 /// How long the client still waits for answers on a stream that it has decided to leave. The answers are usually in
-/// flight already, because a leader that gives up leadership reports that on its streams before any other node knows
-/// the next leader.
+/// flight already, because a leader announces on its streams that it steps down before any other node knows the next
+/// leader.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// An append stream that the server has opened.
@@ -30,8 +30,8 @@ pub(super) struct AppendStream {
     term: u64,
 }
 
-/// Guards a stream while it is being opened. Dropping the guard closes the request side unless the server has opened
-/// the stream, so that no server is left with an abandoned stream.
+/// Guards a stream while it is being opened. If the guard is dropped before the server has opened the stream, it closes
+/// the request side. Otherwise the server would be left with an abandoned stream.
 struct OpeningGuard<'a>(&'a Queue);
 
 impl Drop for OpeningGuard<'_> {
@@ -81,7 +81,7 @@ impl AppendStream {
         self.term
     }
 
-    /// Forwards answers to the queue until the stream ends, on either side.
+    /// Forwards answers to the queue until the client or the server ends the stream.
     pub async fn run(mut self) -> Next {
         let end = self.read().await;
         let metrics = &self.leader.metrics;
@@ -113,7 +113,8 @@ impl AppendStream {
         tokio::pin!(newer);
         let leave_timeout = futures::future::Fuse::terminated();
         tokio::pin!(leave_timeout);
-        // A server ends a stream cleanly with a rejection. Entries unanswered by then were never accepted.
+        // To end a stream cleanly, a server sends a rejection as its last message. That rejection also covers all
+        // entries that are still unanswered.
         let mut last_rejection = None;
         loop {
             tokio::select! {
@@ -131,7 +132,8 @@ impl AppendStream {
                         Some(refusal) => End::Refused(refusal),
                         None => End::Lost(format!("{} ended the append stream", self.address)),
                     },
-                    // Even if the status carries a refusal, it does not show which entries the node had accepted.
+                    // The stream counts as lost even if the status carries a refusal, because a status does not show
+                    // which entries the node had accepted.
                     Err(status) => {
                         let (address, why) = (&self.address, status.message());
                         return End::Lost(format!("the append stream to {address} broke: {why}"));

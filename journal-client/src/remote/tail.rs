@@ -1,5 +1,5 @@
-//! Tail streams: one continuous stream of runs for the caller, which reconnects and fails over from node to
-//! node. Every run begins where the last one ended.
+//! Tail streams. The caller sees one continuous stream of runs, while this module reconnects and fails over from node
+//! to node. Every run begins where the last one ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,14 +94,15 @@ struct Source {
     address: String,
     replies: Streaming<wire::TailReply>,
     last_reply: Instant,
-    /// The highest tail that the client knew when the stall timeout last expired. `NONE` if the timeout has not expired
-    /// since the node's last reply.
+    /// The highest tail that the client knew when the stall timeout last expired. Each reply from the node resets it to
+    /// `NONE`.
     tail_at_last_timeout: Position,
     /// If the reader prefers the leader: the newest term when this node was chosen.
     term: Option<u64>,
     /// A running search for the leader, so that the reader can switch to the leader once it is found.
     search: Option<BoxFuture<'static, String>>,
-    /// The previous node, which failed. The reader does not return to it before the current node has sent a reply.
+    /// The previous node, which failed. The reader may switch back to that node only after the current node has sent a
+    /// reply.
     left: Option<String>,
 }
 
@@ -112,7 +113,7 @@ enum Event {
     End(TailError),
     /// The node sent an invalid run.
     Broken(TailError),
-    /// The node cannot serve any longer, for this reason.
+    /// The node can no longer serve the stream. The string says why.
     Lost(String),
     /// Another node is the leader now.
     NewLeader,
@@ -225,7 +226,7 @@ impl RemoteTail {
         self.leader.attempt(client.tail(request)).await
     }
 
-    /// The node to read from. The one that failed last is chosen only if there is no other.
+    /// Chooses the node to read from. Avoids the node that failed last, unless it is the only node.
     async fn choose(&mut self) -> Result<String, Error> {
         let usable = |address: &String| self.avoid.as_ref() != Some(address);
         match &self.prefer {

@@ -17,16 +17,16 @@ use super::{TlsError, provider, roots};
 /// What a server requires of a client's certificate.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Clients {
-    /// Certificates (PEM) of the authorities that must have issued it.
+    /// Certificates (PEM) of the authorities that must have issued the client's certificate.
     pub ca: PathBuf,
     /// Revocation lists of those authorities: several in PEM, or one in DER.
     pub revoked: Option<PathBuf>,
-    /// Subject alternative names (DNS names and IP addresses). The certificate must have one of them, unless the list
-    /// is empty.
+    /// Subject alternative names (DNS names and IP addresses). The certificate must have one of them. An empty list
+    /// turns this check off.
     pub names: Vec<ServerName<'static>>,
-    /// Common names. The certificate must have one of them, unless the list is empty.
+    /// Common names. The certificate must have one of them. An empty list turns this check off.
     pub common_names: Vec<String>,
-    /// Refuse certificates whose extended key usage does not allow server authentication.
+    /// Admit only certificates that a server may use too: the extended key usage must allow server authentication.
     pub servers_only: bool,
 }
 
@@ -44,7 +44,7 @@ impl Clients {
         let revoked = self.revoked.as_deref().map(read_revoked).transpose()?.unwrap_or_default();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots(&self.ca)?.into(), provider())
             .with_crls(revoked)
-            // One of several authorities may have revoked nothing yet and publish no list.
+            // An authority that has revoked nothing yet may have no revocation list, while the other authorities do.
             .allow_unknown_revocation_status()
             .build()
             .map_err(|why| {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Interval in which an address is logged once at most.
+/// Each address is logged at most once in this interval.
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of addresses logged in one interval, so that a network scan cannot fill the log.
 const ADDRESSES_MAX: usize = 32;

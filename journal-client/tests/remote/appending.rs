@@ -210,7 +210,7 @@ async fn a_full_disk_rejects_ordinary_entries_only() {
     let world = World::new(1);
     let journal = world.journal();
     journal.append(entry("before")).await.unwrap();
-    // All of these are in one message, and the node rejects everything from the first entry on.
+    // All entries below go into one message, and the node rejects everything from the first entry on.
     world.on_append(0, [OnAppend::Reject { commit: 0, reason: Reason::OutOfSpace }]);
     let ordinary = join_all((0..5).map(|n| journal.append(entry(format!("ordinary {n}")))));
     let urgent = join_all((0..3).map(|n| journal.append(Entry::urgent(format!("urgent {n}")))));
@@ -222,14 +222,14 @@ async fn a_full_disk_rejects_ordinary_entries_only() {
     assert_eq!(world.texts(), ["before", "urgent 0", "urgent 1", "urgent 2"]);
 }
 
-/// A leader search asks all nodes, and reads wait for it. On a full disk, every refused entry would otherwise start a
-/// search.
+/// A leader search is expensive, because it asks all nodes and delays reads. If the client forgot the leader after each
+/// refusal, then on a full disk every entry would start a search.
 #[tokio::test]
 async fn a_leader_that_refuses_an_entry_is_not_searched_again() {
     let world = World::new(3);
     let journal = world.journal();
     journal.append(entry("before")).await.unwrap();
-    // A search would not find the leader any more.
+    // From here on all nodes name a wrong leader, so a search would fail.
     for node in 0..3 {
         world.script(node, |script| script.hint = Some("gone:1".into()));
     }

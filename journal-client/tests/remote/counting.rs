@@ -9,7 +9,7 @@ use crate::world::{OnAppend, World, assert_rejected, entry};
 async fn entries_streams_and_connections_are_counted() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let page = recorder.handle();
-    // The recorder is local to this thread, because the test runs on no other thread.
+    // A thread-local recorder is enough, because the whole test runs on this thread.
     let _installed = metrics::set_default_local_recorder(&recorder);
 
     let world = World::new(3);
@@ -25,7 +25,7 @@ async fn entries_streams_and_connections_are_counted() {
     let text = page.render();
     for line in [
         r#"journal_client_entries_total{journal="7",answer="committed"} 4"#,
-        // One entry was rejected by the leader that moved, and one by the leader without disk space.
+        // One entry was rejected by the leader that gave up its leadership, and one by the leader without disk space.
         r#"journal_client_entries_total{journal="7",answer="rejected"} 2"#,
         r#"journal_client_append_streams_total{journal="7"} 2"#,
         r#"journal_client_unanswered_bytes{journal="7"} 0"#,

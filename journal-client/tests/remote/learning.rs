@@ -36,7 +36,7 @@ async fn a_leader_known_only_from_a_hint_is_found_again() {
     world.change(|log| log.members = vec![0, 1, 2]);
     let journal = journal(&world);
     journal.append(entry("first")).await.unwrap();
-    // The old leader's final message names the new one.
+    // The old leader names the new leader in its final message.
     world.change(|log| log.members = vec![1, 2, 3]);
     world.elect(Some(3));
     sleep(Duration::from_secs(1)).await;

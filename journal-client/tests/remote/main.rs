@@ -16,7 +16,7 @@ use journal_client::{Journal, conformance};
 
 #[tokio::test]
 async fn the_remote_journal_passes_the_suite() {
-    // The scripted nodes have one journal, so there is none for the pieces of a checkpoint.
+    // Skip the checkpoint clauses, because a checkpoint needs its own journal and the scripted nodes have only one.
     let fresh = || async { Arc::new(world::World::new(3).journal()) as Arc<dyn Journal> };
     let count = conformance::run_without_checkpoints(fresh).await;
     println!("{count} clauses");

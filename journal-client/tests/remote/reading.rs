@@ -1,4 +1,4 @@
-//! Tail streams: continuous over lost connections, with every missing entry detected.
+//! Tail streams: they continue when a connection is lost, and detect every missing entry.
 
 use std::time::Duration;
 
@@ -219,7 +219,7 @@ async fn one_node_with_invalid_runs_does_not_break_the_tail() {
     let flipped = wire::TailEntry { position: 2, payload: Bytes::from_static(b"x"), crc: 7, ..Default::default() };
     let run = wire::TailRun { from: 2, to: 3, entries: vec![flipped], watermark: 3, term: 1, writers: vec![] };
     let reply = wire::TailReply { kind: Some(Kind::Run(run)) };
-    // The next node is down, so this one is asked a second time.
+    // Node 1, the next in turn, is down, so the reader asks node 0 a second time.
     world.script(0, |script| script.tails.extend([OnTail::Reply(reply.clone()), OnTail::Reply(reply)]));
     world.kill(1);
     let mut next = Position(2);

@@ -69,7 +69,7 @@ async fn check_tail_is_repeated_at_the_next_leader() {
     assert_eq!(asked.await.unwrap().unwrap().term, 2);
 }
 
-/// The leader restarts damaged and waits for repair. A client that asked only this node would never learn of
+/// The leader restarts with a damaged log and waits for repair. A client that asked only this node would never learn of
 /// the next leader.
 #[tokio::test]
 async fn an_old_leader_that_restarts_unready_is_left() {
@@ -122,7 +122,7 @@ async fn calls_end_at_the_leader_timeout() {
     assert!(matches!(journal.check_tail().await, Err(Error::Unavailable(_))));
     assert!(matches!(journal.trim(Position(1)).await, Err(Error::Unavailable(_))));
     assert!(journal.describe().await.is_err());
-    // Each call may take its retry timeout, plus one attempt that was in progress when it ended.
+    // Each call may take `leader_timeout`, plus the time to finish an attempt that is still running at that deadline.
     assert!(begun.elapsed() < Duration::from_secs(6), "{:?}", begun.elapsed());
 }
 

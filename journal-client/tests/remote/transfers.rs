@@ -18,7 +18,7 @@ async fn entries_rejected_by_a_transfer_go_to_the_next_leader() {
     assert_eq!(appender.term(), 1);
     world.on_append(0, [OnAppend::Move { commit: 3, to: 2 }]);
     let mut tickets = appender.append((0..10).map(|n| entry(n.to_string())).collect()).await;
-    // These may reach the old leader, the new one, or none.
+    // These entries may be sent to the old leader or to the new one, or may be queued while there is no leader.
     for n in 10..30 {
         tickets.extend(appender.append(vec![entry(n.to_string())]).await);
         tokio::task::yield_now().await;

@@ -24,11 +24,11 @@ const IDS: Ids = Ids { cluster: 5, node: 6, group: 7 };
 /// Bytes of one segment in an input.
 const SEGMENT_BYTES: usize = 32 << 10;
 const SEGMENTS_MAX: usize = 4;
-/// The offset at which a single frame is assumed to lie. It is large, because a header is valid only if the offsets
-/// that it refers to lie before it.
+/// The offset at which a single frame is assumed to lie. It is large, so that more inputs are valid: a header may refer
+/// only to offsets up to its own.
 const OFFSET: u64 = 1 << 30;
-/// A flag in the first byte of an input: recompute all checksums, so that the fuzzer also reaches the code after the
-/// checksum checks.
+/// A flag in the first byte of an input: recompute all checksums, so that the fuzzer also reaches the code that runs
+/// only on valid checksums.
 const RESEAL: u8 = 1;
 
 /// Runs every decoder of the format on the same bytes.

@@ -1,5 +1,6 @@
-//! The handle to one journal's log (its WAL). Calls only enqueue: entries are readable at once, and durable later, in
-//! exactly the order of the calls. One writer empties the queue with group commit.
+//! The handle to one journal's log (its WAL). A call that changes the log only queues a request. Entries are readable
+//! at once, and become durable later, in exactly the order of the calls. One writer empties the queue with group
+//! commit.
 //!
 //! Two views of the log exist: this handle's view includes every request, and the writer's view includes only what is
 //! laid out in segments. Readers see the handle's view. They get unsynced entries from the ring (the in-memory cache of
@@ -114,8 +115,8 @@ impl Log {
         });
     }
 
-    /// Makes `upto` the purge mark: entries up to it cannot be read any more, and the keeper deletes segments that hold
-    /// only such entries. A mark beyond the end of the log empties the log.
+    /// Makes `upto` the purge mark. Entries up to the mark cannot be read any more, and the keeper deletes segments
+    /// that hold only purged entries. A mark beyond the end of the log empties the log.
     pub fn purge(&self, upto: LogId) {
         self.enqueue(|shared, state| {
             // There is nothing to remove.
@@ -137,19 +138,20 @@ impl Log {
         });
     }
 
-    /// Records the id that Raft knows to be committed. The next frame headers carry it, so it needs no extra write.
+    /// Records the id that Raft knows to be committed. The headers of later frames carry this hint, so it needs no
+    /// extra write.
     pub fn commit_hint(&self, committed: LogId) {
         self.hint(|hints| hints.committed = Some(committed));
     }
 
-    /// Records the last id applied to the replicated state. The next frame headers carry it, too.
+    /// Records the last id applied to the replicated state. The headers of later frames carry this hint, too.
     pub fn applied_hint(&self, applied: LogId) {
         self.hint(|hints| hints.applied = Some(applied));
     }
 
-    /// Queues a hint behind all earlier requests, because it may refer to their entries and versions. If the hint were
-    /// written first and a crash lost those requests, recovery would drop the hint. The previous, valid hint would then
-    /// be lost too, because recovery uses only the last hint.
+    /// Queues a hint behind all earlier requests, because the hint may refer to entries and versions in those requests.
+    /// If the hint were written first and a crash lost those requests, recovery would drop the hint. The previous,
+    /// valid hint would then be lost too, because recovery uses only the last hint.
     fn hint(&self, note: impl FnOnce(&mut Hints)) {
         let mut state = self.shared.state.lock();
         if state.queue.is_empty() {
@@ -163,8 +165,8 @@ impl Log {
         }
     }
 
-    /// Stores a version of the state. There is no `done`, because a lost version can be computed again by applying
-    /// entries.
+    /// Stores a version of the state. This call takes no `done` callback, because a lost version can be computed again
+    /// by applying entries.
     pub fn save_version(&self, version: Version) {
         self.enqueue(|shared, state| {
             let weight = version.bytes.len();
@@ -223,18 +225,18 @@ impl Log {
         self.shared.state.lock().durable
     }
 
-    /// The last id that the log would have after a crash at this moment. Unlike [`Log::durable`] it ignores truncations
-    /// and snapshots that are not written yet.
+    /// The last id that the log would have after a crash at this moment. A queued truncation or snapshot changes
+    /// [`Log::durable`] at once, but changes this id only when it is synced.
     pub fn written(&self) -> Option<LogId> {
         self.shared.state.lock().written
     }
 
-    /// The commit hint found at startup. `None` unless its exact id was in the log or was the purge mark.
+    /// The commit hint found at startup, if exactly that id was in the log or was the purge mark.
     pub fn recovered_commit(&self) -> Option<LogId> {
         self.shared.state.lock().recovered_commit
     }
 
-    /// The applied hint found at startup. `None` unless its exact id was in the log or was the purge mark.
+    /// The applied hint found at startup, if exactly that id was in the log or was the purge mark.
     pub fn recovered_applied(&self) -> Option<LogId> {
         self.shared.state.lock().recovered_applied
     }
@@ -272,9 +274,9 @@ impl Log {
         self.shared.state.lock().purged_chain
     }
 
-    /// Records a chain checksum that another node reports for a position whose frame is damaged on this node, so that
-    /// the log can be purged up to that position. A repair above the position is accepted only if it matches this
-    /// checksum.
+    /// Records the chain checksum that another node reports for `at`. With it, this node can purge up to `at` even if
+    /// its own frame there is damaged. Entries offered to repair a hole above `at` are accepted only if they continue
+    /// this chain.
     pub fn note_chain(&self, at: LogId, chain: u64) {
         let mut state = self.shared.state.lock();
         if state.outline.contains(at) && !state.reported_chains.contains(&(at, chain)) {
@@ -283,8 +285,8 @@ impl Log {
         }
     }
 
-    /// Reads entries of `[from, to)` from memory: at least one whatever its size, then up to `max_bytes`. `None` if
-    /// `from` is not in memory.
+    /// Reads entries of `[from, to)` from memory, up to `max_bytes`. The first entry is returned whatever its size.
+    /// `None` if `from` is not in memory.
     pub fn read_cached(&self, from: u64, to: u64, max_bytes: usize) -> Option<Vec<LogEntry>> {
         let state = self.shared.state.lock();
         if from < next_position(state.outline.purged()) {
@@ -303,9 +305,9 @@ impl Log {
     }
 
     /// Offers entries from a peer to repair holes. They are accepted only if they are provably the lost entries: their
-    /// ids and the resulting chain checksum must match. A segment is rewritten when the entries of all its holes have
-    /// been offered and the writer has moved on to another segment. Until then the offered entries are kept, and the
-    /// next offer retries the rewrite.
+    /// ids and the resulting chain checksum must match. A segment is rewritten once two conditions hold: the entries of
+    /// all its holes have been offered, and the writer has moved on to another segment. Until then the offered entries
+    /// are kept, and the next offer retries the rewrite.
     pub fn patch_blocking(&self, entries: &[LogEntry]) -> Result<(), Error> {
         super::repair::patch_blocking(&self.shared, entries)
     }
@@ -350,7 +352,7 @@ impl Log {
         self.shared.index.read().written_bytes()
     }
 
-    /// Disk space of the synced entries above a position. The result may be too low by less than
+    /// Disk space of the synced entries above a position. The result may be too low; the error is smaller than
     /// [`crate::Options::index_step_bytes`] plus one frame.
     pub fn bytes_above(&self, position: u64) -> u64 {
         self.shared.index.read().bytes_above(position)

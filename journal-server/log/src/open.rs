@@ -1,5 +1,5 @@
-//! Opens a log: runs crash recovery, then builds the log, its writer and its keeper, or returns the damage to be
-//! repaired.
+//! Opens a log: runs crash recovery, then builds the log, its writer and its keeper. If recovery finds damage, returns
+//! a [`Damaged`] log instead, which waits for repair.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -48,7 +48,7 @@ fn open_at(location: LogLocation) -> Result<Opened, Error> {
 }
 
 impl Damaged {
-    /// Recovers the log again from the start.
+    /// Runs crash recovery again, and opens the log.
     pub fn reopen(self) -> Result<Opened, Error> {
         open_at(self.location)
     }
@@ -65,8 +65,8 @@ fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>
         })
     };
     let mut continuation = Continuation::on(&location, &mut replay, unused, lookup, true);
-    // The State frame of the new incarnation makes permanent whatever recovery has dropped, and proves that all earlier
-    // frames were synced.
+    // The State frame of the new incarnation records the recovered state, so whatever recovery has dropped stays
+    // dropped. The frame also proves that all earlier frames were synced.
     let begin_incarnation = |layout: &mut FrameLayout, ops: &mut DiskOps, opened: bool| {
         if opened { Ok(()) } else { layout.state(ops, SUB_INCARNATION) }
     };

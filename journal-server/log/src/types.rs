@@ -12,8 +12,8 @@ use bytes::Bytes;
 use proto::ENTRY_OVERHEAD_BYTES;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Identity of a log entry. If two logs hold the same id, they hold the same entry at that position and the same
-/// entries below it.
+/// Identity of a log entry. If two logs hold the same id, they hold the same entry at that position, and the same
+/// entries at all lower positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
     pub term: u64,
@@ -71,8 +71,8 @@ impl Kind {
 /// When a leader admitted a client's entry, and which client appended it. Entries that no client appended have the
 /// default stamp.
 ///
-/// The time comes from the leader's clock. It may run backward from one entry to the next, so no decision depends on
-/// it. The writer is the name of the client's certificate, empty without TLS.
+/// The time comes from the leader's clock. That clock may run backward from one entry to the next, so no decision
+/// depends on the time. The writer is the name of the client's certificate, empty without TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stamp {
     time_ms: u64,
@@ -184,8 +184,8 @@ pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) ->
     xxh3_64(&bytes[..end])
 }
 
-/// The chain checksum of a log that was purged past its own end. The chain before the mark is not known, so it restarts
-/// at the mark.
+/// The chain checksum of a log that was purged past its own end. The entries up to the purge mark are not known, so a
+/// new chain starts at the mark.
 pub(crate) fn chain_of_mark(mark: LogId) -> u64 {
     chain_next(0, mark, Kind::Blank, 0, &Stamp::default())
 }
@@ -231,18 +231,18 @@ pub struct Options {
     pub read_all: bool,
     /// Bytes that one scrubber step reads.
     pub scrub_step_bytes: u64,
-    /// Called around every write batch, and every sync that the writer waits for.
+    /// Observes every write batch, and every sync that the writer waits for.
     pub sync_watch: Option<Arc<dyn SyncWatch>>,
     /// The value of the label `journal` in the log's metrics; `None` uses the group id. Short-lived logs share one
-    /// value, because the metrics recorder never removes a label.
+    /// value, because the metrics recorder keeps every label value for ever.
     pub metrics_label: Option<&'static str>,
     /// The journal's name in log lines.
     pub name: Arc<str>,
 }
 
-/// A memory budget that several logs share for their recent entries. Each log evicts entries until it holds no more
-/// bytes than are still free in the budget. With this rule, busy logs converge to equal shares. Idle logs free their
-/// memory, so they do not reduce those shares.
+/// A memory budget that several logs share for their recent entries. Each log evicts entries until its own bytes are at
+/// most the free bytes of the budget. With this rule, busy logs converge to equal shares. Idle logs free their memory,
+/// so they do not reduce those shares.
 #[derive(Debug)]
 pub struct RingBudget {
     bytes_max: usize,
@@ -286,7 +286,7 @@ pub trait SyncWatch: fmt::Debug + Send + Sync {
     /// Begins a sync in simulated time. The sync ends when the returned value is dropped.
     fn begins(&self) -> Box<dyn Send>;
     /// Begins a write batch. The batch ends when the returned value is dropped. The whole batch is watched, because a
-    /// frozen file system blocks the writes, so the sync never begins.
+    /// frozen file system blocks the writes, and the batch then never reaches its sync.
     fn batch_begins(&self) -> Box<dyn Send + Sync> {
         Box::new(())
     }
@@ -314,8 +314,8 @@ impl Default for Options {
     }
 }
 
-/// The completion callback of a request, called once. The log drops it without a call only where the request's
-/// documentation says so (see [`crate::Log::append`]).
+/// The completion callback of a request, called once. The exception is [`crate::Log::append`], which may drop a
+/// callback without calling it.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Positions that were synced on this node and cannot be read any more.
@@ -326,7 +326,7 @@ pub struct Hole {
     pub last: u64,
     /// The ids at these positions, if a readable header still records them.
     pub identities: Option<Vec<LogId>>,
-    /// The id below `first`, if there is one, and the chain there, if it is known.
+    /// The id just before `first`, if there is one. `chain_before` is the chain checksum at that id, if it is known.
     pub before: Option<LogId>,
     pub chain_before: Option<u64>,
     /// The id at `last`, and the chain checksum there, which the repaired entries must reproduce.

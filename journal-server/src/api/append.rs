@@ -24,7 +24,8 @@ struct Session {
     stream: AppendStream,
     permission: Permission,
     charges: Charges,
-    /// The part of the client's memory budget that the last message holds while its entries wait for the node's budget.
+    /// The last message's charge on the client's memory budget. It is held while the message's entries wait for the
+    /// node's budget of inflight bytes.
     charge: Option<Charge>,
     requests: Streaming<wire::AppendRequest>,
     /// Replies that are due, in order.
@@ -108,11 +109,11 @@ impl Session {
                 return None;
             }
             if std::mem::take(&mut self.unsent) {
-                // Yield before waiting, because the transport polls for the next reply before it sends the previous
-                // one, and then stops polling until flow control lets it send. A stream that is not polled must not be
-                // queued for budget, because it would hold the budget that it is granted. It must not be halfway
-                // through proposing a message to Raft either, because the message holds its budget, and delays any
-                // leadership transfer, until all its entries are decided.
+                // Yield before reading another request. The transport polls for the next reply before it sends the
+                // previous one, and then stops polling until flow control lets it send. So this poll may be the last
+                // for a long time, and must start no work. If the stream queued for budget now, it would hold the
+                // granted budget unused. If it stopped halfway through proposing a message to Raft, the message would
+                // hold its budget and delay any leadership transfer until all its entries are decided.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -146,8 +147,8 @@ impl Session {
 }
 
 /// Copies the payloads of a short message into a buffer of their own. Payloads are slices of the buffer in which their
-/// message arrived, and keep all of it in memory. Short messages share such a buffer, so each payload would retain much
-/// more memory than its own size.
+/// message arrived, and keep that whole buffer in memory. Short messages share such a buffer, so each payload would
+/// retain much more memory than its own size.
 fn own_small_payloads(entries: &mut [wire::Entry]) {
     let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
     if bytes >= COPIED_BYTES_MAX {

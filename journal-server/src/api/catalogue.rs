@@ -113,8 +113,8 @@ impl catalogue_server::Catalogue for CatalogueService {
 }
 
 impl CatalogueService {
-    /// The groups, if the caller may trim the journal. Checkpoint calls need that permission, because a journal is
-    /// trimmed up to its checkpoints.
+    /// Checks that the caller may trim the journal, and returns this node's Raft groups. Checkpoint calls need that
+    /// permission, because a journal is trimmed up to its checkpoints.
     fn groups_to_trim(&self, extensions: &Extensions, journal: u64) -> Result<Arc<Groups>, Refusal> {
         let context = self.0.open()?;
         context.allow(extensions, Action::Trim, &context.name_for_rules(journal)?)?;

@@ -1,9 +1,9 @@
 //! Limits for clients (admission control): their connections, the memory of requests and answers that are under way,
 //! and their turns on the runtime's thread (fair scheduling).
 //!
-//! A client is identified by the first name of its certificate or, without TLS, its address. Each has a share of the
-//! node's budget, so that a client's load slows down only that client (backpressure), and the node's memory has a
-//! bound. Other nodes of the cluster are not counted, because replication must not wait for clients.
+//! A client is identified by the first name of its certificate or, without TLS, its address. Each client has a share of
+//! the node's memory budget, so that a client's load slows down only that client (backpressure), and the node's memory
+//! has a bound. Other nodes of the cluster are not counted, because replication must not wait for clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use crate::api::caller::Caller;
 
-/// Bytes of requests that are being received and of answers that are being sent, over all clients.
+/// The node's memory budget for all clients together, in bytes. It covers requests that are being received and answers
+/// that are being sent.
 const NODE_BYTES: usize = 1 << 30;
 /// Largest share of one client, in bytes.
 const CLIENT_BYTES: usize = NODE_BYTES / 4;
@@ -26,17 +27,17 @@ const CLIENT_BYTES: usize = NODE_BYTES / 4;
 /// need file descriptors, too.
 const NODE_CONNECTIONS: usize = 4096;
 pub(super) const CLIENT_CONNECTIONS: usize = 1024;
-/// Connections above [`NODE_CONNECTIONS`] that only other nodes may open, because clients must not be able to block the
-/// heartbeats of those nodes.
+/// Extra connections beyond [`NODE_CONNECTIONS`]. They are reserved for other nodes, because clients must not be able
+/// to block the heartbeats of those nodes.
 const PEER_CONNECTIONS: usize = 256;
-/// Bytes that all connections of one client together may send before they are read, approximately. HTTP/2's flow
-/// control enforces it.
+/// Approximate limit on the bytes that one client has sent, over all its connections, and that this node has not read
+/// yet. HTTP/2's flow control enforces the limit.
 const CLIENT_WINDOW_BYTES: u32 = 64 << 20;
 /// Bounds of the flow control window of one connection, in bytes.
 const WINDOW_BYTES_MIN: u32 = 1 << 20;
 const WINDOW_BYTES_MAX: u32 = 16 << 20;
-/// How long a request may wait for its client's budget. Without a limit, requests of one client that each hold a part
-/// of the budget and wait for the rest would wait for each other for ever (a deadlock).
+/// How long a request may wait for its client's budget. The limit breaks a deadlock: several requests of one client may
+/// each hold a part of the budget, and each wait for more.
 pub const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which the tasks of all clients together may run before they yield to Raft and the sockets. It is far below
 /// the heartbeat interval, and long enough that yielding has no measurable cost.
@@ -78,7 +79,7 @@ pub struct Charge {
 #[derive(Debug)]
 pub struct ConnectionSlot {
     pub client: Arc<Client>,
-    /// Bytes that the other end may send on this connection before they are read.
+    /// The flow control window: how many bytes the other end may send on this connection ahead of this node's reads.
     pub window_bytes: u32,
     all: Arc<AtomicUsize>,
 }
@@ -155,14 +156,14 @@ impl Client {
         Charge { client, node }
     }
 
-    /// Runs a task of this client, so that it delays neither Raft nor other clients, however many tasks the client has.
-    /// Once `is_exempt` returns true, the task runs like any other.
+    /// Runs a task of this client with fair scheduling: however many tasks the client has, they delay neither Raft nor
+    /// other clients. Once `is_exempt` returns true, the task runs like any other.
     ///
     /// The runtime has one queue of tasks, so a heartbeat would wait for thousands of calls that became ready before
-    /// it. To prevent that, each poll of a client's task needs two locks, the client's and the node's. They are free,
-    /// except while a task holds them to yield at the end of a time slice. All tasks that are ready then move from the
-    /// runtime's queue to the wait queues of the locks, and return one at a time. The node's lock has at most one
-    /// waiter of each client, so clients take turns (round robin).
+    /// it. To prevent that, each poll of a client's task needs two locks, the client's and the node's. Normally both
+    /// locks are free. At the end of a time slice, though, a task yields while it holds them. All other ready client
+    /// tasks then block on the locks, which takes them out of the runtime's queue, and they return to that queue one at
+    /// a time. The node's lock has at most one waiter of each client, so clients take turns (round robin).
     pub async fn run<T>(self: Arc<Self>, task: impl Future<Output = T>, is_exempt: impl Fn() -> bool) -> T {
         let mut task = std::pin::pin!(task);
         while !is_exempt() {

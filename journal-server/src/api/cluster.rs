@@ -131,8 +131,8 @@ fn node_name(group: &Arc<Group>, node: u64) -> String {
     name.unwrap_or_else(|| NodeId(node).to_string())
 }
 
-/// The journal with this id. Only the catalogue's leader can confirm that it does not exist, because other nodes may
-/// lag behind.
+/// The journal with this id. Only the catalogue's leader can confirm that a journal does not exist, because other nodes
+/// may lag behind.
 async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<Group>, Refusal> {
     match context.groups.get(id) {
         Err(refusal) if matches!(refusal.reason, Reason::NoSuchJournal | Reason::NotReady) => {
@@ -164,14 +164,14 @@ impl ClusterService {
         node == context.groups.shared().node() || self.node.reachable(NodeId(node))
     }
 
-    /// Refuses to remove a replacement node while the old node that it replaces could stay. The removal would remove
-    /// both nodes, but an operator who cancels a replacement means to remove only the new one.
+    /// Refuses to remove `node` if it is in the middle of replacing an old node that is still healthy. The removal
+    /// would remove both nodes, but an operator who cancels a replacement means to remove only the new one.
     fn check_removes_no_other_node(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let old = context
             .groups
             .with_catalogue(|catalogue| healthy_replaced_node(catalogue, node, |it| self.answers(context, it)));
-        // The old node is no longer listed in the catalogue. It is still a member of the group `system`, because that
-        // group removes members last.
+        // The old node is no longer listed in the catalogue. It is still a member of the catalogue's Raft group
+        // (`system`), because that group is the last one to remove a member.
         let members = context.groups.system().status().nodes;
         let Some(Member { name, address }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
         let back = format!("`journal members replace {} {address}`", NodeId(node));
@@ -179,7 +179,8 @@ impl ClusterService {
         Err(Refusal::new(Reason::Invalid, why))
     }
 
-    /// Refuses a removal after which no majority of the voters would answer, because such a removal could not finish.
+    /// Allows the removal of a voter only if a majority of the remaining voters answers, because the removal needs that
+    /// majority to finish.
     fn check_quorum_without(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let catalogue = context.groups.with_catalogue(Catalogue::clone);
         if catalogue.members.get(&node).is_none_or(|record| !record.voter) {
@@ -242,7 +243,7 @@ impl ClusterService {
     }
 }
 
-/// The node that is leaving because `node` replaces it, if the leaving node still answers and is not fenced.
+/// Returns the old node that `node` is replacing, provided that the old node still answers and is not fenced.
 fn healthy_replaced_node(catalogue: &Catalogue, node: u64, answers: impl Fn(u64) -> bool) -> Option<u64> {
     let change = catalogue.change.as_ref()?;
     match change.what {

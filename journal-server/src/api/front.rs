@@ -1,8 +1,8 @@
 //! The node's sockets: accepts connections, authenticates callers, and hands requests to the services and pages.
 //!
-//! A panic in here, or in the handling of a client's call, ends that connection or call and not the node
-//! ([`fatal::contained`]), because a connection or call owns no state that other tasks need. Calls of other nodes are
-//! not contained, because the process must exit if a part of Raft has panicked.
+//! A panic in here, or in the handling of a client's call, ends only that connection or call, and the node keeps
+//! running ([`fatal::contained`]), because a connection or call owns no state that other tasks need. A panic in a call
+//! from another node is fatal, because the process must exit if a part of Raft has panicked.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -42,8 +42,8 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_BYTES_BUFFER: usize = 24;
 /// Longest time for the TLS handshake of a connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most calls (HTTP/2 streams) that may be under way on one connection. Other nodes may have more, because they have a
-/// stream for each journal.
+/// Limit on concurrent calls (HTTP/2 streams) on one connection. Other nodes may have more, because they have a stream
+/// for each journal.
 const CLIENT_STREAMS: u32 = 256;
 const PEER_STREAMS: u32 = 4096;
 /// Largest flow control window of one stream, in bytes.
@@ -121,8 +121,8 @@ impl Front {
         let is_peer = self.rules.decide_node(&caller).is_ok();
         let admitted = match self.clients.admit(&caller, address, is_peer) {
             Ok(admitted) => admitted,
-            // Logged as an error, because the heartbeats of a refused node do not arrive. Without TLS, nodes cannot be
-            // distinguished from clients.
+            // Logged as an error, because the heartbeats of a refused node do not arrive. This applies only with TLS,
+            // because otherwise nodes cannot be distinguished from clients.
             Err(why) if is_peer && self.tls.is_some() => return tracing::error!("refused a node's connection: {why}"),
             Err(why) => return refuse(&why),
         };
@@ -204,12 +204,14 @@ async fn handshake(tls: Arc<Reloading<rustls::ServerConfig>>, io: BoxedIo) -> Re
     Ok((Box::new(stream), caller))
 }
 
-/// Runs the tasks of one connection in its client's turns: the connection itself, and hyper's task for each call.
+/// Runs the tasks of one connection under the fair scheduling of its client ([`Client::run`]). These tasks are the
+/// connection itself, and hyper's task for each call.
 #[derive(Clone)]
 struct Executor {
     client: Arc<Client>,
     /// Set once another node has made a call on this connection. From then on the connection's tasks do not wait for
-    /// the turns of clients. The caller's name alone cannot identify a node, because without TLS any caller may be one.
+    /// the turns of clients. The caller's name alone cannot identify a node, because without TLS every caller counts as
+    /// a possible node.
     is_peer_connection: Arc<AtomicBool>,
 }
 
@@ -228,8 +230,8 @@ where
     }
 }
 
-/// Wraps the body of an answer to another node so that a panic in it is fatal, as it is in the handler. This is needed
-/// because the body is produced while it is sent.
+/// Wraps the body of an answer to another node. A panic while the body is polled is then fatal, like a panic in the
+/// handler. This is needed because the body is produced while it is sent.
 fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
     struct Essential(tonic::body::Body);
     impl hyper::body::Body for Essential {
@@ -257,13 +259,13 @@ fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
 /// The part of a client's budget that the messages of one call hold. A request message holds its charge from the
 /// arrival of its first byte until the handler takes the message, or the call ends.
 ///
-/// A handler that charges its answers puts a second `Charges` into the extensions of its response. That one holds the
-/// charge of an answer until the answer is encoded. From then on the encoded bytes hold the charge.
+/// A handler that charges its answers puts a second `Charges` into the extensions of its response. The second `Charges`
+/// holds the charge of an answer until the answer is encoded. From then on the encoded bytes hold the charge.
 #[derive(Debug, Clone, Default)]
 pub struct Charges(Arc<Mutex<Option<Charge>>>);
 
 impl Charges {
-    /// Takes the charge out. The caller keeps it for as long as it keeps the charged messages.
+    /// Takes the charge out. Keep the charge for as long as you keep the charged messages.
     pub fn take(&self) -> Option<Charge> {
         self.0.lock().take()
     }
@@ -338,7 +340,7 @@ where
 }
 
 /// The body of an answer whose messages are charged to its client. Its bytes hold the charge until the transport has
-/// sent them, because the transport asks for the next message while the last one waits for flow control.
+/// sent them, because the transport asks for the next message while the previous one waits for flow control.
 struct ChargedAnswer<B> {
     body: B,
     charges: Charges,

@@ -70,8 +70,8 @@ impl journal_server::Journal for JournalService {
     ) -> Result<Response<wire::CheckTailReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let group = if request.journal_id == JournalId::SYSTEM.0 {
-            // The catalogue needs no permission here, because nodes and adapters follow it, and its tail reveals
-            // nothing else.
+            // Any caller may check the catalogue's tail, because nodes and adapters follow the catalogue, and the reply
+            // reveals only how far it has got.
             self.0.open()?.groups.system().clone()
         } else {
             self.0.open()?.group(&extensions, Action::Read, request.journal_id)?
@@ -151,7 +151,7 @@ struct Reading {
     context: ServiceGate,
     client: Option<Arc<Client>>,
     /// Holds each run's share of the client's memory budget until the run is encoded. From then on, the encoded bytes
-    /// hold it.
+    /// hold that share.
     charges: Charges,
 }
 
@@ -283,7 +283,7 @@ mod tests {
         assert_eq!((next.from, next.entries[0].body.len()), (run.to, 100_000), "no entry may be skipped");
     }
 
-    /// The transport asks for the next run while the last one waits for a client that does not read.
+    /// The transport asks for the next run while the previous run is still unsent, because the client is not reading.
     #[tokio::test]
     async fn a_run_stays_charged_while_the_next_one_is_awaited() {
         let (_shared, group) = test_group::open().await;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::view::{Answers, View};
 
-/// The page. It loads nothing but `status.json`, from the node that it came from.
+/// The HTML page. It loads only `status.json`, from the node that served the page.
 pub const PAGE: &str = include_str!("live_view.html");
 
 /// How long the answers of the nodes are cached. Each refresh queries all nodes, so the refresh rate must not depend on

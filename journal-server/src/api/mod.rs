@@ -107,7 +107,7 @@ fn denied(denied: crate::api::rules::AccessDenied) -> Refusal {
     Refusal::new(Reason::Forbidden, denied.to_string())
 }
 
-/// Removes the journals that `shows` rejects from a status. Every caller may see who leads the catalogue.
+/// Keeps in a status only the journals for which `shows` returns true. Every caller may see who leads the catalogue.
 fn show_only(status: &mut NodeStatus, shows: impl Fn(u64) -> bool) {
     status.readers.retain(|reader| shows(reader.journal_id));
     status.groups.retain(|group| group.id() == JournalId::SYSTEM || shows(group.id().0));
@@ -119,7 +119,7 @@ impl ServiceContext {
         self.rules.decide(caller(extensions), action, journal).map_err(denied)
     }
 
-    /// Refuses a caller that has no permission of any kind for the journal.
+    /// Requires that the caller has at least one permission, of any kind, for the journal.
     fn allow_any(&self, extensions: &Extensions, journal: &str) -> Result<(), Refusal> {
         self.rules.decide_any(caller(extensions), journal).map_err(denied)
     }
@@ -140,7 +140,7 @@ impl ServiceContext {
         self.groups.get(id)
     }
 
-    /// Like `group`, for a stream, which rechecks its permission while it is open.
+    /// Like `group`, but also returns the [`Permission`], so that a stream can recheck it while the stream is open.
     fn group_for_stream(
         &self,
         extensions: &Extensions,

@@ -25,9 +25,9 @@ use crate::refusal::{Reason, Refusal};
 use crate::state;
 use journal_log::WriterTable;
 
-/// Limits the bytes of entries in one answer to a repair request, including the overhead of each entry. The value keeps
-/// the message below the number of protobuf fields that its receiver accepts: every entry is a field, and so is every
-/// distinct writer name.
+/// Limits the bytes of entries in one answer to a repair request, including the overhead of each entry. The receiver
+/// accepts only a limited number of protobuf fields in a message, and this value keeps the answer below that number.
+/// Every entry is a field, and so is every distinct writer name.
 const FETCH_BYTES_MAX: usize = (FIELDS_MAX / 2 - 16) * ENTRY_OVERHEAD_BYTES;
 
 /// Requests of one control stream that are handled at the same time. Enough for several heartbeats of each group. Votes
@@ -158,8 +158,8 @@ impl PeerService {
                 control_reply::Kind::PreVote(replica(request.group_id)?.pre_vote(request).await?)
             }
             control_request::Kind::Transfer(_) if self.node.disk.health() >= DiskHealth::Slow => {
-                // Refuse the leadership. The leader cannot have received this node's latest disk health, or it would
-                // have chosen another successor.
+                // Refuse the leadership. The leader's view of this node's disk health must be out of date, because
+                // otherwise the leader would have chosen another successor.
                 let why = format!("the disk here is {}", self.node.disk.health());
                 control_reply::Kind::Transfer(wire::TransferReply { accepted: false, why })
             }

@@ -98,7 +98,7 @@ impl Rules {
         }
     }
 
-    /// Like [`Rules::decide`], for a stream: the permission can be checked again while the stream is open.
+    /// Like [`Rules::decide`], but returns a [`Permission`] that a stream can check again while it is open.
     pub fn permit(&self, caller: &Caller, action: Action, journal: &str) -> Result<Permission, AccessDenied> {
         let by = self.table.load_full();
         self.decide(caller, action, journal)?;
@@ -106,7 +106,7 @@ impl Rules {
     }
 
     /// Whether the caller has at least one permission for the journal of this name. Any permission is enough to look
-    /// the journal up, because every action needs its name, start, tail and leader.
+    /// the journal up, because every action needs the journal's name, start, tail and leader.
     pub fn decide_any(&self, caller: &Caller, journal: &str) -> Result<(), AccessDenied> {
         let table = self.table.load();
         if Action::ALL.into_iter().any(|action| table.permits(caller, action, journal)) {
@@ -150,7 +150,7 @@ fn hint(journal: &str) -> &'static str {
 #[derive(Debug)]
 pub struct Permission {
     rules: Rules,
-    /// The rules that granted it.
+    /// The rules that granted this permission.
     by: Arc<Table>,
     caller: Caller,
     action: Action,

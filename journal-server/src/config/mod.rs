@@ -37,7 +37,7 @@ pub struct Config {
     /// Where other nodes and clients reach this node: `host:port`. Port 0 stands for the port that the listener was
     /// bound to.
     pub advertise: String,
-    /// Address overrides: for some nodes' addresses, the address to connect to instead.
+    /// Address overrides: maps a node's advertised address to the address that this node connects to instead.
     pub dial: BTreeMap<String, String>,
     /// A second, plaintext listener for health and metrics only.
     pub metrics_listen: Option<SocketAddr>,
@@ -58,7 +58,7 @@ pub struct Config {
     pub reload: Duration,
 }
 
-/// How a node with an empty data directory starts. A node that has a cluster ignores it.
+/// How a node with an empty data directory starts. A node that already belongs to a cluster ignores this setting.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Start {
     /// No flag was given: the data directory must belong to a cluster already.
@@ -96,7 +96,7 @@ pub struct Log {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     pub entry_bytes: u64,
-    /// Bytes of entries without an answer, for each append stream.
+    /// Bytes of unanswered entries that one append stream may have.
     pub inflight_bytes: u64,
     pub segment_bytes: u64,
     /// Bytes of recent entries kept in memory, for each journal. The limit for all journals together is a multiple of
@@ -111,8 +111,8 @@ impl Limits {
     }
 }
 
-/// The amounts of free disk space at which the space level changes, and more kinds of writes are refused: low > urgent
-/// > reserve > floor.
+/// The amounts of free disk space at which the space level changes. Below each threshold, more kinds of writes are
+/// refused. The order is `low > urgent > reserve > floor`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SpaceThresholds {
     pub low: SpaceThreshold,
@@ -127,7 +127,7 @@ pub struct SlowDisk {
     pub degraded: Duration,
     /// From this latency on, the node transfers its leaderships.
     pub slow: Duration,
-    /// From this latency on, the node exits, provided that a majority with healthy disks remains without it.
+    /// From this latency on, the node exits, provided that the other nodes with healthy disks are a majority.
     pub failed: Duration,
 }
 

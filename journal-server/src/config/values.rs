@@ -25,7 +25,8 @@ impl SpaceThreshold {
         }
     }
 
-    /// Whether this threshold is at or below the other, whatever the size of the disk.
+    /// Whether this threshold is at or below the other, whatever the size of the disk. False if one is in bytes and the
+    /// other is a percentage.
     pub fn surely_at_most(self, other: SpaceThreshold) -> bool {
         match (self, other) {
             (SpaceThreshold::Bytes(a), SpaceThreshold::Bytes(b)) => a <= b,
@@ -145,9 +146,9 @@ pub fn pattern(text: &str) -> Result<String, String> {
     }
 }
 
-/// Log filter directives. A later directive for the same target wins, so `text` may replace the defaults that precede
-/// it. openraft is off by default, because while a node is down it logs dozens of warnings a second, which hide all
-/// other lines.
+/// Checks log filter directives, and returns them with the defaults in front. `text` can override the defaults, because
+/// a later directive for the same target wins. openraft is off by default, because while a node is down it logs dozens
+/// of warnings a second, which hide all other lines.
 pub fn log_level(text: &str) -> Result<String, String> {
     match tracing_subscriber::EnvFilter::try_new(text) {
         Ok(_) => Ok(format!("info,openraft=off,{text}")),

@@ -4,12 +4,13 @@
 //! "The list" below is the value of `--initial-cluster`. Every node of the list starts with an empty directory. The
 //! first node of the list (by name) asks all others for their identity. When all have answered, agree on the list and
 //! belong to no cluster, the first node generates a cluster id. It writes the id and the members' node ids durably to
-//! its node file, and offers them to the others until each has accepted. Each of the others accepts only one offer, and
-//! only from the first node of its own list. It syncs the offer to disk before it answers, and belongs to the cluster
-//! from then on.
+//! its node file, and offers this cluster to the other nodes until each has accepted. Each of the others accepts only
+//! one offer, and only from the first node of its own list. It syncs the offer to disk before it answers, and belongs
+//! to the cluster from then on.
 //!
-//! A node that belongs to a cluster reports that when asked, and then no new cluster is formed with it. This is how a
-//! wiped node that comes back with its old flags finds out that it is no longer a member. It waits to be added.
+//! A node that already belongs to a cluster says so in its answer, and that answer stops the asking node from forming a
+//! new cluster. So when a wiped node comes back with its old flags, it learns from the others that the cluster exists
+//! without it. The wiped node then waits to be added.
 //!
 //! Every node initialises the catalogue's Raft group (`system`) with exactly the members of the offer. That group can
 //! elect a leader only with a majority of *those node ids*, and each node id accepts only one offer. So one list can
@@ -261,9 +262,9 @@ mod tests {
     enum Act {
         /// One node probes another; the answer may be lost.
         Probe(usize, usize, bool),
-        /// A node performs its next step, and crashes before or after it is durable, or not at all.
+        /// A node performs its next step. It may crash before or after the step is durable.
         Step(usize, Crash),
-        /// An offer arrives; the answer is lost or not.
+        /// An offer arrives. The receiver may crash before it has stored the offer, and its answer may be lost.
         Arrive(usize, bool, bool),
         Restart(usize),
         Wipe(usize),
@@ -360,7 +361,7 @@ mod tests {
             if self.under_way.is_empty() {
                 return;
             }
-            // Not removed, because a message may be delayed, and may be sent again.
+            // The offer stays in `under_way`, because a message may be delayed, and may be sent again.
             let (to, offer) = self.under_way[index % self.under_way.len()].clone();
             let list = self.list.clone();
             let node = self.nodes.get_mut(&to).unwrap();
@@ -392,7 +393,8 @@ mod tests {
             }
         }
 
-        /// Clusters whose offer a majority of the initial members has accepted, counting only nodes that still exist.
+        /// The clusters that a majority of the initial members belongs to. A node that was wiped since it accepted an
+        /// offer does not count.
         fn with_majority(&self) -> BTreeSet<u128> {
             let mut accepted_by: BTreeMap<u128, (usize, usize)> = BTreeMap::new();
             for node in self.nodes.values() {

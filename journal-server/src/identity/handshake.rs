@@ -1,10 +1,11 @@
 //! The handshake metadata of every call between nodes: the cluster, the calling node, the called node, and the feature
 //! level that the caller knows.
 //!
-//! It is checked before anything reaches Raft, because a vote or an entry of another cluster, or one meant for a node
-//! whose disk has since been wiped, must not be processed. It authenticates nothing; the certificate does that.
+//! The metadata is checked before anything reaches Raft. Raft must never process a vote or an entry that comes from
+//! another cluster, or that was meant for a node whose disk has since been wiped. The metadata authenticates nothing;
+//! the certificate does that.
 //!
-//! Clients send only the cluster, as soon as they know it.
+//! Clients send only the cluster id, as soon as they know it.
 
 use journal_client::{Reason, Refusal};
 use proto::NodeId;
@@ -79,7 +80,8 @@ pub fn check_client(metadata: &MetadataMap, identity: &Identity) -> Result<(), R
     }
 }
 
-/// Writes only the caller's node id, because a node that belongs to no cluster yet knows nothing else.
+/// Writes only the caller's node id, because that is the only part of the handshake that a node has before it belongs
+/// to a cluster.
 pub fn write_from(from: NodeId, metadata: &mut MetadataMap) {
     metadata.insert(FROM, hex(from));
 }

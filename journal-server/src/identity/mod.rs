@@ -177,8 +177,8 @@ impl Identity {
         group_dir(&self.0.dir, group)
     }
 
-    /// Records that a group was opened here. Call it when the group's directory and first segment are durable, and
-    /// before anything in it is acknowledged, because from now on a missing directory counts as data loss.
+    /// Records that a group was opened here. Once this is recorded, a missing directory counts as data loss. So call
+    /// this after the group's directory and first segment are durable, and before the group acknowledges anything.
     pub async fn note_opened(&self, group: JournalId) -> io::Result<()> {
         self.change(|file| {
             file.groups.entry(group).or_default();
@@ -186,8 +186,8 @@ impl Identity {
         .await
     }
 
-    /// Records that a group is deleted. Call it before its files are unlinked, because a crash in between must not
-    /// leave a listed group without files.
+    /// Records that a group is deleted. Call this before the group's files are unlinked, because a crash in between
+    /// must not leave a listed group without files.
     pub async fn note_closed(&self, group: JournalId) -> io::Result<()> {
         self.change(|file| {
             file.groups.remove(&group);

@@ -51,17 +51,18 @@ pub struct NodeFile {
 pub struct Cluster {
     pub id: ClusterId,
     pub origin: Origin,
-    /// Hash of the list and token that formed the cluster; 0 for a node that joined.
+    /// Hash of the `--initial-cluster` list and the token with which the cluster was formed; 0 for a node that joined.
     pub list_hash: u64,
-    /// The members that formed the cluster: only these nodes initialise `system`, each with exactly this set. On a node
-    /// that joined later, these are the nodes to contact.
+    /// The members that formed the cluster. Only these nodes initialise `system` (the catalogue's Raft group), and each
+    /// of them uses exactly this set as the voters. On a node that joined later, these are the nodes to contact.
     pub members: Vec<Member>,
 }
 
 /// How the node became a member of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// This node is the first of the list, and not all others have confirmed yet that they accepted its offer.
+    /// This node is the first in `--initial-cluster`, so it offers the new cluster to the other initial members. Some
+    /// of them have yet to confirm that they accepted the offer.
     Forming,
     Formed,
     Joined,
@@ -234,7 +235,8 @@ impl NodeFile {
     }
 }
 
-/// The bytes of the file. A half that the device cannot read counts as a damaged copy.
+/// Reads the bytes of the file. If the disk cannot read one half, that half is returned as zeros, so that it counts as
+/// a damaged copy.
 fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>, NodeFileError> {
     let file = fs.open(path)?;
     let length = file.len()?;
@@ -276,8 +278,8 @@ fn encode_members(members: &[Member], out: &mut Vec<u8>) {
     }
 }
 
-/// Encodes a text, cut to 1024 bytes. Names and addresses are validated against much lower limits on input. A longer
-/// text is cut and not refused, because only people read it.
+/// Encodes a text, cut to 1024 bytes. Names and addresses are validated against much lower limits on input. Cutting a
+/// longer text is better than refusing it, because only people read the text.
 fn encode_text(text: &str, out: &mut Vec<u8>) {
     let mut end = text.len().min(1024);
     while !text.is_char_boundary(end) {

@@ -1,14 +1,15 @@
 //! One append stream: admission, backpressure, feeding Raft in order, and the end of the stream at the first rejection.
 //!
-//! - After a refusal nothing more is given to Raft, so entries that are committed keep their order.
-//! - When the stream ends, entries that Raft was given and has not decided become `Unknown`. Entries that Raft was
-//!   never given are refused, for the reason in the stream's last message. So no client waits for a deposed leader.
-//! - A client that does not read its answers holds up only itself. Its stream is not even polled then, but it blocks no
-//!   other stream: its part of the node's byte budget is released when its entries are decided, and it does not wait in
-//!   the queue for that budget.
-//! - A leader whose disk is slower than its followers' disks is not part of the majority that commits: entries are
-//!   decided, and their bytes released, before they are written here. So the bytes that the log still has to write have
-//!   a limit of their own, which also holds up new entries.
+//! - Once an entry is refused, the stream gives Raft no more entries, so the committed entries keep their order.
+//! - When the stream ends, the entries that Raft has received but not decided become `Unknown`. The entries that never
+//!   reached Raft are refused, and the stream's last message gives the reason. So no client waits for a deposed leader.
+//! - A client that does not read its answers holds up only itself. The server then stops polling that client's stream.
+//!   Other streams continue, because the stalled stream releases its part of the node's byte budget (inflight bytes) as
+//!   its entries are decided, and does not wait in the queue for that budget.
+//! - If the leader's disk is slower than the followers' disks, the followers alone form the majority that commits.
+//!   Entries are then decided, and their part of the budget is released, before the leader has written them. So a
+//!   separate limit applies to the bytes that the leader's log still has to write. Above that limit, new entries wait,
+//!   too.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use journal_log::{Kind, Stamp};
 /// New entries must wait while a journal's log has more than this many bytes left to write. This separate limit is
 /// needed because the inflight budget does not count entries that are committed but not written here yet.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
-/// Interval at which a stream that waits for the log checks whether it has caught up.
+/// Interval at which a stream that waits for the log checks whether the log has caught up.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An entry as the client sent it.
@@ -46,8 +47,8 @@ impl OfferedEntry {
     }
 }
 
-/// How long the stages of an append take. The time that an entry spends in the leader's own log is not among them,
-/// because the log measures it itself.
+/// How long the stages of an append take. The time that an entry spends in the leader's own log is missing here,
+/// because the log has its own metric for that.
 pub(super) struct Stages {
     admission: Histogram,
     commit: Histogram,
@@ -67,7 +68,7 @@ impl Stages {
 
 pub struct AppendStream {
     group: Arc<Group>,
-    /// The name in the client's certificate, with which its entries are stamped.
+    /// The name in the client's certificate. Each entry of the stream is stamped with this name.
     writer: Arc<str>,
     term: u64,
     leadership: watch::Receiver<Leadership>,
@@ -143,8 +144,9 @@ impl Group {
     }
 
     /// Whether the disk is so far behind, for this journal or for the whole node, that new entries must wait. The logs'
-    /// ring buffers keep all unwritten entries in memory, even beyond their budget. They may exceed it by
-    /// `NODE_INFLIGHT_BYTES`, which is the separate budget of the undecided entries.
+    /// ring buffers keep all unwritten entries in memory, even if that exceeds the buffers' memory budget. The node
+    /// counts as behind once the excess is above `NODE_INFLIGHT_BYTES`, because undecided entries have a separate
+    /// budget of that size.
     fn is_log_behind(&self) -> bool {
         self.replica.log().queued_bytes() > QUEUED_BYTES_MAX
             || self.shared.options.ring_budget.excess() > NODE_INFLIGHT_BYTES
@@ -251,8 +253,8 @@ impl AppendStream {
         self.group.intake().admit(entry, written_bytes, &*self.group.shared.admission)
     }
 
-    /// Ends the stream: it takes no more entries. The stream's last message refuses all entries that Raft was not
-    /// given, whether the server had read them or not.
+    /// Ends the stream: it takes no more entries. The stream's last message refuses every entry that has not reached
+    /// Raft, including the entries that the server has not read yet.
     pub fn end(&mut self, why: Refusal) {
         self.ended.get_or_insert(why);
         (self.waiting, self.granted) = (None, None);
@@ -269,8 +271,8 @@ impl AppendStream {
     /// Waits until an outcome may be ready, waiting entries have got their budget, or the leadership has changed.
     pub async fn changed(&mut self) {
         // Leave the semaphore's queue whenever this function returns, because this stream may not be polled again for a
-        // long time. If it stayed in the queue, it would hold the budget that it is granted, and block all streams that
-        // wait after it.
+        // long time. A stream that stayed in the queue would be granted budget without using it, and would block all
+        // streams behind it.
         let budget = async {
             let Some(waiting) = &self.waiting else { return std::future::pending().await };
             while self.group.is_log_behind() {
@@ -298,8 +300,8 @@ impl AppendStream {
         let why = if runs { self.not_leading() } else { Some(refusal::shutting_down()) };
         let Some(why) = why else { return };
         self.end(why);
-        // A leader that transfers its leadership waits until its entries are decided; if the leadership ends in any
-        // other way, they are settled now.
+        // During a transfer, the leader waits until Raft has decided the entries. If the leadership ends in any other
+        // way, the undecided entries become `Unknown` now.
         if !runs || !matches!(&*self.leadership.borrow(), Leadership::Transferring(_)) {
             self.deposed = true;
             self.settle_open();

@@ -1,4 +1,4 @@
-//! CheckTail (ReadIndex), coalesced: callers that wait while one quorum round is under way share the next.
+//! CheckTail (ReadIndex), coalesced: all callers that arrive during one quorum round share the next round.
 
 use std::sync::Arc;
 

@@ -1,9 +1,10 @@
 //! Admission by the kind of journal. According to its record in the catalogue, a journal accepts entries, the pieces of
 //! a checkpoint, or nothing.
 //!
-//! A finished checkpoint frees disk space, because the journal is then trimmed up to it. So its pieces are admitted
-//! even while ordinary entries are refused for lack of space. The rate limit of urgent entries does not apply to
-//! pieces, because they would use it up and delay the urgent entries of the adapters for minutes.
+//! A finished checkpoint frees disk space, because its journal can then be trimmed up to the checkpoint. So the pieces
+//! of a checkpoint are admitted even while ordinary entries are refused for lack of space. The rate limit of urgent
+//! entries does not apply to pieces, because the pieces would exhaust that limit and delay the urgent entries of the
+//! adapters for minutes.
 
 use super::Admission;
 use super::append::OfferedEntry;
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
     use crate::state::{Checkpoint, Registered};
 
-    /// A disk that is low on space: ordinary entries are refused, and no more urgent ones are admitted now.
+    /// A disk that is low on space: ordinary entries are refused, and urgent entries have reached their rate limit.
     struct LowOnSpace;
 
     impl Admission for LowOnSpace {

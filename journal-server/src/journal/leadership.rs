@@ -1,8 +1,8 @@
 //! Whether this node leads the group and may serve clients as its leader.
 //!
 //! Being Raft's leader is not enough. Until an entry of its own term is committed, a leader does not know the tail. And
-//! a leader without contact to a majority for an election timeout may be deposed already. Append streams end as soon as
-//! the state is anything but `Leading` with their term.
+//! a leader that has not heard from a majority for an election timeout may be deposed already. Append streams end as
+//! soon as the state is anything but `Leading` with their term.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,8 +47,8 @@ impl Handle {
         self.leadership.clone()
     }
 
-    /// Stops the group from taking entries until the returned guard is dropped. Returns None during another transfer,
-    /// because the transfer that ends first would let entries in again before the other is complete.
+    /// Stops the group from taking entries until the returned guard is dropped. Returns None if a transfer is already
+    /// under way. With two transfers at once, the first to end would let entries in again while the second still runs.
     pub fn begin_transfer(&self, why: Refusal) -> Option<TransferGuard> {
         let begun = self.transfer.send_if_modified(|transfer| {
             let free = transfer.is_none();
@@ -125,8 +125,8 @@ async fn follow(
     publish.send_replace(Leadership::Not(refusal::shutting_down()));
 }
 
-/// The time until a leader's quorum may be lost or, if it is lost already, until the next check. Never zero, because a
-/// loop without a pause would starve the other tasks.
+/// The time until the leader may have lost its quorum. If the quorum is lost already, the time until the next check.
+/// Never zero, because a loop without a pause would starve the other tasks.
 fn until_lost(quorum_age_ms: Option<u64>, timing: Timing) -> Duration {
     let left = quorum_age_ms.and_then(|age| (timing.election_ms_max + 1).checked_sub(age));
     Duration::from_millis(left.filter(|left| *left > 0).unwrap_or(timing.heartbeat_ms))
@@ -144,7 +144,8 @@ fn decide(
         return Leadership::Not(refusal::not_leader(leader));
     }
     if let Some(frozen) = frozen {
-        // This leader can only transfer its leadership; its successor may have the feature level that the entry needs.
+        // An entry above this node's feature level has frozen the replicated state here. All that this leader can do is
+        // transfer its leadership, because a successor may support that level.
         let not_ready = || Leadership::Not(Refusal::new(refusal::Reason::NotReady, frozen));
         return transfer.map_or_else(not_ready, Leadership::Transferring);
     }

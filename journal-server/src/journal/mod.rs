@@ -1,4 +1,4 @@
-//! One group on this node: a journal, or the catalogue. Joins the group's log and its Raft replica, and offers the
+//! One group on this node: a journal, or the catalogue. Combines the group's log with its Raft replica, and offers the
 //! client operations: append, tail, check the tail, trim.
 //!
 //! Owns the group's tasks; holds no state of its own beyond handles. Nothing here depends on the wire protocol.
@@ -55,7 +55,7 @@ pub struct Group {
     intake: Mutex<Intake>,
     /// The label `journal` of the group's metrics.
     metrics_label: String,
-    /// Number of append messages with entries that Raft was given and has not decided.
+    /// Number of append messages whose entries Raft has received but not all decided yet.
     undecided: Arc<AtomicU64>,
     stages: append::Stages,
     /// Cancelled when this group is closed or the node stops.
@@ -64,7 +64,7 @@ pub struct Group {
     hole_filler: Arc<HoleFiller>,
 }
 
-/// The parts of a group whose start can fail.
+/// Those parts of a group that can fail to start.
 struct Running {
     replica: Arc<Replica>,
     progress: Arc<ProgressTracker>,
@@ -109,9 +109,10 @@ impl Group {
                     let damaged = !engine.log.holes().is_empty();
                     stop.cancel();
                     engine.close().await;
-                    // If recovery trusted a segment's footer and skipped its frames, Raft is the first to find damage
-                    // there. A damaged frame that no peer can repair may be cut off before the group starts, but never
-                    // while the log is in use. So open the log again, and this time read every frame.
+                    // Recovery may trust a segment's footer and skip its frames. Raft is then the first to find damage
+                    // in that segment. If no peer can repair the damaged frame, the log may have to be truncated there,
+                    // which is possible only before the group starts. So open the log again, and this time read every
+                    // frame.
                     if !damaged || options.read_all {
                         return Err(error);
                     }
@@ -150,7 +151,8 @@ impl Group {
             timing: shared.timing,
             lost,
         };
-        // Reads that meet a hole wait until it is filled, including those of Raft's own start.
+        // Start the hole filler before Raft, because a read that meets a hole waits until the hole is filled, and Raft
+        // reads the log while it starts.
         let hole_filler = HoleFiller::new(shared, id, log, progress.clone());
         shared.tasks.spawn(hole_filler.clone().run(stop));
         let replica = Arc::new(Replica::start(parts).await?);
@@ -231,8 +233,8 @@ impl Group {
         self.leadership.watch()
     }
 
-    /// The term of a leadership that this node can transfer. This includes a leadership that serves no clients because
-    /// the replicated state is frozen here.
+    /// The current term, if this node leads and can transfer its leadership. A leader can do so even while it serves no
+    /// clients because an entry above its feature level has frozen its replicated state.
     pub fn transferable_term(&self) -> Option<u64> {
         match self.leadership() {
             Leadership::Leading { term } => Some(term),
@@ -247,9 +249,9 @@ impl Group {
         self.shared.limits
     }
 
-    /// Whether the replica stopped by itself and may be opened again. This is true if the damage that stopped it is
-    /// repaired, or if it stopped because reads failed for too long. In both cases it would not stop again at once.
-    /// After a failed write, the process must be restarted instead.
+    /// Whether the replica stopped by itself and may be opened again. This is true in two cases: damage stopped the
+    /// replica and is repaired now, or reads failed for too long and the log has no holes. In both cases the reopened
+    /// replica is expected to keep running. After a failed write, the process must be restarted instead.
     pub fn is_to_be_reopened(&self) -> bool {
         let log = self.replica.log();
         let stopped = self.replica.status().role == Role::Stopped && !self.stop.is_cancelled();
@@ -326,9 +328,9 @@ impl Group {
     }
 
     /// Transfers the leadership to `to`, or to the follower that holds most of the log. The target must pass `may_lead`
-    /// and hold enough of the log. Stops proposing entries, waits until all proposed entries are committed, then asks
-    /// the target to take over. Only entries that were never proposed are refused, with `Moved`. Returns the new
-    /// leader, which may be another node if the target did not take over within a heartbeat interval.
+    /// and hold enough of the log. This node stops proposing entries, waits until all proposed entries are committed,
+    /// then asks the target to take over. Only entries that were never proposed are refused, with `Moved`. Returns the
+    /// new leader, which may be another node if the target did not take over within a heartbeat interval.
     pub async fn transfer(&self, to: Option<u64>, may_lead: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let status = self.status();
         let Some(term) = self.transferable_term() else {
@@ -368,8 +370,8 @@ impl Group {
             }
         };
         // openraft cannot cancel a transfer: from here on this leader accepts no entries and sends no heartbeats. So if
-        // the target is down or refuses, ask the other voters, because one of them would win the election anyway, but
-        // later.
+        // the target is down or refuses, ask the other voters to take over. One of them would win the next election
+        // anyway, and asking is faster.
         let ask_all = async {
             for node in [target].into_iter().chain(candidates.fallbacks(target, &may_lead)) {
                 let now = self.status();
@@ -405,8 +407,8 @@ async fn open_log(
 ) -> anyhow::Result<(Log, Writer, Keeper)> {
     let dir = shared.identity.group_dir(JournalId(id));
     let ids = Ids { cluster: shared.cluster(), node: shared.node(), group: id };
-    // If a journal that was opened here before has no log, its disk was lost. Never create that log again, because a
-    // voter with an empty log would have forgotten its votes and acknowledgements.
+    // If a journal that was opened here before has no log, its disk was lost. Never replace the lost log with a new
+    // one, because a voter with an empty log would have forgotten its votes and acknowledgements.
     let create = !shared.identity.file().groups.contains_key(&JournalId(id));
     let (fs, options) = (shared.env.fs.clone(), Options { create, ..options.clone() });
     let open = move || journal_log::open(fs, &dir, ids, options).map_err(std::io::Error::from);
@@ -457,8 +459,8 @@ async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, sto
     }
 }
 
-/// Writes the committed members into the node file whenever they change, because a node whose log needs repair asks
-/// them for entries before the group runs.
+/// Writes the committed members into the node file whenever they change, because the repair of a damaged log must ask
+/// these members for entries before the group runs.
 async fn note_members(
     shared: Arc<Shared>,
     id: u64,

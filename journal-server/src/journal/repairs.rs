@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use crate::process::offload::Offload;
 use journal_log::{Damaged, Log, LogEntry, LogId, Vote};
 
-/// A log that waits for its repair, shared by the task that repairs it and the code that answers peers from it. Access
-/// to the log may block on the disk; reading the counters never blocks.
+/// A log that waits for its repair. The repair task shares it with the code that answers the repair requests of peers.
+/// Access to the log may block on the disk; reading the counters never blocks.
 pub(super) struct LogUnderRepair {
     /// The journal's name in log lines.
     pub(super) name: String,
@@ -57,7 +57,7 @@ pub(super) enum Holder {
 pub struct Repairs {
     holders: Mutex<BTreeMap<u64, (u64, Holder)>>,
     registered: AtomicU64,
-    /// Number of holes that were filled in logs that have been closed since.
+    /// Number of filled holes, summed over the logs that are closed now.
     past: AtomicU64,
 }
 
@@ -92,8 +92,8 @@ impl Repairs {
     /// Returns the entries that this node holds in `[from, to)`, up to about `max_bytes`. `None` if it has no such
     /// group.
     ///
-    /// Entries and vote are read first and made durable afterwards. So a peer that learns that an entry is missing here
-    /// may rely on that for as long as the vote is unchanged.
+    /// Entries and vote are read first and made durable afterwards. So if the answer shows that an entry is missing
+    /// here, the peer may rely on its absence for as long as this node's vote is unchanged.
     pub async fn answer(
         &self,
         offload: Offload,
@@ -163,8 +163,8 @@ impl Drop for Registration {
 const DAMAGED_MAX: usize = 4096;
 
 fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
-    // Read the vote first. Its term never decreases, so the term is a lower bound for everything that is read
-    // afterwards.
+    // Read the vote first. The vote's term never decreases, so everything that is read afterwards shows the log in that
+    // term or a later one.
     let vote = log.vote();
     let (first, last) = (log.first_position(), log.last());
     let (mut at, end) = (from.max(first), to.min(last.map_or(0, |id| id.position + 1)));
@@ -173,8 +173,8 @@ fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
     while at < end && bytes_left > 0 && answer.damaged.len() < DAMAGED_MAX {
         match log.read_blocking(at, end, bytes_left) {
             Ok(entries) if entries.is_empty() => break,
-            // The log returns at least one entry, whatever its size. A large one is left for the next answer if there
-            // are others before it, because together they might exceed what a message can hold.
+            // The log returns at least one entry, whatever its size. If this answer has entries already, leave a large
+            // entry for the next answer, because the total might exceed what a message can hold.
             Ok(entries) if entries[0].body.len() > bytes_left && !answer.entries.is_empty() => break,
             Ok(entries) => {
                 at += entries.len() as u64;

@@ -11,7 +11,8 @@ pub struct Pace {
     pub(super) bytes_per_second: u64,
     /// Time from the start of one pass to the start of the next.
     pub(super) every: Duration,
-    /// A scrubber holds this lock for as long as its read takes at the rate limit, so the journals take turns.
+    /// Makes the scrubbers take turns. A scrubber holds this lock while it reads, and then until enough time has passed
+    /// to keep the rate limit.
     pub(super) turn: Mutex<()>,
 }
 

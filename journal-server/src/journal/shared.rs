@@ -28,7 +28,7 @@ use journal_log::Options;
 pub const NODE_INFLIGHT_BYTES: usize = 256 << 20;
 
 /// Memory for recent entries of all journals of a node, as a multiple of the limit for one journal (`ring-size`). Up to
-/// this many busy journals each get the full limit. Any more than that share the same total.
+/// this many busy journals each get the full limit. If more journals are busy, they share this total.
 pub const RINGS_MAX: usize = 16;
 
 /// The resources that all groups of a node share.
@@ -46,7 +46,7 @@ pub struct Shared {
     pub append_latencies: Mutex<RecentLatencies>,
     pub tasks: TaskTracker,
     pub stop: CancellationToken,
-    /// Receives the failures of groups that only a new process can recover from: the node then closes its sockets and
+    /// Groups report a failure here if only a new process can recover from it. The node then closes its sockets and
     /// exits.
     pub failed: mpsc::Sender<Failure>,
     pub health: Health,
@@ -54,7 +54,8 @@ pub struct Shared {
     pub scrub: Pace,
     /// Notified when the groups that run here should be compared with the catalogue again.
     pub recheck_groups: Notify,
-    /// The feature level in force, as this node's catalogue has it: it may lag behind, and never runs ahead.
+    /// The feature level in force, according to this node's copy of the catalogue. The value may be lower than the
+    /// cluster's level, but never higher.
     pub level: AtomicU32,
 }
 
@@ -80,11 +81,11 @@ pub trait Admission: Send + Sync + 'static {
     /// Whether an entry of this size is admitted.
     fn admit(&self, urgent: bool, bytes: usize) -> Result<(), Refusal>;
 
-    /// Whether an urgent entry of this size is admitted although ordinary entries are refused, because disk space is
-    /// low or the journal is over its quota.
+    /// Whether an urgent entry of this size is admitted. Called while ordinary entries are refused, because disk space
+    /// is low or the journal is over its quota.
     fn admit_urgent(&self, bytes: usize) -> Result<(), Refusal>;
 
-    /// Whether a piece of a checkpoint is admitted: whenever the disk space admits urgent entries, but without their
+    /// Whether a piece of a checkpoint is admitted. Pieces need the same space level as urgent entries, but have no
     /// rate limit.
     fn admit_piece(&self) -> Result<(), Refusal>;
 }
@@ -92,7 +93,8 @@ pub trait Admission: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     pub entry_bytes: usize,
-    /// Unanswered bytes of one append stream above which no more entries are read from it (flow control).
+    /// Limit on the unanswered bytes of one append stream. At the limit, the node stops reading entries from that
+    /// stream (flow control).
     pub stream_bytes: usize,
     pub tail_run_bytes: usize,
 }

@@ -1,4 +1,4 @@
-//! A journal whose only member is this node, on a disk in memory, to test what clients do with a journal.
+//! A journal for tests of client operations. This node is its only member, and its disk is in memory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -43,8 +43,8 @@ impl Admission for AdmitAll {
     }
 }
 
-/// The shared resources of a node's groups, and the node itself as their only voter. `failed` receives the failures
-/// that only a new process can recover from.
+/// Returns the resources that a node's groups share, and a voter list that contains only this node. `failed` receives
+/// the failures that only a new process can recover from.
 pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Member>) {
     let env = Env { drive: Drive::Tasks, ..Env::production(FaultDisk::new(1).mount()) };
     let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();

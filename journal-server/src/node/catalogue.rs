@@ -24,7 +24,7 @@ use crate::refusal::{self, Reason, Refusal};
 use crate::state::{Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome};
 use journal_log::Options;
 
-/// First and longest pause before something that failed is tried again. The pause doubles with each attempt.
+/// The first pause and the longest pause before a failed operation is tried again. The pause doubles with each attempt.
 const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
@@ -38,11 +38,12 @@ const STOPS_UNTIL_NOT_LIVE: u32 = 5;
 /// background.
 const OPENING_MAX: Duration = Duration::from_secs(2);
 
-/// Interval at which this node tries to transfer the leaderships of groups whose replicated state is frozen here.
+/// Interval at which this node tries to transfer the leaderships of frozen groups. A group is frozen here once it meets
+/// an entry above this node's feature level.
 const TRANSFER_FROZEN_EVERY: Duration = Duration::from_secs(1);
 
 /// Number of leadership transfers, or of groups being closed, that run at the same time. Each may wait seconds for a
-/// node that does not answer, so hundreds in sequence would outlast any shutdown timeout.
+/// node that does not answer, so hundreds of them, one after another, would outlast any shutdown timeout.
 const TRANSFERS_MAX: usize = 32;
 
 /// Bytes of entries that the log of a checkpoint keeps in memory: a few pieces, for followers that are a little behind.
@@ -54,7 +55,7 @@ pub struct Groups {
     shared: Arc<Shared>,
     system: Arc<Group>,
     journals: RwLock<BTreeMap<u64, Arc<Group>>>,
-    /// Why a journal of the catalogue does not run on this node, by its id.
+    /// The journals that the catalogue lists but that do not run on this node: the reason for each, by journal id.
     closed: Arc<RwLock<BTreeMap<u64, String>>>,
     /// Journals that are being opened, each by a task of its own.
     openings: Mutex<BTreeMap<u64, Attempt>>,
@@ -203,10 +204,11 @@ impl Groups {
         })
     }
 
-    /// The refusal for a journal that is not in this node's catalogue. A journal's id is the position of its creation.
-    /// If that position is not applied here yet, the journal may exist, and the client must ask another node.
+    /// The refusal for a journal that is not in this node's catalogue. A journal's id is the position of the catalogue
+    /// entry that created it. Until this node has applied that position, the journal may exist without this node
+    /// knowing, and the client must ask another node.
     pub fn absent(&self, id: u64) -> Refusal {
-        // Read `applied` first: the state that is read afterwards then contains everything that was created below it.
+        // Read `applied` before the catalogue, so that the catalogue reflects every entry below that position.
         let applied = self.system.progress().applied;
         if id < applied && self.name_of(id).is_none() {
             refusal::no_such_journal(id)
@@ -225,8 +227,8 @@ impl Groups {
         self.closed.read().clone()
     }
 
-    /// Creates a journal, or finds the one that has the name; returns once the journal has a leader.
-    /// `Catalogue::founders` are its first voters, and a random lineage is drawn if the record has none.
+    /// Creates a journal, or finds the existing journal of that name. Returns once the journal has a leader. A new
+    /// journal gets `Catalogue::founders` as its first voters, and a random lineage unless `new` specifies one.
     pub async fn create(&self, new: JournalRecord) -> Result<(u64, JournalRecord, bool), CommandError> {
         self.caught_up().await?;
         let lineage = match new.lineage {
@@ -270,7 +272,7 @@ impl Groups {
         }
     }
 
-    /// Waits until this node knows that the first entry of the group's leader is committed.
+    /// Waits until this node knows that the group's leader has committed its first entry.
     async fn await_leader(&self, id: u64) -> Result<(), CommandError> {
         let led = async {
             loop {
@@ -292,7 +294,7 @@ impl Groups {
         if self.closing.load(Ordering::Acquire) {
             return true;
         }
-        // Read `applied` first: the state that is read afterwards then contains everything that was created below it.
+        // Read `applied` before the catalogue, so that the catalogue reflects every entry below that position.
         let applied = self.system.progress().applied;
         let (records, level) = self.with_catalogue(|catalogue| (catalogue.journals.clone(), catalogue.level));
         self.shared.level.store(level, Ordering::Relaxed);
@@ -333,8 +335,8 @@ impl Groups {
             group.close().await;
             self.with_files.lock().insert(id);
         }
-        // A journal's id is the position of its creation. If that position is not applied here yet, the catalogue may
-        // merely not contain the journal yet, so its files must stay.
+        // A journal's id is the position of the catalogue entry that created it. Until this node has applied that
+        // position, a journal that is missing from the catalogue may be new instead of deleted, so its files must stay.
         let unwanted = |id: &&u64| !records.contains_key(id) && !self.openings.lock().contains_key(id);
         let with_files: Vec<u64> = self.with_files.lock().iter().filter(unwanted).copied().collect();
         for id in with_files {
@@ -372,8 +374,8 @@ impl Groups {
         let (groups, record) = (self.clone(), record.clone());
         self.shared.tasks.spawn(async move {
             let group = groups.open(id, &record, &give_up, report).await;
-            // Insert the group before the opening is removed, because a concurrent reader must always find the journal
-            // in one of the two places.
+            // Insert the group into `journals` before removing it from `openings`, because a concurrent reader must
+            // always find the journal in one of the two.
             if let Some(group) = group {
                 if give_up.is_cancelled() {
                     group.close().await
@@ -454,9 +456,9 @@ impl Groups {
         Ok(ids)
     }
 
-    /// Removes the files of a journal that the catalogue no longer lists. Safe to repeat, also after a crash at any
-    /// moment, because the journal is removed from the node file first: a missing directory is then not mistaken for a
-    /// lost disk, and a directory that is left over is found at the next start.
+    /// Removes the files of a journal that the catalogue no longer lists. Safe to repeat, even after a crash at any
+    /// moment. The journal is removed from the node file first, so that its missing directory is never mistaken for a
+    /// lost disk. If a crash leaves the directory behind, the next start finds it.
     async fn remove(&self, id: u64) -> io::Result<()> {
         let identity = &self.shared.identity;
         identity.note_closed(JournalId(id)).await?;
@@ -491,9 +493,10 @@ impl Groups {
         !failed.load(Ordering::Relaxed)
     }
 
-    /// Transfers the leaderships of groups that this node cannot serve, because an entry above its feature level has
-    /// frozen their replicated state. This node does not know which other nodes have that level, so it chooses at
-    /// random. With a fixed choice, two nodes without that level could pass the leadership to each other for ever.
+    /// Transfers the leaderships of frozen groups. This node cannot serve such a group, because an entry above this
+    /// node's feature level has frozen the replicated state. This node does not know which other nodes support that
+    /// level, so it chooses the successor at random. With a fixed choice, two nodes without that level could pass the
+    /// leadership to each other for ever.
     async fn transfer_frozen(&self) {
         let transfer = async |group: Arc<Group>| {
             let own = self.shared.node();
@@ -531,7 +534,8 @@ impl Groups {
 }
 
 /// The options of a journal's log. The log of a checkpoint is written once and read rarely, so it needs no preallocated
-/// segment and little memory. A new checkpoint is written every few minutes, so all checkpoints share their metrics.
+/// segment and little memory. A new checkpoint is written every few minutes, so all checkpoints share one label in the
+/// metrics.
 fn log_options(options: &Options, record: &JournalRecord) -> Options {
     let options = Options { name: record.name.as_str().into(), ..options.clone() };
     match record.checkpoint {
@@ -566,8 +570,9 @@ async fn transfer_frozen(groups: Arc<Groups>) {
     }
 }
 
-/// Waits for the next change. Never returns once the sender is dropped, which means that the replica of `system` has
-/// stopped. The tasks that follow the catalogue must keep running then, because the node has to react to that stop.
+/// Waits for the next change. If the sender is dropped, the replica of `system` has stopped, and this function waits
+/// for ever instead of failing. The tasks that follow the catalogue must keep running then, because the node has to
+/// react to that stop.
 pub(super) async fn next_change<T>(watched: &mut watch::Receiver<T>) {
     if watched.changed().await.is_err() {
         std::future::pending::<()>().await;

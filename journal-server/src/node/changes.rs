@@ -1,7 +1,7 @@
 //! Logs what an operator must know about the cluster: which members answer, whether they are enough for a majority, and
 //! which node leads each journal. Each change is logged once, with the names of nodes and journals.
 //!
-//! openraft logs the same facts many times a second, and names nodes by id, so its own lines are off by default.
+//! openraft logs the same facts many times a second, and names nodes by id, so openraft's log lines are off by default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,8 +60,8 @@ struct Contact {
 }
 
 impl Changes {
-    /// Compares the cluster with its state at the last call, and logs the differences. `system` is the catalogue's
-    /// status.
+    /// Compares the cluster with its state at the last call, and logs the differences. `system` is the status of the
+    /// catalogue's Raft group.
     pub fn log_changes(&mut self, system: &ReplicaStatus, groups: &Groups, answers: impl Fn(u64) -> bool) {
         let mut changes = self.of_members(groups.shared().node(), system, &answers, Instant::now());
         let is_journal = |id: &u64| {

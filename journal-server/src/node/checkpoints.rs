@@ -1,10 +1,10 @@
 //! Checkpoints on this node: begins and registers them in the catalogue, tells the other nodes which ones are complete
 //! here, and trims each journal that this node leads as far as its checkpoints allow.
 //!
-//! Which checkpoints exist, and how far they allow a journal to be trimmed, is decided in `state/checkpoints.rs`. The
-//! leader of a journal trims it according to its own copy of the catalogue, which is safe because a stale copy only
-//! trims less. It waits until the voters hold the checkpoint that replaces the trimmed entries, so that each of them
-//! can restore the journal alone if the others are lost. While a disk is short of space, a majority is enough.
+//! `state/checkpoints.rs` decides which checkpoints exist, and how far they allow a journal to be trimmed. The leader
+//! of a journal trims it according to its own copy of the catalogue, which is safe because a stale copy only trims
+//! less. The leader first waits until the voters hold the checkpoint that replaces the trimmed entries, so that any one
+//! voter can restore the journal if the others are lost. While a disk is short of space, a majority is enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Groups {
             return Err(refusal::no_such_journal(format!("{id}, or it is no checkpoint of journal {journal}")).into());
         }
         // Check that the position is committed. A position beyond the journal's end would block all later checkpoints,
-        // because each must cover more than the one before.
+        // because each checkpoint must cover more entries than its predecessor.
         self.await_commit(journal, registered.position.saturating_add(1)).await?;
         self.await_commit(id, registered.end).await?;
         let registered = Registered { time_ms: self.shared().env.wall_clock.now_ms(), ..registered };
@@ -130,7 +130,7 @@ impl Groups {
     }
 }
 
-/// Whether all entries below `end` are committed, synced on this node, and not known to be damaged.
+/// Whether all entries below `end` are committed, synced on this node, and free of known damage.
 fn is_complete(checkpoint: &Group, end: u64) -> bool {
     let log = checkpoint.replica().log();
     let durable = log.durable().map_or(0, |last| last.position + 1);
@@ -180,8 +180,8 @@ pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken)
 }
 
 /// Deletes the older checkpoint of each journal, if this node leads the catalogue. Called while ordinary entries are
-/// refused for lack of space. Otherwise they would stay refused until the next checkpoint, for which there might be no
-/// space either.
+/// refused for lack of space. Without this deletion, entries would be refused until the next checkpoint is registered,
+/// and the disk might lack the space to write that checkpoint.
 async fn keep_newest(groups: &Groups) {
     let Leadership::Leading { .. } = groups.system().leadership() else { return };
     for journal in groups.with_catalogue(Catalogue::trimmable_further) {

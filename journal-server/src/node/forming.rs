@@ -161,15 +161,15 @@ impl Forming {
                 }
                 Step::Offer(members) => {
                     let Some(cluster) = self.0.identity.cluster() else { continue };
-                    // Report this check as healthy already, because the cluster exists now and needs only a majority of
-                    // its members.
+                    // Report the check as healthy before the offers are accepted, because the cluster exists now and
+                    // needs only a majority of its members.
                     check.ok();
                     for member in members {
                         let request = self.offer_out(cluster.id, &cluster.members);
                         match self.send_offer(&member.address, request).await {
                             Ok(reply) if reply.accepted => forming.settled(member.node_id),
-                            // Another node answers at this address now. It is not part of this cluster, and never
-                            // accepts this offer.
+                            // A different node answers at this address now. That node is outside this cluster and will
+                            // never accept the offer, so stop offering.
                             Ok(reply) if reply.node_id != member.node_id.0 => forming.settled(member.node_id),
                             Ok(reply) => tracing::warn!("{} refuses the cluster: {}", member.name, reply.why),
                             Err(why) => tracing::debug!("{} cannot be offered the cluster yet: {why}", member.name),

@@ -43,9 +43,9 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
                 if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE_INTERVAL * 2).await {
                     node.removal.on_report(&health);
-                    // Believe any peer that has applied at least as much of the catalogue as this node, even if other
-                    // peers have applied more. That peer may be the only one that knows that this node lost
-                    // acknowledged entries.
+                    // If a peer reports that this node is fenced, believe it, provided that the peer has applied at
+                    // least as much of the catalogue as this node. Other peers may have applied more, but this peer may
+                    // be the only one to know that this node lost acknowledged entries.
                     if health.you_are_fenced && health.catalogue_applied >= own_groups.system().progress().applied {
                         own_groups.shared().peers.fenced().on_report();
                     }
@@ -59,8 +59,8 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         let fenced = |id: &u64| groups.shared().peers.fenced().contains(*id);
         node.peer_disks.lock().set_fenced(status.nodes.keys().copied().filter(fenced).collect());
         node.transfer_when_short_of_space(&groups).await;
-        // Remember the disk monitor's request to transfer leaderships, because it is repeated only rarely, and at that
-        // moment no other node may be fit to lead.
+        // The disk monitor's request to transfer leaderships stays pending while the disk is slow. The monitor repeats
+        // the request only rarely, and when it arrives, no other node may be fit to lead.
         let health = disk.health();
         transfer_requested &= health >= DiskHealth::Slow;
         if transfer_requested && node.peer_disks.lock().should_transfer(health) {

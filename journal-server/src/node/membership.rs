@@ -2,9 +2,9 @@
 //! match the catalogue. It also records the initial members in the catalogue.
 //!
 //! The change itself is recorded in the catalogue; this module only executes it, in small steps from the group's
-//! current membership. Every node runs the reconciler at every change of the catalogue, five times a second while a
-//! change of members is recorded there, and every ten seconds. So the next leader finishes what a dead leader left
-//! half-way.
+//! current membership. Every node runs the reconciler whenever the catalogue changes, and also on a timer: five times a
+//! second while a change of members is under way, and every ten seconds otherwise. So the next leader finishes what a
+//! dead leader left half-way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,13 +24,14 @@ use crate::state::{self, Catalogue, Command, GroupView, MemberStep, Outcome};
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while a change is under way, or after a run that failed.
 const INTERVAL_BUSY: Duration = Duration::from_millis(200);
-/// `system` is trimmed once it holds more than this number of catalogue versions. With more than `VERSIONS_MIN`
-/// versions, it is also trimmed once they use more than `VERSIONS_BYTES_MAX` of memory.
+/// `system`, the journal that stores the catalogue, is trimmed once it holds more than this number of catalogue
+/// versions. With more than `VERSIONS_MIN` versions, it is also trimmed once they use more than `VERSIONS_BYTES_MAX` of
+/// memory.
 const VERSIONS_MAX: usize = 256;
 const VERSIONS_MIN: usize = 16;
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
-/// Longest time to wait for the catalogue's leader, or for one membership step; the next run tries again. It is bounded
-/// because the changes of all groups wait meanwhile.
+/// Longest time to wait for the catalogue's leader, or for one membership step; the next run tries again. The wait is
+/// bounded because it holds up the membership changes of all groups.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
@@ -117,7 +118,7 @@ async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
     let bytes: usize = versions.iter().map(|version| version.bytes.len()).sum();
     let many = versions.len() > VERSIONS_MAX || (versions.len() > VERSIONS_MIN && bytes > VERSIONS_BYTES_MAX);
     let progress = system.progress();
-    // Trim only after the previous trim has taken effect, because its entries may not be purged yet.
+    // Wait until the entries of the previous trim are purged, because their versions are still counted until then.
     if many && (progress.start <= 1 || log.first_position() >= progress.start) {
         system.trim(progress.applied).await?;
         tracing::info!(
@@ -130,8 +131,9 @@ async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reports the nodes whose loss of acknowledged entries this node has detected, until the catalogue lists them as
-/// fenced. The report is repeated because the catalogue may have had no leader to record it.
+/// If this node has detected that another node lost acknowledged entries, reports that node to the catalogue. Every run
+/// of the reconciler does so until the catalogue lists that node as fenced. The report is repeated because the
+/// catalogue may have had no leader to record it.
 async fn report_lost_entries(groups: &Groups) {
     let found: BTreeSet<u64> =
         groups.all().iter().flat_map(|group| group.replica().acknowledged().detected_losses()).collect();
@@ -156,15 +158,17 @@ async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
     Ok(Some(client.check_tail(request).await?.into_inner().tail))
 }
 
-/// Transfers all leaderships of this node, because only a group's leader can change its members, and this node cannot
-/// execute such changes. Either it does not learn of them, or it is fenced and must be replaced itself. The successor
-/// is chosen at random among the voters of `led`, one of the groups that this node leads. With a fixed choice, two
-/// nodes with the same problem could pass the leaderships to each other for ever.
+/// Transfers all leaderships of this node. Called when this node cannot execute changes of members, which only a
+/// group's leader can do. There are two causes: this node's copy of the catalogue is no longer updated, or this node is
+/// fenced and must itself be replaced. The successor is chosen at random among the voters of `led`, one of the groups
+/// that this node leads. With a fixed choice, two nodes with the same problem could pass the leaderships to each other
+/// for ever.
 async fn transfer_leaderships(groups: &Groups, led: &Group) {
     let view = led.replica().view();
     let mut others = view.answering.clone();
     others.remove(&groups.shared().node());
-    // The other nodes need a majority without this node's vote, because otherwise none of them could be elected.
+    // Transfer only if the other nodes that answer form a majority, because a successor must be elected without this
+    // node's vote.
     let suffice = |voters: &BTreeSet<u64>| 2 * voters.intersection(&others).count() > voters.len();
     if !view.configs.iter().all(suffice) {
         return;
@@ -188,9 +192,10 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
     for _ in 0..16 {
         let view = replica.view();
         let step = state::next_step(catalogue, &view);
-        // The group `system` removes nodes last, because a node that has left `system` can no longer change the members
-        // of the groups that it leads. But if `system` is in a joint configuration already, it always finishes that
-        // step, whatever was requested since. The other groups had removed the leaving nodes before the step began.
+        // A node is removed from `system` (the catalogue's group) after all other groups, because a node that has left
+        // `system` can no longer change the members of the groups that it leads. But if `system` is in a joint
+        // configuration already, it always finishes that step, whatever was requested since. This is safe because the
+        // other groups removed the leaving nodes before that step began.
         let begins = view.configs.len() < 2;
         if group.id() == JournalId::SYSTEM.0 && begins && removes_node(&step, &view) && other_groups_pending(catalogue)
         {
@@ -211,8 +216,9 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
                 return Ok(true);
             }
             // If the step removes the leader, the leader transfers its leadership first, and its successor takes the
-            // step. If no possible successor has a healthy disk, the leader takes the step itself and the others elect
-            // a leader, because this change may be the one that replaces the slow disks.
+            // step. If every possible successor has a slow disk or is silent, the leader takes the step itself, and the
+            // others then elect a new leader. The step must go ahead, because this change may be the one that replaces
+            // the slow disks.
             MemberStep::SetVoters(voters)
                 if !voters.contains(&own) && successors(&view, voters).into_iter().any(may_lead) =>
             {

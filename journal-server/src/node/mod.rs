@@ -63,11 +63,12 @@ struct Handover {
     failed: AtomicBool,
 }
 
-/// Whether this node was removed from its cluster. The entries that remove it may never reach it, so it asks the other
-/// nodes with every health report, and trusts the node that has applied most of the catalogue.
+/// Whether this node was removed from its cluster. This node may never receive the entries that remove it. So every
+/// answer to its health reports says whether it was removed, and it trusts the peer that has applied most of the
+/// catalogue.
 #[derive(Debug, Default)]
 struct RemovalStatus {
-    /// The applied catalogue position of the node whose answer is trusted.
+    /// How far the trusted peer had applied the catalogue when it answered.
     as_of: Mutex<u64>,
     removed: watch::Sender<bool>,
 }
@@ -134,7 +135,8 @@ impl Node {
         })
     }
 
-    /// Makes this node report that it is not ready while the check is held, so that clients go to another node.
+    /// Marks this node as not ready, so that clients go to another node. The mark stays until the returned check is
+    /// dropped.
     pub fn stopping(&self) -> Check {
         let check = self.health.check("stop");
         check.not_ready(Trouble::STOPPING, "this node is stopping");
@@ -159,8 +161,8 @@ impl Node {
         // Read the position first: the catalogue that is read afterwards is at least as new.
         let catalogue_applied = groups.system().progress().applied;
         let you_left = groups.with_catalogue(|catalogue| catalogue.removed.contains(&node.0));
-        // Include losses that this node has detected as a leader and that are not in the catalogue yet, because the
-        // catalogue may have no leader to record them.
+        // `node` also counts as fenced if this node, as a leader, has detected that `node` lost entries. The catalogue
+        // may not say so yet, because it may have no leader to record the loss.
         let you_are_fenced = groups.all().iter().any(|it| it.replica().acknowledged().is_fenced(node.0));
         NodeHealth { catalogue_applied, you_left, you_are_fenced, ..self.health_report(groups) }
     }
@@ -196,8 +198,8 @@ impl Node {
         nodes
     }
 
-    /// The command that raises the feature level in force. None unless this node leads the catalogue and every member
-    /// has reported recently that it supports a higher level.
+    /// The command that raises the feature level in force. Returned only if this node leads the catalogue and every
+    /// member has reported recently that it supports a higher level.
     fn level_raise(&self, groups: &Groups) -> Option<Command> {
         let Leadership::Leading { .. } = groups.system().leadership() else { return None };
         groups.with_catalogue(|catalogue| {
@@ -212,7 +214,7 @@ impl Node {
         self.peer_disks.lock().is_reachable(node.0)
     }
 
-    /// Why an entry is not admitted for lack of disk space. None if there is enough.
+    /// The refusal for an entry if disk space is short. None if there is enough space.
     fn lacks_space(&self, urgent: bool) -> Option<Refusal> {
         let own = self.disk.space_level();
         let peer_disks = self.peer_disks.lock();
@@ -232,7 +234,7 @@ impl Node {
         }
     }
 
-    /// If only this node is short of disk space, transfers its leaderships to nodes that are not.
+    /// If only this node is short of disk space, transfers its leaderships to nodes that have enough.
     async fn transfer_when_short_of_space(&self, groups: &Groups) {
         let failed = self.peer_disks.lock().can_take_over(self.disk.space_level(), false)
             && !groups.hand_over(|id| self.peer_disks.lock().has_space_to_lead(id)).await;

@@ -31,7 +31,7 @@ pub struct DiskReport {
 pub struct PeerDisks {
     /// The other voters.
     voters: BTreeSet<u64>,
-    /// Members that get no entries and have no vote, because they lost what they had acknowledged.
+    /// Members that lost entries which they had acknowledged. They get no entries and have no vote.
     fenced: BTreeSet<u64>,
     reports: BTreeMap<u64, DiskReport>,
 }
@@ -79,8 +79,8 @@ impl PeerDisks {
     }
 
     /// The other voters that must receive this checkpoint before the entries that it covers are trimmed. These are the
-    /// voters that have reported recently and lack it. Until a majority (counting this node) holds it, silent voters
-    /// are included, too. A voter that was down gets the checkpoint from the others when it returns.
+    /// voters whose recent report lacks the checkpoint. Silent voters are included, too, until a majority (counting
+    /// this node) holds the checkpoint. A voter that was down gets the checkpoint from the others when it returns.
     ///
     /// While this node (`own`) or another voter is short of disk space, a majority is enough. A full disk cannot store
     /// the checkpoint, and only the trim frees space on it. If the trim waited, the other disks would fill up, too.
@@ -99,9 +99,10 @@ impl PeerDisks {
     /// Whether a majority has disk space for ordinary or `urgent` entries (admission). `own` is this node's space
     /// level.
     ///
-    /// While no member is short of space, silent members count as having enough, because detecting dead members is
-    /// Raft's job. Once a member is short, silent members count as having none. If they are dead, every remaining
-    /// majority may need the member that is short, and an entry that this member refuses would wait for ever.
+    /// While all reporting members have enough space, silent members count as having enough, too, because detecting
+    /// dead members is Raft's job. Once a member is short of space, silent members count as full. They may be dead, and
+    /// then every remaining majority may need the member that is short. An entry that this member refuses would wait
+    /// for ever.
     pub fn admit(&self, own: SpaceLevel, urgent: bool) -> bool {
         let others = self.voters.iter().map(|node| self.space_level(*node));
         let space_levels: Vec<Option<SpaceLevel>> = others.chain([Some(own)]).collect();
@@ -112,26 +113,25 @@ impl PeerDisks {
         space_levels.iter().filter(has_space).count() * 2 > space_levels.len()
     }
 
-    /// Whether a leadership may be transferred to this node: it has reported recently, and its disk is not so slow that
-    /// it would transfer the leadership away again.
+    /// Whether a leadership may be transferred to `node`. It must have reported recently, and its disk must be better
+    /// than `Slow`, because with a slow disk it would transfer the leadership away again.
     pub fn may_lead(&self, node: u64) -> bool {
         self.disk(node).is_some_and(|disk| disk < DiskHealth::Slow)
     }
 
-    /// Whether a node can lead instead of this one, whose disk is short of space.
+    /// Whether `node` can take over from this node when this node's disk is short of space.
     pub fn has_space_to_lead(&self, node: u64) -> bool {
         self.space_level(node) == Some(SpaceLevel::Ok) && self.may_lead(node)
     }
 
-    /// Whether another voter can lead while this node, whose space level is `own`, refuses ordinary or `urgent`
-    /// entries: a majority must admit them, and some other voter must be fit to lead.
+    /// Whether a transfer of the leadership would get ordinary or `urgent` entries admitted. This is true if this
+    /// node's space level (`own`) refuses the entries, a majority has space for them, and another voter is fit to lead.
     pub fn can_take_over(&self, own: SpaceLevel, urgent: bool) -> bool {
         !own.admits(urgent) && self.admit(own, urgent) && self.voters.iter().any(|node| self.has_space_to_lead(*node))
     }
 
-    /// Whether a node should lead instead of this one, whose disk is slow or hangs. If this node's disk hangs, any node
-    /// whose disk is neither slow nor hung is better. If this node's disk is only slow, a better node must have a
-    /// healthy disk.
+    /// Whether `node` should take over from this node, whose disk (`own`) is slow or hangs. If this node's disk hangs,
+    /// the disk of `node` may be `Ok` or `Degraded`. If this node's disk is only slow, the disk of `node` must be `Ok`.
     pub fn is_better(&self, node: u64, own: DiskHealth) -> bool {
         match own {
             DiskHealth::Failed => self.may_lead(node),
@@ -144,15 +144,15 @@ impl PeerDisks {
         self.voters.iter().filter(|node| counts(**node)).count() * 2 > self.voters.len() + 1
     }
 
-    /// Whether this node, whose disk hangs, may exit, because enough other voters have usable disks. If shared storage
-    /// hangs for all nodes, no node may exit, because the cluster is then merely slow.
+    /// Whether this node may exit when its disk hangs. It may if the other voters with usable disks form a majority. If
+    /// shared storage hangs for all nodes, they must all keep running, because the cluster is then merely slow.
     pub fn may_exit(&self) -> bool {
         self.others_form_majority(|node| self.may_lead(node))
     }
 
     /// Whether this node, whose disk is slow or worse, should transfer its leaderships to a node with a better disk.
-    /// Returns false unless the other voters form a majority without this node. A transfer would not help otherwise,
-    /// because every entry, and the vote for the next leader, would still have to be written to this disk.
+    /// The other voters must form a majority without this node. Otherwise a transfer is useless, because every entry,
+    /// and the vote for the next leader, would still have to be written to this node's disk.
     pub fn should_transfer(&self, own: DiskHealth) -> bool {
         self.others_form_majority(|node| self.counted(node).is_some())
             && self.voters.iter().any(|node| self.is_better(*node, own))

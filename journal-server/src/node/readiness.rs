@@ -1,4 +1,4 @@
-//! Readiness: decides whether clients may be sent to this node, and reports each reason (trouble) why not.
+//! Readiness: decides whether clients may be sent to this node, and reports each reason against it as a trouble.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Address overrides: a connection to a node goes to another address, for example through a proxy or NAT.
 //!
-//! Only the destination of the bytes changes; the members' list keeps the node's own address. With TLS, the node's
+//! Only the destination of the bytes changes; the list of members keeps the node's own address. With TLS, the node's
 //! certificate is checked against the name in the override.
 
 use std::collections::BTreeMap;

@@ -33,7 +33,7 @@ pub struct Env {
     pub level: u32,
 }
 
-/// How loops that block are run.
+/// How the server runs its blocking loops, such as the writer of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Drive {
     /// On threads of their own: production.

@@ -1,4 +1,4 @@
-//! Fatal errors: after one, this process must not answer any request again.
+//! Fatal errors: after a fatal error, this process must never answer a request again.
 //!
 //! A failed write or sync is final, because the page cache and the disk may differ from then on. The first failure
 //! wins; the server then drops every socket and the process exits with the failure's code. [`FatalError::fail`] may be
@@ -6,8 +6,8 @@
 //!
 //! A panic is fatal, too, because a task that panicked may leave its state inconsistent. The exception is a panic in
 //! the handler of one client's call or connection, which ends only that handler (see [`contained`]). This is safe
-//! because the handler owns no shared state. It is needed because an input that causes a panic would otherwise crash
-//! one node after another, for as long as the client retries.
+//! because the handler owns no shared state. The exception is needed because an input that causes a panic would
+//! otherwise crash one node after another, for as long as the client retries.
 
 use std::cell::Cell;
 use std::io;
@@ -45,8 +45,9 @@ pub enum ExitReason {
 }
 
 impl ExitReason {
-    /// The exit code of a process that cannot open its data directory. A shortage of resources may be temporary, so its
-    /// code allows a restart. Missing or damaged data gets a different code, because an operator must repair it.
+    /// Chooses the exit code for an error from opening the data directory. A shortage of resources may be temporary, so
+    /// it gets a code that allows a restart. Missing or damaged data gets a different code, because an operator must
+    /// repair the data.
     pub fn of(error: &anyhow::Error) -> ExitReason {
         use std::io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
         use std::io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};

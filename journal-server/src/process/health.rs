@@ -52,7 +52,7 @@ impl State {
 }
 
 impl Health {
-    /// Registers a check with this name, which is initially ready. It replaces an existing check of the same name.
+    /// Registers a check with this name. The check is initially ready, and replaces an existing check of the same name.
     pub fn check(&self, name: impl Into<String>) -> Check {
         let check = Check { health: self.clone(), name: name.into() };
         check.ok();

@@ -14,7 +14,7 @@ pub struct Latencies {
     pub max: Duration,
 }
 
-/// Two windows of half a minute. When the current window ends, it replaces the previous one.
+/// Two windows of half a minute. When the current window ends, it becomes the previous window, and a new one begins.
 #[derive(Debug)]
 pub struct RecentLatencies {
     rotated_at: Option<Instant>,

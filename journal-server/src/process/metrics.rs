@@ -17,7 +17,7 @@ const SECONDS: [f64; 19] = [
 const BYTES: [f64; 10] = [64.0, 256.0, 1024.0, 4096.0, 16384.0, 65536.0, 262144.0, 1048576.0, 4194304.0, 16777216.0];
 const ENTRIES: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0];
 
-/// How often recorded samples are folded into the buckets. Until then they take memory.
+/// Interval at which recorded samples are added to the histogram buckets. Each sample takes memory until then.
 pub const UPKEEP: Duration = Duration::from_secs(5);
 
 /// The handle that renders the metrics. The first call installs the recorder.

@@ -13,14 +13,14 @@ use super::types::{self, Vote};
 #[derive(Debug, Default)]
 pub struct Acknowledged {
     inner: Mutex<BTreeMap<u64, Follower>>,
-    /// The nodes that this node knows to be fenced in all groups.
+    /// The nodes that are fenced in all groups, as far as this node knows.
     everywhere: Arc<FencedNodes>,
 }
 
 #[derive(Debug, Default, Clone)]
 struct Follower {
-    /// The term in which `last` was acknowledged. Only the current leadership counts, because a leader in between may
-    /// have truncated what was acknowledged to an earlier leadership.
+    /// The term in which `last` was acknowledged. Only acknowledgements of the current term count. If this node also
+    /// led in an earlier term, another leader may since have truncated the entries that were acknowledged then.
     term: u64,
     last: Option<journal_log::LogId>,
     fenced: bool,
@@ -55,8 +55,8 @@ impl Acknowledged {
         self.inner.lock().get(&follower).filter(|record| record.term == term)?.last
     }
 
-    /// All followers whose loss of entries this node has detected. Forgets followers that have left the cluster,
-    /// because they may be added again.
+    /// The followers that have lost acknowledged entries, as far as this node has detected. Forgets followers that have
+    /// left the cluster, because they may be added again.
     pub fn detected_losses(&self) -> Vec<u64> {
         let mut inner = self.inner.lock();
         inner.retain(|node, _| !self.everywhere.has_left(*node));
@@ -67,7 +67,7 @@ impl Acknowledged {
         self.inner.lock().get(&node).is_some_and(|follower| follower.fenced) || self.everywhere.contains(node)
     }
 
-    /// Refuses a vote if its candidate or its voter is fenced: see [`super::fenced`].
+    /// Refuses a vote if the candidate or `voter` is fenced: see [`super::fenced`].
     pub(super) fn check_election(&self, vote: &Vote, voter: u64) -> Result<(), String> {
         let candidate = types::segment_vote(vote).node;
         match [candidate, voter].into_iter().find(|node| self.is_fenced(*node)) {
@@ -94,8 +94,8 @@ mod tests {
         assert!(!acknowledged.has_lost(2, 4, at(10)) && !acknowledged.has_lost(2, 4, at(12)));
         assert!(!acknowledged.is_fenced(2));
         assert!(acknowledged.has_lost(2, 4, at(9)));
-        // The follower stays fenced when its log has grown again, because it may have voted for a candidate without the
-        // lost entries.
+        // The follower stays fenced when its log has grown again, because it may have voted for a candidate whose log
+        // lacks the lost entries.
         assert!(acknowledged.has_lost(2, 4, at(12)) && acknowledged.is_fenced(2));
         assert!(!acknowledged.is_fenced(3));
     }

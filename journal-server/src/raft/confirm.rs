@@ -2,13 +2,13 @@
 //! leads.
 //!
 //! openraft's own ReadIndex relies on the times at which it sent its replication requests. When a follower answers one
-//! request, openraft may record the send time of a later request that ends at the same entry. With several requests in
-//! flight (`network`), an answer older than the read could then confirm it. Therefore this module does not use those
-//! times.
+//! request, openraft may record the send time of a later request that ends at the same entry. The module `network`
+//! keeps several requests in flight, so an answer from before a read could then confirm the leadership for that read.
+//! Therefore this module does not use those times.
 //!
-//! Why an answer is enough: the leader of a later term was elected by a majority, and every majority has a voter in
-//! common with the one that answered here. That voter had voted in no later term when it answered, which was after
-//! the read came, so nothing of a later term was committed before the read.
+//! Why the answers of a majority are enough: a leader of a later term needs the votes of a majority, too, and the two
+//! majorities have a voter in common. That voter answered after the read arrived, and had not yet voted in a later
+//! term. So no later leader can have committed anything before the read arrived.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +32,7 @@ pub(super) struct LeaderClaim<'a> {
 }
 
 impl LeaderClaim<'_> {
-    /// Asks the leader's voters whether any of them has voted in a later term. `own_term` returns the term of this
+    /// Asks the group's other voters whether any of them has voted in a later term. `own_term` returns the term of this
     /// node's own vote, which counts like the votes of the others.
     pub async fn confirm(&self, status: &ReplicaStatus, own_term: impl Fn() -> u64) -> Result<(), Refusal> {
         let voters: BTreeSet<u64> = status.configs.iter().flatten().copied().filter(|id| *id != self.node).collect();
@@ -79,8 +79,8 @@ fn is_majority(configs: &[BTreeSet<u64>], confirmed_by: &BTreeSet<u64>) -> bool 
 }
 
 impl super::Replica {
-    /// This node's answer to a leadership confirmation. Reads the end of the log before the vote, because otherwise a
-    /// later leader's truncation could be reported without that leader's term.
+    /// This node's answer to a leadership confirmation. Reads the end of the log first and the vote second. In the
+    /// opposite order, the answer could show a log that a later leader has truncated, together with the older term.
     pub fn confirm(&self) -> peer::ConfirmReply {
         let last = self.log.written().map(|id| peer::LogId { term: id.term, position: id.position });
         peer::ConfirmReply { term: self.log.vote().map_or(0, |vote| vote.term), last }

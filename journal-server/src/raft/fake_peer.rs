@@ -16,8 +16,8 @@ use tonic::{Request, Response, Status, Streaming};
 use super::peers::{Dial, Peers, SenderIdentity};
 use crate::identity::ClusterId;
 
-/// Answers heartbeats, and leadership confirmations if the answer was set with `promise`. Accepts entries without a
-/// reply. Counts the streams and requests that reach it.
+/// Answers heartbeats. Also answers leadership confirmations, once `promise` has set the answer. Accepts entries
+/// without a reply. Counts the streams and requests that reach it.
 #[derive(Clone)]
 pub struct FakePeer {
     counts: Arc<Counts>,

@@ -2,20 +2,21 @@
 //!
 //! **Why.** An entry is acknowledged once a majority holds it, and a later leader needs the votes of a majority. The
 //! two majorities share at least one node, and that node votes for no candidate that lacks the entry. A node that lost
-//! the entry would vote for such a candidate. It may have lost a vote, too, and would then vote twice in the same term.
-//! Therefore no node requests a vote from a fenced node or grants it one, and the fenced node itself does neither. It
-//! is enough that either the candidate or the voter knows of the fencing. A node learns of it from the catalogue, or
-//! from the node that detected the loss, which notifies the fenced node within a second.
+//! the entry would vote for such a candidate. That node may also have lost the record of its own vote, and could then
+//! vote twice in the same term. Therefore votes are neither requested nor granted between a fenced node and any other
+//! node, in either direction. It is enough that either the candidate or the voter knows of the fencing. Nodes learn of
+//! a fencing from the catalogue. In addition, the node that detected the loss notifies the fenced node within a second.
 //!
-//! **Fencing prevents no useful election.** No leader replicates entries to a fenced node any more, so a leader that
-//! needed its vote could commit nothing. If the other nodes do not form a majority without the fenced node, committed
+//! **Fencing blocks only useless elections.** Leaders stop replicating to a fenced node, so a leader that needed the
+//! fenced node for its majority could commit nothing. If the remaining nodes are too few for a majority, committed
 //! entries may be lost permanently, and an operator has to decide.
 //!
 //! **No healthy node stays fenced.** A replacement has a new id. A node may also be removed, and added again with its
 //! old directory. In that case one entry takes it off the fenced list, and only later entries make it a voter again.
-//! Any node that holds the later entries knows that the earlier entry is committed, and applies it at every start. A
-//! node that detected the loss forgets it once the fenced node has left the cluster. Finally, a node ignores a report
-//! that it is fenced if the sender has applied less of the catalogue than it has.
+//! Any node that holds those later entries knows that the first entry is committed, and applies the first entry at
+//! every start. The node that detected the loss forgets the loss once the fenced node has left the cluster. Finally, a
+//! node believes a report that it is fenced only if the sender has applied at least as much of the catalogue as the
+//! node itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,14 +1,14 @@
 //! Entry points for fuzzers that act as peers of a node. Only `chaos/fuzz/` and `tests/fuzz/` call them.
 //!
-//! A message from a peer is refused or translated for openraft, and translating it back must yield the original
-//! message. No bytes from the network may cause a panic here.
+//! Each message from a peer is either refused or translated into openraft's types. Translating an accepted message back
+//! must yield the original message. No bytes from the network may cause a panic here.
 
 use journal_log::WriterTable;
 use proto::peer;
 
 use super::{state_machine, types};
 
-/// Translates the entries of a request for openraft, and back again as for forwarding to other nodes.
+/// Translates the entries of a request into openraft's types, and then back, as a node does when it sends them on.
 pub fn entries(entries: Vec<peer::LogEntry>, writers: Vec<String>) {
     let writers: WriterTable = writers.into_iter().collect();
     for message in entries {

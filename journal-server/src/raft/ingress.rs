@@ -1,5 +1,5 @@
-//! Requests from peers to a replica: translates them, hands them to openraft, and translates the results back. A
-//! message that no correct peer sends ends its stream and changes nothing.
+//! Requests from peers to a replica: translates them, hands them to openraft, and translates the results back. An
+//! invalid message (one that a correct peer never sends) ends its stream and changes nothing.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use super::state_machine::SnapshotData;
 use super::types::{self, Malformed, StoredMembership, TypeConfig, malformed};
 use crate::state;
 
-/// Limits the requests of one stream whose replies are pending. A correct peer has a few in flight. If a peer does not
-/// read its replies, this node stops reading its requests (backpressure).
+/// Limits how many requests of one stream may wait for their replies. A correct peer has a few in flight. If a peer
+/// does not read its replies, this node stops reading its requests (backpressure).
 const IN_FLIGHT_MAX: usize = 64;
 
 /// Admission: decides whether a request with these entries may be accepted. The error says why not.
@@ -42,8 +42,8 @@ impl Replica {
         S: Stream<Item = Result<peer::AppendEntries, tonic::Status>> + Send + Unpin + 'static,
     {
         // Report the log as a crash would leave it now. `Log::durable` is unsuitable, because it already reflects
-        // truncations and snapshots that are still to be written: while a snapshot is being written it is empty, which
-        // would look like a loss.
+        // truncations and snapshots that are still to be written. While a snapshot is being written, `Log::durable` is
+        // empty, and the leader would conclude that this node has lost entries.
         let peer::ConfirmReply { term, last } = self.confirm();
         let opened = peer::AppendEntriesReply { term, outcome: Some(Outcome::Opened(peer::Opened { last })) };
 
@@ -152,8 +152,9 @@ impl Replica {
         Ok(request)
     }
 
-    /// Refuses a snapshot that no correct leader sends. openraft asserts that no such snapshot arrives. Also, the state
-    /// machine makes an accepted snapshot durable, so a bad one would be loaded again at every start.
+    /// Refuses an invalid snapshot (one that a correct leader never sends), because it would fail an assertion in
+    /// openraft. Also, the state machine makes an accepted snapshot durable, so a bad one would be loaded again at
+    /// every start.
     fn check_snapshot(&self, vote: &types::Vote, at: journal_log::LogId, state: &[u8]) -> Result<(), Malformed> {
         let progress = self.progress.get();
         if at.term > types::segment_vote(vote).term || (at.term > progress.tail_term && at.position < progress.tail) {
@@ -171,15 +172,15 @@ impl Replica {
 
     /// Removes entries that a deposed leader wrote and that conflict with a snapshot at `at`. These entries have a
     /// lower position than `at`, but a later term. openraft removes them only if the log reaches the snapshot's
-    /// position. Otherwise it considers its own log newer than the snapshot (and stops, where its assertions are
-    /// compiled in).
+    /// position. If the log is shorter, openraft considers the log newer than the snapshot, and stops if its assertions
+    /// are compiled in.
     async fn remove_conflicts(&self, vote: types::Vote, at: journal_log::LogId) -> Result<(), String> {
         let bounds = self.log.term_bounds();
         let Some(first) = bounds.iter().find(|id| id.term > at.term && id.position <= at.position) else {
             return Ok(());
         };
-        // The leader that sent this snapshot does not have that entry, so an empty append request at its position makes
-        // openraft detect the conflict and truncate the log.
+        // The leader that sent this snapshot does not have the entry `first`. So an empty append request whose previous
+        // entry is at the position of `first` makes openraft detect the conflict and truncate the log.
         let prev = journal_log::LogId { term: at.term, position: first.position };
         let probe = AppendEntriesRequest {
             vote,
@@ -217,8 +218,8 @@ fn leader_in(vote: Option<peer::Vote>) -> Result<types::Vote, Malformed> {
     }
 }
 
-/// Refuses entries in an order that no valid log has. Otherwise the log would refuse them after openraft has accepted
-/// them, which stops this replica.
+/// Checks that the positions are consecutive, and that the terms never fall or exceed the leader's term. Without this
+/// check, openraft would accept such entries and the log would then refuse them, which stops this replica.
 fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malformed> {
     let mut last = request.prev_log_id.as_ref().map(types::segment_id);
     let term_max = types::segment_vote(&request.vote).term;
@@ -476,8 +477,8 @@ mod tests {
         replica.log().close();
     }
 
-    /// Without the removal of these entries, openraft considers its own log newer than the snapshot, and fails an
-    /// assertion.
+    /// If the deposed leader's entries stay in the log, openraft considers its own log newer than the snapshot, and
+    /// fails an assertion.
     #[tokio::test]
     async fn a_snapshot_replaces_entries_of_a_deposed_leader() {
         let (replica, _) = follower(&FaultDisk::new(7)).await;

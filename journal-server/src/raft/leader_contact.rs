@@ -11,9 +11,10 @@ use tokio::time::Instant;
 
 use super::types::{self, TypeConfig};
 
-/// The initial phase of a contact lasts `timeout / INITIAL_SHARE`. During it, the follower counts as behind until it
-/// has reached the latest commit index received from the leader. The phase lasts a quarter of the timeout, because the
-/// first requests may have been built before a retry delay and carry an old commit index.
+/// A contact is a series of requests from a leader, each within `timeout` of the one before. Its initial phase lasts
+/// `timeout / INITIAL_SHARE`. During this phase, the follower counts as behind until it has reached the latest commit
+/// index received from the leader. The phase lasts a quarter of the timeout, because the first requests may have been
+/// built before a retry delay and carry an old commit index.
 const INITIAL_SHARE: u32 = 4;
 
 /// Contact with the leader of one group, as this node observes it.
@@ -36,7 +37,7 @@ struct LastContact {
     /// The tail that this node should hold by now. In the initial phase it is the latest tail reported, afterwards the
     /// tail that was reported between one and two timeouts ago.
     due: u64,
-    /// The tail that is due next, and when the leader reported it.
+    /// The next value of `due`, and when the leader reported that tail.
     next: (u64, Instant),
 }
 

@@ -1,8 +1,8 @@
 //! The segment log as openraft's log storage.
 //!
 //! openraft awaits every call here inside the task that also sends heartbeats and counts votes, so nothing here blocks:
-//! appends, truncations, purges and hints are queued, and only a vote is waited for. Entries are readable from the
-//! log's in-memory ring buffer as soon as `append` returns.
+//! appends, truncations, purges and hints are only queued. The exception is `save_vote`, which waits for the disk.
+//! Entries are readable from the log's in-memory ring buffer as soon as `append` returns.
 //!
 //! `save_committed` is the journal's commit hook: it advances the watermark that tail streams follow, before openraft
 //! does anything else with a commit.
@@ -41,8 +41,8 @@ impl LogStore {
     }
 
     /// Returns an error if the log has failed. A failed log accepts no more changes, so its content differs from what
-    /// Raft expects. If Raft continued, it would report entries as committed that are not in the log, and readers would
-    /// see older entries at those positions.
+    /// Raft expects. If Raft continued, it would report new entries as committed although the log never stored them,
+    /// and readers would see older entries at those positions.
     fn check(&self) -> io::Result<()> {
         match self.log.failed() {
             None => Ok(()),
@@ -109,9 +109,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.log.vote().map(types::vote))
     }
 
-    /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Only a replication stream that
-    /// openraft has closed can still ask for purged entries, because a purge waits for all open streams. Such a stream
-    /// ends by itself, while an error would count as a failed disk and stop this replica.
+    /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Returning an error would stop
+    /// this replica, because openraft would treat it as a failed disk. The empty list is harmless: a purge waits for
+    /// all open replication streams, so the caller is a stream that openraft has already closed, and that stream ends
+    /// by itself.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         match self.read(start, end, REPLICATE_BYTES_MAX).await {
             Err(_) if start < self.log.first_position() => Ok(Vec::new()),
@@ -146,8 +147,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    /// Waits until the vote is durable, and with it everything appended before: openraft treats the return of this call
-    /// as proof that all earlier entries are flushed.
+    /// Waits until the vote and all earlier appends are durable, because openraft treats the return of this call as
+    /// proof that all earlier entries are flushed.
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
         let vote = types::segment_vote(vote);

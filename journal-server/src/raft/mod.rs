@@ -113,7 +113,8 @@ pub struct ReplicaStatus {
     pub quorum_age_ms: Option<u64>,
     pub configs: Vec<BTreeSet<u64>>,
     pub nodes: BTreeMap<u64, Member>,
-    /// The log position of this membership, which is in force before it is committed.
+    /// The log position of the membership in `configs` and `nodes`. A membership is in force even before it is
+    /// committed.
     pub members_at: Option<u64>,
     /// The last position that each follower is known to hold; only for a leader.
     pub matched: BTreeMap<u64, u64>,
@@ -222,8 +223,8 @@ impl Replica {
         }
     }
 
-    /// Returns the linearizable tail (ReadIndex). This is the tail committed on this node, after a majority has
-    /// confirmed that no other leader can have committed more before this call.
+    /// Returns the linearizable tail (ReadIndex). First a majority confirms this node's leadership, which rules out
+    /// that another leader committed more before this call. Then the committed tail of this node is returned.
     pub async fn check_tail(&self) -> Result<u64, Refusal> {
         let status = self.status();
         if status.role != Role::Leader {
@@ -266,7 +267,7 @@ impl Replica {
         self.state.clone()
     }
 
-    /// Why the replicated state is frozen, if it is.
+    /// Why the replicated state is frozen (stopped at a control entry that this build cannot decode), if it is.
     pub fn frozen(&self) -> Option<String> {
         self.frozen.borrow().clone()
     }
@@ -370,7 +371,7 @@ impl Replica {
         Ok(self.raft.trigger().transfer_leader(node).await?)
     }
 
-    /// Makes Raft's snapshot at the last trimmed position, and purges the log up to there.
+    /// Makes Raft's snapshot at the last trimmed position (the cut), and purges the log up to there.
     pub async fn purge_below(&self, start: u64) -> anyhow::Result<()> {
         let Some(cut) = start.checked_sub(1).filter(|cut| *cut > 0) else { return Ok(()) };
         if self.log.purged().is_some_and(|purged| purged.position >= cut) {
@@ -378,7 +379,7 @@ impl Replica {
         }
         // Check first that the chain checksum at the cut can be read, because an error while openraft builds the
         // snapshot would stop this replica. An error here only delays the purge, until the damage is repaired from a
-        // peer or a later trim removes it.
+        // peer or a later trim removes the damaged entries.
         state_machine::chain_at(&self.log, self.offload, cut).await?;
         self.raft.trigger().snapshot().await?;
         let mut built = self.raft.watch_snapshot_progress();
@@ -395,8 +396,9 @@ impl Replica {
     }
 }
 
-/// A learner counts as caught up if it lags behind the leader's log by no more than this, in entries and in bytes,
-/// because the rest arrives while it is promoted. The byte limit is twice what may be in flight to the learner.
+/// A learner counts as caught up if its lag behind the leader's log is within both of these limits, in entries and in
+/// bytes. The remaining entries arrive while the learner is being promoted. The byte limit is twice what may be in
+/// flight to the learner.
 const CAUGHT_UP_LAG: u64 = 4096;
 const CAUGHT_UP_BYTES: usize = 8 << 20;
 
@@ -429,9 +431,9 @@ pub enum CommandError {
     Unknown(String),
 }
 
-/// Returns the voter sets of the last membership below `position`, committed or not, in a damaged log whose group
-/// cannot run yet. The result is empty if no membership is known. `read` returns the next entries from a position on,
-/// and the positions that cannot be read.
+/// Finds the last membership below `position`, whether or not it is committed, and returns its voter sets (two during a
+/// joint consensus). The result is empty if no membership is known. Used while a log is damaged and its group cannot
+/// run yet. `read(from)` returns the next entries starting at `from`, and a list of unreadable positions.
 pub fn voters_below(
     position: u64,
     versions: &[Version],
@@ -482,17 +484,17 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
         heartbeat_interval: heartbeat,
         election_timeout_min: timing.election_ms_min,
         election_timeout_max: timing.election_ms_max,
-        // Replication proves a leader alive as well as a heartbeat does.
+        // Skip the heartbeat after recent replication, because replication also shows that the leader is alive.
         heartbeat_min_interval: Some(heartbeat),
-        // Without this, the heartbeats of a leader that lost its quorum block elections in a partial partition. The
-        // leader must stay silent for a follower's lease, plus its election timeout, plus the tick at which the
-        // follower notices the timeout.
+        // Without this, the heartbeats of a leader that lost its quorum block elections in a partial partition. Such a
+        // leader must stay silent long enough for a follower to call an election: the follower's leader lease, plus its
+        // election timeout, plus one tick to notice the timeout.
         quorum_loss_probe_interval: Some(timing.election_ms_max * 5 / 2),
         // A node that was cut off must not depose the leader when it returns.
         enable_pre_vote: Some(true),
-        // A restarted leader could serve reads below what it had acknowledged.
+        // A leader that resumed its leadership after a restart could serve reads that miss entries it had acknowledged.
         enable_leader_restore: Some(false),
-        // Followers learn of entries at once, not at the end of the core's loop.
+        // Followers learn of entries at once, not at the end of openraft's event loop iteration.
         broadcast_submitted_on_append: Some(true),
         // openraft never purges by itself. The log is purged only after a trim.
         snapshot_policy: SnapshotPolicy::Never,

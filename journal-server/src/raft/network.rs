@@ -1,9 +1,9 @@
 //! The outgoing side of openraft's network. Replication is pipelined on a peer's bulk connection, with a window for
 //! flow control. Snapshots use that connection, too. All other calls use the peer's control streams.
 //!
-//! Fencing: a follower whose log holds less than it acknowledged under this leadership has lost entries that may have
-//! been committed because of its acknowledgement. This leader logs an error, fences the follower, and never sends to it
-//! again, because further replication would hide the loss.
+//! Fencing: if a follower's log holds less than the follower acknowledged to this leader, the follower has lost
+//! entries. Those entries may have been committed because of its acknowledgement. This leader then logs an error,
+//! fences the follower, and never sends to it again, because further replication would hide the loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,14 +34,15 @@ use super::types::{self, TypeConfig, Vote};
 use crate::state::Member;
 use journal_log::{self, Log, WriterTable};
 
-/// Limits the append requests of one group in flight to one follower (flow control). More than one, because otherwise
-/// each request would wait for the reply to the one before.
+/// Limits how many append requests a group may have in flight to one follower (flow control). The limit is above one,
+/// because otherwise each request would wait for the reply to the one before.
 const PIPELINE: usize = 4;
-/// Limits how long a stream with requests in flight may go without a reply before it is closed. openraft itself would
-/// wait for ever. The same timeout applies to opening a stream.
+/// A stream with requests in flight is closed after this long without a reply. openraft itself would wait for ever. The
+/// same timeout applies to opening a stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a commit index without entries is delayed, so that it can be sent together with entries. The timer rounds
-/// up to its next millisecond, so the actual delay is half a millisecond on average.
+/// How long a request that carries only a commit index is delayed, so that a following request with entries can carry
+/// the index instead. The timer rounds up to its next millisecond, so the actual delay is half a millisecond on
+/// average.
 const COMMIT_LINGER: Duration = Duration::from_micros(1);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -275,8 +276,8 @@ impl Link {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // Take a request before anything can fail, because openraft applies its backoff inside the request stream. A
-        // call that failed earlier would be retried without a pause.
+        // Take a request before anything can fail, because openraft applies its backoff inside the request stream. If
+        // this call failed before it took a request, openraft would retry it without a pause.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         self.refuse_fenced()?;
         let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
@@ -288,9 +289,9 @@ impl Link {
                 Some((request_out(group, request), feed))
             })
         };
-        // End the request stream explicitly when this stream is abandoned, because the connection keeps polling it even
-        // if no task awaits the replies. It would otherwise live for ever, and consume requests that openraft provides
-        // for the next stream.
+        // End `requests` explicitly when this replication stream is abandoned, because the connection keeps polling
+        // `requests` even if no task awaits the replies. Otherwise `requests` would live for ever, and consume requests
+        // that openraft provides for the next replication stream.
         let given_up = CancellationToken::new();
         let requests = requests.take_until(given_up.clone().cancelled_owned());
         let given_up = given_up.drop_guard();
@@ -445,9 +446,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
         Some(request)
     }
 
-    /// Skips a request without entries if the next one follows at once, because such a request only reports a commit
-    /// index, and so does the next one. openraft treats the reply to a later request as a reply to all earlier ones,
-    /// because the later request ends at the same entry or beyond it.
+    /// Skips a request without entries if another request follows at once. The skipped request only reports a commit
+    /// index, and the later request reports the commit index too. openraft treats the reply to a later request as a
+    /// reply to all earlier ones, because the later request ends at the same entry or beyond it.
     async fn superseded(&mut self, mut request: AppendEntriesRequest<TypeConfig>) -> AppendEntriesRequest<TypeConfig> {
         while request.entries.is_empty() {
             match tokio::time::timeout(COMMIT_LINGER, self.input.next()).await {
@@ -596,8 +597,8 @@ mod tests {
         ends("the requests must end even if the window is full").await;
     }
 
-    /// As soon as openraft has received the failure, it may purge the entries that the next request would read. It
-    /// drops the stream of results only later, so the requests must end before that.
+    /// As soon as openraft has received the failure, it may purge the entries that the next request would read.
+    /// openraft drops the stream of results only later, so the failure itself must end the requests.
     #[tokio::test]
     async fn a_stream_that_fails_reads_no_more_entries() {
         let follower = FakePeer::default();

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::refusal::Refusal;
 
-/// The outcome of an entry that is not in the journal, or not known to be.
+/// An outcome other than committed: the entry was rejected, or its outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Settled {
     Rejected(Refusal),
@@ -75,8 +75,8 @@ impl AppendOutcomes {
         slots.base + slots.pending.len() as u64 - 1
     }
 
-    /// Bytes of entries whose answer was not taken yet. The stream limits this number (backpressure), which also bounds
-    /// the memory of the waiting answers.
+    /// The total size of the entries whose outcomes `take` has not returned yet. The stream limits this number
+    /// (backpressure), which also bounds the memory of the waiting answers.
     pub fn unanswered_bytes(&self) -> usize {
         self.slots.lock().bytes
     }
@@ -121,8 +121,8 @@ impl AppendOutcomes {
         self.slots.lock().pending.is_empty()
     }
 
-    /// When the front of the queue was last settled. At that moment, the current or most recent result of `take` became
-    /// available.
+    /// When the slot at the front of the queue was last settled. That is when the latest outcomes became ready for
+    /// `take`, whether or not they have been taken since.
     pub fn settled(&self) -> Option<Instant> {
         self.slots.lock().settled
     }

@@ -1,6 +1,6 @@
-//! The connections to the other nodes: per peer one for bulk traffic and one for control messages, shared by all
-//! groups. openraft would open a stream for every heartbeat; here the control messages of all groups share two
-//! long-lived streams per peer instead, one of them for votes.
+//! The connections to the other nodes. All groups share two connections per peer: one for bulk traffic and one for
+//! control messages. The control connection carries two long-lived streams: one for votes, and one for all other
+//! control messages. Without these streams, openraft would open a stream for every heartbeat.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -169,8 +169,8 @@ fn stamped<T>(handshake: Handshake, message: T) -> tonic::Request<T> {
     request
 }
 
-/// Owns one control stream of a peer. The first call opens the stream, and after a failure the next call reopens
-/// it. Ends when the peer is forgotten.
+/// Owns one control stream of a peer. The first call opens the stream, and after a failure the next call reopens it.
+/// The task ends when its `Peer` is dropped.
 struct ControlTask {
     channel: Channel,
     handshake: Handshake,
@@ -196,14 +196,14 @@ impl ControlTask {
         }
     }
 
-    /// Serves calls until the stream breaks (`Err`) or the peer is forgotten (`Ok`).
+    /// Serves calls until the stream breaks (`Err`) or the `Peer` is dropped (`Ok`).
     async fn stream(
         &mut self,
         first: ControlCall,
         waiting: &mut BTreeMap<u64, oneshot::Sender<Result<control_reply::Kind, String>>>,
     ) -> Result<(), String> {
-        // As large as the queue of calls, because all of them may come at once: at a tick every group sends its
-        // heartbeat.
+        // This channel is as large as the queue of calls, because all calls may come at once: at a tick every group
+        // sends its heartbeat.
         let (out, requests) = mpsc::channel::<ControlRequest>(CONTROL_QUEUE);
         let mut number = 1u64;
         waiting.insert(number, first.reply);

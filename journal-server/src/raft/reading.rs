@@ -1,6 +1,6 @@
-//! Reads a group's log for Raft and for tail streams, and hides holes (damaged entries) from them. A read that reaches
-//! a hole waits until the hole is repaired. A read that fails with an I/O error is retried with backoff, because an
-//! error here stops the replica.
+//! Reads a group's log for Raft and for tail streams. A read that reaches a hole (damaged entries) waits until the hole
+//! is repaired. A read that fails with an I/O error is retried with backoff, because returning the error would stop the
+//! replica.
 
 use std::io;
 use std::time::Duration;

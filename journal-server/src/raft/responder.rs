@@ -1,7 +1,8 @@
 //! Records the outcome of a proposed entry in its append stream as soon as openraft commits the entry.
 //!
-//! Waiting for apply would cost another channel hop, and the outcome of an ordinary entry does not depend on applying
-//! it. If openraft stops without an answer, the outcome becomes `Unknown` when the responder is dropped.
+//! The responder does not wait until the entry is applied, because that would cost another channel hop, and the outcome
+//! of an ordinary entry is already final at its commit. If openraft stops without an answer, the outcome becomes
+//! `Unknown` when the responder is dropped.
 
 use std::sync::Arc;
 
@@ -49,7 +50,8 @@ impl<T> Drop for Responder<T> {
     }
 }
 
-/// The outcome of an entry that openraft refused. Only a refusal before the entry entered the log is a rejection.
+/// The outcome of an entry that openraft refused. The outcome is `Rejected` only if openraft refused the entry before
+/// writing it to the log, and `Unknown` otherwise.
 fn settled(result: WriteResult) -> Option<Settled> {
     match result {
         Ok(_) => None,

@@ -78,10 +78,10 @@ fn on_grid(deadline: Instant) -> Instant {
     began + Duration::from_micros(since.next_multiple_of(TICK.as_micros() as u64))
 }
 
-/// A sleep that never ends early, because a caller that computes its next deadline from the clock would spin. A very
-/// short sleep first yields a few times, which usually takes long enough, and only then uses a timer. This matters
-/// because openraft sleeps for a microsecond between two disk completions, and a timer would stretch that sleep to a
-/// millisecond.
+/// A sleep that always lasts until its deadline. If it ended early, a caller that computes its next deadline from the
+/// clock would spin. A very short sleep first yields a few times, which usually takes long enough, and only then uses a
+/// timer. This matters because openraft sleeps for a microsecond between two disk completions, and a timer would
+/// stretch that sleep to a millisecond.
 #[derive(Debug)]
 pub enum Sleep {
     Timer(Pin<Box<tokio::time::Sleep>>),
@@ -153,7 +153,7 @@ impl AsyncRuntime for Runtime {
     /// openraft wraps its calls to other nodes in this timeout, and would wait for a vote only for the shortest
     /// election timeout. Storage that is slower than that would prevent every election. So this timeout is at least
     /// `VOTE_TIMEOUT`, the longest timeout of any call, and `network` limits each kind of call itself. (openraft also
-    /// uses it to wait for a stopped core, but such a core answers at once.)
+    /// uses this timeout to wait for its core task after that task has stopped, but that wait ends at once.)
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration.max(VOTE_TIMEOUT), future)
     }

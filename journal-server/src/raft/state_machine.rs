@@ -7,9 +7,10 @@
 //! the version in force there. So a joining node receives all entries from `start` on, and a purge never removes
 //! entries that a reader may still ask for.
 //!
-//! A control entry above this build's feature level freezes the state there. Apply continues to consume entries,
-//! because openraft stops the group otherwise, but the applied position on disk stays below that entry, so that an
-//! upgraded node applies the rest after its restart.
+//! A control entry that needs a higher feature level than this build supports *freezes* the state: that entry and all
+//! later ones have no effect. `apply` still consumes them, because openraft would otherwise stop the group. The applied
+//! position on disk stays below that control entry, so the node applies the skipped entries when it restarts after an
+//! upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,9 +30,10 @@ use crate::raft::progress::ProgressTracker;
 use crate::state::{self, BadState, GroupState, Outcome};
 use journal_log::{self, Kind, Log, Version};
 
-/// Minimum distance, in positions, between the last version and a version that is saved because of a trim. Versions
-/// above the trim point stay in memory and are written again with every segment, so a program that trims after each
-/// append would fill memory and disks with them. After a restart, at most this many entries are applied again.
+/// After a trim, the state is saved as a version only once the last version is at least this many positions old.
+/// Versions above the trim point stay in memory and are written again with every segment, so a program that trims after
+/// each append would otherwise fill memory and disks with versions. After a restart, at most this many entries are
+/// applied again.
 const TRIM_VERSION_DISTANCE: u64 = 1024;
 
 /// The content of a snapshot: one version, and the chain checksum at its position.
@@ -50,8 +52,8 @@ pub struct StateMachine {
     progress: Arc<ProgressTracker>,
     offload: Offload,
     applied: Option<LogId>,
-    /// The applied position on disk: the state after this entry is saved as a version. Lower than `applied` while the
-    /// state after a trim is not saved yet, because a restart must apply that trim again.
+    /// The applied position on disk: the saved versions include every change up to this entry. Lower than `applied`
+    /// while the state after a trim is not saved yet, because a restart must apply that trim again.
     saved: Option<LogId>,
     /// The position of the last version.
     version_at: u64,
@@ -148,7 +150,7 @@ impl StateMachine {
         }
     }
 
-    /// Records that an entry is applied, and saves the state as a version if it has changed since the last one. If
+    /// Records that an entry is applied. If the state has changed since the last version, saves a new version. If
     /// `may_wait` is set and the last version is recent, the state is saved at a later entry instead.
     fn note_applied(&mut self, id: LogId, changed: bool, may_wait: bool) {
         let is_saved = !changed && self.saved == self.applied;
@@ -232,8 +234,8 @@ impl Builder {
     }
 }
 
-/// The chain checksum for a snapshot at `position`. A forced snapshot may be at a position that the log never held.
-/// Then there is no chain, and this returns 0.
+/// The chain checksum for a snapshot at `position`. A snapshot that openraft forces (see `try_create_snapshot_builder`)
+/// may be at a position that the log never held. Then there is no chain, and this returns 0.
 pub async fn chain_at(log: &Log, offload: Offload, position: u64) -> io::Result<u64> {
     if log.log_id_at(position).is_none() {
         return Ok(0);
@@ -336,7 +338,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let Some(cut) = self.log.purged() else { return Ok(None) };
         match self.snapshot_at(cut) {
             Some(mut builder) => builder.build_snapshot().await.map(Some),
-            // Recovery refuses such a log before Raft starts; only openraft's test suite gets here.
+            // The log was purged and has no version at the cut. Recovery refuses such a log before Raft starts; only
+            // openraft's test suite gets here.
             None => Ok(None),
         }
     }
@@ -346,8 +349,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// been installed. Call it before Raft starts, only on founders, and in place of [`super::Replica::initialize`].
 ///
 /// The founders are the group's first voters. Each writes the same voters, purge mark and chain checksum. So the first
-/// leader's log matches the logs of all founders. Any node that has not begun its log this way, founder or not, is sent
-/// the same snapshot. The purge mark has term 0, in which no node leads.
+/// leader's log matches the logs of all founders. Any other node, including a founder that has not called this yet,
+/// receives the same snapshot from the leader. The purge mark has term 0, in which no node leads.
 pub async fn begin_log(log: &Log, genesis: &GroupState, voters: &BTreeMap<u64, state::Member>) -> anyhow::Result<()> {
     let at = journal_log::LogId::new(0, genesis.start() - 1);
     let membership = Membership::new(vec![voters.keys().copied().collect()], voters.clone())?;

@@ -145,8 +145,8 @@ pub(super) fn id_out(id: &LogId) -> peer::LogId {
     peer::LogId { term: id.term, position: id.position }
 }
 
-/// Terms and positions from a peer must be below this. It is half of the log's own limit, so that an accepted term or
-/// position can keep increasing without reaching the log's limit.
+/// Terms and positions from a peer must be below this limit, which is half of the log's own limit, so that an accepted
+/// term or position can keep increasing without reaching the log's limit.
 const NUMBERS_END: u64 = journal_log::NUMBERS_END / 2;
 
 fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
@@ -173,7 +173,8 @@ pub(super) fn vote_in(from: Option<peer::Vote>) -> Result<Vote, Malformed> {
     Ok(vote(journal_log::Vote { term, node: from.node_id, committed: from.committed }))
 }
 
-/// `writers` is the table of writer names in the message that the entry travels in.
+/// Converts an entry for the wire. Adds the name of its writer (the client that appended it) to `writers`, the table of
+/// names for the message that will carry the entry.
 pub fn log_entry_out(entry: journal_log::LogEntry, writers: &mut WriterTable) -> peer::LogEntry {
     peer::LogEntry {
         position: entry.id.position,

@@ -2,8 +2,8 @@
 //! which change of members is under way.
 //!
 //! The catalogue holds the *desired* state. The leader of each group brings its group to that state (membership
-//! reconciler) and reports [`Command::ChangeCarried`]. Because the change is recorded before any group acts on it, the
-//! next leader continues it.
+//! reconciler) and reports [`Command::ChangeCarried`]. Because the change is recorded before any group acts on it, a
+//! new leader can continue the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,8 @@ pub struct Catalogue {
     /// Nodes that are fenced because they lost entries that they had acknowledged. They stay in this set until they are
     /// removed from the cluster.
     pub fenced: BTreeSet<u64>,
-    /// Former members that every group has removed. A removed node asks other nodes whether it is listed here, because
-    /// the entries that removed it may never reach it.
+    /// Former members that every group has removed. A removed node may never receive the entries that record its
+    /// removal, so it asks other nodes whether it is listed here.
     pub removed: BTreeSet<u64>,
     /// The first readable position of `system` itself.
     pub start: u64,
@@ -43,7 +43,7 @@ pub struct JournalRecord {
     pub generation: u64,
     /// The position at which the log begins. In a create command, 0 selects the default, which is 1.
     pub first: u64,
-    /// The parent journal: its access rules apply to this journal, and deleting it deletes this one. 0 if there is no
+    /// The parent journal. This journal has the parent's access rules, and is deleted with the parent. 0 if there is no
     /// parent.
     pub parent: u64,
     /// Set only for a journal that holds the pieces of a checkpoint.
@@ -66,8 +66,8 @@ pub struct PendingChange {
     pub what: MemberChange,
     /// The groups that have not completed the change yet. Group 0 is `system`.
     pub groups: BTreeSet<u64>,
-    /// Nodes that are removed by this change, or by an earlier change that it displaced. Until the change ends they
-    /// still vote in some groups, and may lead.
+    /// Nodes that this change removes, including those of an unfinished change that it displaced (see `may_displace`).
+    /// Until this change ends, these nodes still vote in some groups, and may lead.
     pub leaving: BTreeSet<u64>,
 }
 
@@ -108,7 +108,7 @@ impl Catalogue {
     }
 
     /// The voter set of a journal created now. A node that is being promoted is left out, because it may not be
-    /// reachable yet. As in every other group, it becomes a voter of the new group once it answers and holds the whole
+    /// reachable yet. That node becomes a voter of the new group in the usual way, once it answers and holds the whole
     /// log.
     pub fn founders(&self) -> BTreeMap<u64, Member> {
         let promoted = match self.change.as_ref().map(|change| &change.what) {
@@ -311,10 +311,10 @@ impl Catalogue {
     }
 }
 
-/// Whether a change may displace the one that is under way. A change never ends if it waits for a dead node, such as
-/// the node that is being promoted, or a voter that a removal needs for its majority. So an operator may still remove
-/// or replace such a node, or change its address. This is safe because the membership reconciler brings a group to the
-/// catalogue's members from any state.
+/// Whether a change may displace the one that is under way. A change never ends if it waits for a dead node. For
+/// example, a promotion waits for the promoted node, and a removal waits for a majority of the remaining voters. So an
+/// operator may still remove or replace such a node, or change its address. This is safe because the membership
+/// reconciler brings a group to the catalogue's members from any state.
 fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
     use MemberChange::{AddLearner, Promote, Remove, Replace, SetAddress};
     let (Remove { node: about } | SetAddress { node: about, .. } | Replace { old: about, .. }) = change else {

@@ -2,14 +2,15 @@
 //! to be trimmed.
 //!
 //! A checkpoint is a journal of its own, a child of the journal that it belongs to. So replication, repair and changes
-//! of members cover it like any other journal, and deleting it frees its disk space at once. The catalogue alone
-//! decides which checkpoints exist. Beginning one is a compare-and-set: a writer must name the unfinished checkpoint
-//! that it replaces. The replaced checkpoint is deleted, so its writer cannot continue (fencing). No client can trim or
-//! delete a checkpoint.
+//! of members treat a checkpoint like any other journal, and deleting a checkpoint frees its disk space at once. The
+//! catalogue alone decides which checkpoints exist. Beginning one is a compare-and-set: a writer must name the
+//! unfinished checkpoint that it replaces. The replaced checkpoint is deleted, so its writer cannot continue (fencing).
+//! No client can trim or delete a checkpoint.
 //!
 //! The two newest registered checkpoints are kept, and the journal is trimmed only up to the older one. This lets a
-//! reader verify the newer one: it loads the older checkpoint, replays the journal up to the newer one, and compares
-//! the two states. As an exception, only the newest checkpoint is kept while writes are refused for lack of disk space.
+//! reader verify the newer one: the reader loads the older checkpoint, replays the journal up to the newer one, and
+//! compares the two states. As an exception, only the newest checkpoint is kept while writes are refused for lack of
+//! disk space.
 
 use std::collections::BTreeMap;
 
@@ -34,10 +35,10 @@ pub struct Checkpoint {
 pub struct Registered {
     /// The last entry of the parent journal that the checkpoint covers.
     pub position: u64,
-    /// The checkpoint consists of the entries (pieces) below this position in its own journal.
+    /// The end of the checkpoint's own journal: the pieces are the entries below this position.
     pub end: u64,
     pub bytes: u64,
-    /// The content hash. The programs that read checkpoints compare it.
+    /// The content hash. The catalogue only stores it; the programs that read checkpoints compare it.
     pub hash: [u8; 16],
     /// Milliseconds since 1970, by the clock of the node that proposed it.
     pub time_ms: u64,
@@ -57,7 +58,7 @@ pub struct BeginCheckpoint {
 }
 
 impl Catalogue {
-    /// The checkpoints of a journal, by id: first the registered ones, by position, then the unfinished one.
+    /// The checkpoints of a journal, each with its id: first the registered ones, by position, then the unfinished one.
     pub fn checkpoints(&self, journal: u64) -> impl Iterator<Item = (u64, &Checkpoint)> {
         // A child is created after its parent, so its id is higher.
         let children = self.journals.range(journal..).filter(move |(_, record)| record.parent == journal);

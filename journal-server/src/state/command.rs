@@ -10,8 +10,8 @@ pub enum Command {
     Trim {
         before: u64,
     },
-    /// Records the members that the cluster was formed with. The first leader of the group `system` proposes it. It has
-    /// no effect once the catalogue has members.
+    /// Records the members that the cluster was formed with. The first leader of the group `system` proposes it. The
+    /// command has no effect once the catalogue has members.
     Found {
         members: BTreeMap<u64, Member>,
     },
@@ -114,8 +114,8 @@ pub enum Refused {
     Exists,
     #[error("another change of members is under way (asked for at position {0}); it continues automatically")]
     ChangeUnderWay(u64),
-    /// The command does not name the journal's unfinished checkpoint. Holds the id of that checkpoint, or 0 if there is
-    /// none.
+    /// `BeginCheckpoint::replaces` differs from the id of the journal's unfinished checkpoint. Holds the actual id, or
+    /// 0 if no checkpoint is unfinished.
     #[error("{}", other_checkpoint(*.0))]
     OtherCheckpoint(u64),
     #[error("the members changed meanwhile, or are not recorded yet; try again")]

@@ -1,5 +1,6 @@
-//! Membership reconciler: computes the next step that brings one group's members to those of the catalogue. The leader
-//! calls it at every election and every few seconds, so a new leader continues where the last one stopped.
+//! Membership reconciler: computes the next step that brings one group's members to those of the catalogue. A group's
+//! leader calls the reconciler when it is elected and then every few seconds, so a new leader continues where the last
+//! one stopped.
 //!
 //! This module does no I/O. The steps are small, and the group can work after each of them. First, new nodes are added
 //! as learners. Once they hold the whole log, one joint-consensus change sets the voters. Finally, the remaining former
@@ -69,8 +70,8 @@ pub fn next_step(catalogue: &Catalogue, view: &GroupView) -> MemberStep {
         if !lagging.is_empty() {
             return MemberStep::WaitFor(lagging);
         }
-        // The new voters must be able to commit this change themselves, because it takes effect when it is written
-        // and cannot be taken back.
+        // The new voters must be able to commit this change themselves, because the change takes effect as soon as it
+        // is written, and is irreversible.
         let answers = |node: &u64| view.caught_up.contains(node) || view.answering.contains(node);
         let silent: BTreeSet<u64> = target_voters.iter().copied().filter(|node| !answers(node)).collect();
         if 2 * silent.len() >= target_voters.len() {
@@ -159,7 +160,8 @@ mod tests {
         assert!(!view.nodes.contains_key(&2));
     }
 
-    /// Such a removal would take effect when it is written, and could then never be committed.
+    /// A removal takes effect as soon as it is written. If too few of the remaining voters answer, it can never be
+    /// committed.
     #[test]
     fn no_member_leaves_if_the_majority_would_be_lost() {
         let (mut state, mut view) = formed();

@@ -49,8 +49,8 @@ impl GroupState {
         }
     }
 
-    /// Executes one control entry. A command that does not belong to this group, or that the state forbids, changes
-    /// nothing and returns the reason, which is the same on every node.
+    /// Executes one control entry. A command is refused if it does not belong to this group or if the state forbids it.
+    /// A refused command changes nothing, and every node returns the same reason.
     pub fn apply(&mut self, position: u64, command: &Command) -> Outcome {
         match (self, command) {
             (state, Command::Trim { before }) => state.trim(position, *before),

@@ -1,5 +1,6 @@
-//! The fuzz targets on a stable compiler: seeded mutations of their corpus, and every input that was ever found to
-//! break one. `chaos/fuzz/` has the same targets for libFuzzer; `docs/TESTING.md` explains how to run both.
+//! Runs the fuzz targets on a stable compiler. The inputs are seeded mutations of each target's corpus, and every input
+//! that ever broke a target. `chaos/fuzz/` has the same targets for libFuzzer; `docs/TESTING.md` explains how to run
+//! both.
 
 // In tests, a panic from `unwrap` is the intended way to fail.
 #![allow(clippy::unwrap_used)]
@@ -13,7 +14,7 @@ use journal_server::fuzz::{TARGETS, Target, target};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// Inputs that once broke a target, stored under the target's name. They are tried first.
+/// Inputs that once broke a target, stored under the target's name. They are tried before any mutation.
 fn found() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../chaos/fuzz/found")
 }
@@ -37,7 +38,8 @@ fn no_input_makes_a_target_panic() {
     }
     let first = number("FUZZ_FIRST", 0);
     for target in TARGETS {
-        // A case of the target `log` needs a disk; a message takes only microseconds.
+        // The target `log` gets fewer cases, because each needs a disk. A case of another target takes only
+        // microseconds.
         let share = if target.name == "log" { 1 } else { 10 };
         let cases = number("FUZZ_CASES", 4_000) * share;
         let corpus = seeds(target);

@@ -33,7 +33,8 @@ use etcd_state::mvcc::State;
 
 /// Pause between attempts to reach the journal.
 const RETRY: Duration = Duration::from_millis(500);
-/// Attempts to open or delete a store that its previous user may still hold, and the pause between them.
+/// How many times to retry opening or deleting a store, and the pause between attempts. Retries are needed because the
+/// store's previous user may still hold it.
 const RELEASE_TRIES: u32 = 50;
 const RELEASE_RETRY: Duration = Duration::from_millis(100);
 /// Longest wait for the journal to confirm that it can fill a new store, before the old store is dropped.
@@ -113,8 +114,9 @@ pub async fn open_journal(
     }
 }
 
-/// Refuses to begin a cluster on a journal that its users may trim, because the journal holds the only copy and a
-/// trimmed one cannot fill a new store. For a cluster that exists already, only logs an error.
+/// Refuses to begin a cluster on a journal that its users may trim. Such a journal is unsafe, because it holds the only
+/// copy of the data, and cannot fill a new store once it is trimmed. For a cluster that exists already, only logs an
+/// error.
 pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<()> {
     let name = &description.name;
     if description.policy == TrimPolicy::Checkpointed {
@@ -133,8 +135,8 @@ pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<
     Ok(())
 }
 
-/// Opens a store with the state to begin with. The store is in the data directory of `env` if that has one, and else in
-/// the configured data directory.
+/// Opens a store with the state to begin with. Uses `env.data_directory` if it is set, and otherwise the configured
+/// data directory.
 pub async fn boot(
     config: &Config,
     env: &Env,
@@ -179,21 +181,22 @@ pub fn stores_dropped() -> u64 {
     STORES_DROPPED.load(Ordering::Relaxed)
 }
 
-/// The cluster id that clients see: the journal's lineage, so that it and the member ids derived from it survive a
-/// restore.
+/// The cluster id that clients see: the journal's lineage. A restore keeps the lineage, so the cluster id and the
+/// member ids derived from it stay the same.
 pub fn cluster_id(description: &Description) -> u64 {
     // etcd reserves 0 for "no cluster".
     description.lineage.0.max(1)
 }
 
-/// Names one journal of one journal cluster, for adapters, their supervisors and their stores. A restored journal has
-/// another key, because the restore may have lost entries.
+/// A hash of the journal cluster's id and the journal's id. Adapters, supervisors and stores compare it to check that
+/// they belong to the same journal. A restored journal has another key, because the restore may have lost entries.
 pub fn journal_key(description: &Description) -> u64 {
     xxh3_64(format!("{}/{}", description.cluster_id, description.id.0).as_bytes())
 }
 
-/// Deletes the local store, so that the next start fills another one. Fails without deleting it unless the journal
-/// confirms that it still has a checkpoint or its first entry.
+/// Deletes the local store, so that the next start fills another one. First asks the journal whether a new store can be
+/// filled, from a checkpoint or from the first entry. If the journal does not confirm this, returns an error and keeps
+/// the store.
 pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> anyhow::Result<()> {
     let newest = tokio::time::timeout(ANSWER_MAX, newest(journal)).await;
     if newest.context("the journal did not report its checkpoints and start in time")??.is_none() {

@@ -58,7 +58,8 @@ impl DataDirectory for FaultyMemory {
     }
 }
 
-/// A journal with `entries` `Hello`s of adapters of this name, the first of them at position 1.
+/// A journal that holds `entries` entries, from position 1 on. Each is the `Hello` of an adapter whose name begins with
+/// `name`.
 async fn journal(name: &str, entries: u64) -> MemoryJournal {
     let journal = MemoryJournal::new("boot");
     append(&journal, name, entries).await;
@@ -256,8 +257,8 @@ fn rewrite(pieces: &mut Vec<bytes::Bytes>, change: Change) {
 /// These checkpoints can be read to their end, so only the loader's comparison of the hashes refuses them.
 #[tokio::test]
 async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
-    // No state hash covers the overwritten version, and the manifest matches the remaining rows. Only the registered
-    // hash differs.
+    // Omits the overwritten version, which the state hash does not cover, and adjusts the manifest to the remaining
+    // rows. So only the registered content hash reveals the change.
     let omit_past_row: Change = |rows, manifest| {
         manifest.content_hash = manifest.content_hash.wrapping_sub(ContentHash::of_row(&rows.remove(0)));
     };
@@ -397,8 +398,9 @@ async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     assert_eq!(begins(Arc::new(full), &journal).await, Ok(newest));
 }
 
-/// The process was killed while it loaded a checkpoint, after the old store had been deleted for lack of space. If the
-/// rows of that load stayed, no later load would fit on a file system that is too small for two stores.
+/// The process was killed while it loaded a checkpoint, after the old store had been deleted for lack of space. The
+/// rows of that load must be deleted, because they would block every later load on a file system that has space for
+/// only one store.
 #[tokio::test]
 async fn the_rows_of_an_interrupted_load_are_deleted_before_the_next() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,13 +1,13 @@
 //! When a checkpoint is due, and when this adapter begins it.
 //!
-//! A checkpoint is due when the entries after the last checkpoint take as many bytes as that checkpoint (and at least
-//! `--checkpoint-tail-bytes`), so that checkpoints write no more than clients do, and disks hold a bounded multiple of
-//! the state. It is also due when replaying these entries at a start would take long, because many small entries take
-//! little space but much time to apply.
+//! A checkpoint is due when the entries after the last checkpoint take as many bytes as that checkpoint, and at least
+//! `--checkpoint-tail-bytes`. With this rule, checkpoints write no more than clients do, and disks hold a bounded
+//! multiple of the state. A checkpoint is also due when replaying these entries at a start would take long, because
+//! many small entries take little space but much time to apply.
 //!
-//! After an upload there is a pause of three times its duration, so that an adapter which begins to load the newest
-//! checkpoint can finish before the entries after that checkpoint are trimmed. So no list of readers is needed. There
-//! is no pause while the disks are full.
+//! After an upload, the next checkpoint waits three times as long as the upload took. This pause lets an adapter finish
+//! loading the newest checkpoint before the entries after it are trimmed, so no list of readers is needed. There is no
+//! pause while the disks are full.
 //!
 //! Pure: the task passes in the journal's description, and the time.
 
@@ -17,9 +17,10 @@ use journal_client::{Checkpoint, Description};
 use proto::{JournalId, Position};
 use tokio::time::Instant;
 
-/// Replay time of the tail after which a checkpoint is due, unless loading one takes longer.
+/// A checkpoint is due once replaying the entries after the last checkpoint would take longer than this, and also
+/// longer than loading that checkpoint.
 const REPLAY_MAX: Duration = Duration::from_secs(30);
-/// Entries that an adapter replays in a second, if this one has not measured it.
+/// Assumed replay speed in entries a second. Used if this adapter has not measured its own speed.
 pub const ENTRIES_PER_SECOND: f64 = 50_000.0;
 /// Assumed speed of loading a checkpoint, in compressed bytes a second.
 const LOAD_PER_SECOND: f64 = 50e6;
@@ -28,7 +29,7 @@ const PAUSE_FACTOR: u32 = 3;
 /// Upper limit on the upload duration from which the pause is computed. The duration needs a limit because it comes
 /// from the clocks of two nodes, which may be wrong.
 const UPLOAD_MAX: Duration = Duration::from_secs(3600);
-/// Shortest and longest pause after an attempt that failed. It doubles with each failure in a row.
+/// Shortest and longest pause after an attempt that failed. The pause doubles with each failure in a row.
 const RETRY_MIN: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
@@ -63,7 +64,8 @@ impl SinceCheckpoint {
         }
     }
 
-    /// Whether the next checkpoint is due, apart from the pause after the last one.
+    /// Whether enough was written since the last checkpoint to make the next one due. Ignores the pause after an
+    /// upload.
     fn is_long(&self, bytes_min: u64, entries_per_second: f64) -> bool {
         let replay = self.entries as f64 / entries_per_second;
         let load = self.checkpoint_bytes as f64 / LOAD_PER_SECOND;
@@ -74,7 +76,8 @@ impl SinceCheckpoint {
 /// The state that this adapter keeps between two checks of the journal.
 #[derive(Debug)]
 pub struct Schedule {
-    /// Length of the tail in bytes below which only a long replay makes a checkpoint due.
+    /// Minimum bytes of entries after the last checkpoint that make the next one due. With fewer bytes, a checkpoint is
+    /// due only if their replay would take long.
     bytes_min: u64,
     entries_per_second: f64,
     /// Time without a new piece after which an unfinished checkpoint is replaced.
@@ -111,8 +114,8 @@ impl Schedule {
     }
 
     /// Whether a checkpoint is due. Call this at each check of the journal, because it measures how long an upload
-    /// took. `is_full` means that the journal refuses writes for lack of space. Only a checkpoint frees space, so the
-    /// next one then does not wait for adapters that load the last one.
+    /// took. `is_full` means that the journal refuses writes for lack of space. In that case the pause after the last
+    /// upload is skipped, because only a checkpoint frees space.
     pub fn is_due(&mut self, since: &SinceCheckpoint, is_full: bool, now: Instant) -> bool {
         if let Some(newest) = since.newest
             && self.newest.is_none_or(|(known, _)| known != newest)

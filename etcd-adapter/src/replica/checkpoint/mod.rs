@@ -1,14 +1,15 @@
-//! Checkpoints: the whole state at one position of the journal. One adapter writes it, and all of them check it. An
-//! adapter without a store begins with one, and the journal is trimmed up to it.
+//! Checkpoints: the whole state at one position of the journal. One adapter writes a checkpoint, and all adapters check
+//! it. An adapter without a store begins by loading a checkpoint, and the journal is trimmed up to a checkpoint's
+//! position.
 //!
 //! 1. Each adapter checks periodically whether a checkpoint is due ([`due`]). The first adapter that finds one due
-//!    begins it in the journal's catalogue. That is a leader election: there is one unfinished checkpoint at most, and
-//!    one whose adapter has died is replaced.
+//!    begins it in the journal's catalogue. This acts as a leader election, because the catalogue allows only one
+//!    unfinished checkpoint. If the winner dies, another adapter replaces the unfinished checkpoint.
 //! 2. The winner proposes a marker ([`note`]). The checkpoint holds the state after the marker's entry. At that entry
 //!    the winner opens a snapshot, and every adapter computes its content hash and reports it in another note.
 //! 3. The winner writes the pieces, slowly, into a separate journal that holds only this checkpoint.
-//! 4. It registers the checkpoint once the majority of the live adapters has reported the hash of what was written
-//!    ([`votes`]). If two adapters differ, in that hash or in the state hash, the checkpoint is given up.
+//! 4. The winner registers the checkpoint once the majority of the live adapters has reported the hash of what was
+//!    written ([`votes`]). If two adapters differ, in that hash or in the state hash, the checkpoint is given up.
 //!
 //! An attempt may end at any of these steps without harm: its pieces are in a journal that is deleted when the next
 //! attempt replaces it, its marker names nothing that is registered, and a late piece or registration is refused.
@@ -31,7 +32,7 @@ use etcd_state::checkpoint::Unreadable;
 /// journal's nodes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Progress {
-    /// Bytes written so far of the checkpoint that is being written here.
+    /// How many bytes this adapter has written of the checkpoint that it is writing now.
     pub written_bytes: u64,
     /// Number of this adapter's attempts that ended with a registered checkpoint, and number of those that did not.
     pub registered: u64,

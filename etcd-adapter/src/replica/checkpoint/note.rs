@@ -12,8 +12,9 @@ const CONTENT: u8 = 65;
 pub enum Note {
     /// The checkpoint holds the state after the entry with this note.
     Marker { checkpoint: JournalId },
-    /// The adapter's content hash after the marker at this position. Named by the position and not by the checkpoint,
-    /// because a marker that was written twice would stand for two states.
+    /// The adapter's content hash after the marker at this position. The note names the marker's position instead of
+    /// the checkpoint, because a checkpoint's marker may be written twice, and the two markers would stand for
+    /// different states.
     Content { marker: Position, hash: u128 },
 }
 

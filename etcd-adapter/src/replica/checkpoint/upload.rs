@@ -1,9 +1,9 @@
 //! Writes the pieces of a checkpoint into its journal, and reads them back.
 //!
-//! An upload must not slow down clients. Reading and compressing happen on another thread than serving. Pieces are
-//! appended one at a time, and after each piece of work the task rests three times as long as that took. So a
-//! checkpoint uses a quarter of the disks and of one core at most, whatever disks these are (a rate limit without a
-//! configured rate).
+//! An upload must not slow down clients. So the threads that serve clients do none of the reading and compressing.
+//! Pieces are appended one at a time, and after each step of work the task rests three times as long as the step took.
+//! So a checkpoint uses at most a quarter of the disks' time and of one core, however fast the disks are. This limits
+//! the rate without any setting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::replica::store::read_records;
 use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
 use etcd_state::mvcc::{ContentHash, Restore, Unusable};
 
-/// Rest after each piece of work, in multiples of its duration, and the longest such rest. The limit is far below the
+/// Rest after each step of work, in multiples of its duration, and the longest such rest. The limit is far below the
 /// time after which another adapter would treat the checkpoint as abandoned.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ const READ_BACK_MAX: Duration = Duration::from_secs(30);
 /// Interval between two progress lines in the log.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Makes pieces of a snapshot.
+/// Encodes a snapshot as the pieces of a checkpoint.
 pub struct SnapshotPieces {
     snapshot: Snapshot,
     encoder: Encoder,
@@ -147,7 +147,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Rests after a piece of work that began at this time.
+    /// Rests after a step of work that began at this time.
     async fn rest(&mut self, began: Instant) {
         let rest = (REST_FACTOR * began.elapsed()).min(REST_MAX);
         self.rested += rest;
@@ -183,7 +183,7 @@ struct PieceReader {
 }
 
 impl PieceReader {
-    /// Reads some pieces. Returns the manifest that follows the last one. Blocks.
+    /// Reads some pieces. Returns the manifest if it has reached the end of the checkpoint. Blocks.
     fn read(&mut self, pieces: &[TailEntry]) -> Result<Option<Manifest>, Unreadable> {
         let PieceReader { decoder, content_hash } = self;
         for piece in pieces {

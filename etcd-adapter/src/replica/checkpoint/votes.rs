@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use proto::Position;
 
-/// Number of markers that are remembered. More than one, because an attempt that was replaced may still write its
-/// marker after the marker of the attempt that replaced it.
+/// Number of markers that are remembered. More than one, because an abandoned attempt may write its marker late, after
+/// the marker of the next attempt.
 const MARKERS_MAX: usize = 4;
 
 /// The reported content hashes by marker.
@@ -19,7 +19,7 @@ pub struct Votes(BTreeMap<Position, Reports>);
 struct Reports {
     /// The hashes, by the producer that reported each.
     reported: BTreeMap<Position, u128>,
-    /// Hashes that an adapter reported under an earlier producer, by its current producer.
+    /// Hashes that an adapter reported under an earlier producer. The key is the adapter's current producer.
     inherited: BTreeMap<Position, u128>,
 }
 
@@ -51,8 +51,8 @@ impl Votes {
         }
     }
 
-    /// Records the report of a producer. Returns the other producers that this report makes comparable with `own`, and
-    /// whether each of them agrees.
+    /// Records the report of a producer. `own` is this adapter's producer. Returns each other producer whose hash can
+    /// be compared with this adapter's hash for the first time, and whether the two hashes are equal.
     pub fn on_report(
         &mut self,
         marker: Position,
@@ -161,8 +161,8 @@ mod tests {
         assert_eq!(votes.verdict(MARKER, C, &[C, D, E]), Verdict::Disputed);
     }
 
-    /// The adapter may have rebuilt its store since, and a false disagreement with its new producer would prevent all
-    /// later checkpoints.
+    /// The other adapter may have rebuilt its store since its report. If the old report counted as a disagreement with
+    /// that adapter's new producer, it would prevent all later checkpoints.
     #[test]
     fn no_producer_is_compared_by_the_report_of_an_earlier_one() {
         let mut votes = votes(&[(B, 7)]);

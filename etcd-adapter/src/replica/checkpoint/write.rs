@@ -28,7 +28,7 @@ use etcd_state::mvcc::State;
 /// declared gone, and shorter than the time after which an unfinished checkpoint is replaced.
 const REPORTS_MAX: Duration = Duration::from_secs(45);
 const REPORTS_EVERY: Duration = Duration::from_millis(100);
-/// Time for which a registration without an answer is repeated, and the pause between.
+/// How long to keep retrying a registration that gets no answer, and the pause between two attempts.
 const REGISTER_MAX: Duration = Duration::from_secs(50);
 const REGISTER_EVERY: Duration = Duration::from_secs(1);
 /// Bytes that a checkpoint may have beyond the logical size: records of members and producers, and writes that arrive
@@ -52,7 +52,8 @@ pub struct Writer {
     /// The content hashes that apply has received.
     pub votes: Arc<Mutex<Votes>>,
     pub progress: Arc<Mutex<Progress>>,
-    /// Whether the store has disk space to spare, because a snapshot keeps it from dropping old rows.
+    /// Whether the store has disk space to spare. A checkpoint needs spare space, because its snapshot keeps the store
+    /// from dropping old rows.
     pub has_space: Box<dyn Fn() -> bool + Send + Sync>,
     /// Returns false if another adapter is known to have a different state.
     pub agrees: Box<dyn Fn() -> bool + Send + Sync>,
@@ -135,7 +136,8 @@ impl Writer {
         let position = source.manifest.position;
         tracing::info!(%id, %position, rows = source.rows(), "checkpoint begun");
         let mut upload = Upload::new(self.journal.checkpoint(id), self.drive, self.progress.clone());
-        // The first error ends both, so that nothing is written in vain once two adapters differ.
+        // The first error ends both the upload and the wait for confirmation, so that the upload stops as soon as two
+        // adapters differ.
         let (verdict, hash) = tokio::try_join!(self.confirmed(position), upload.write(source))?;
         match verdict {
             Verdict::Confirmed(expected) | Verdict::Alone(expected) if hash != expected => {
@@ -149,8 +151,8 @@ impl Writer {
         if self.verdict(position) == Verdict::Disputed {
             return Err(GivenUp::Disputed);
         }
-        // Content hashes do not cover leases, users and members. An adapter that rebuilds its store because of such a
-        // difference would begin with this checkpoint.
+        // Also require equal state hashes, because content hashes do not cover leases, users and members. An adapter
+        // that rebuilds its store because of a difference in those would load this checkpoint.
         if !(self.agrees)() {
             return Err(GivenUp::Disagrees);
         }
@@ -169,7 +171,7 @@ impl Writer {
         self.votes.lock().verdict(marker, own, &live)
     }
 
-    /// Waits until the adapters have confirmed the content, or this one is found to be the only one.
+    /// Waits until the adapters have confirmed the content, or until this adapter turns out to be the only live one.
     async fn confirmed(&self, marker: Position) -> Result<Verdict, GivenUp> {
         let began = Instant::now();
         loop {

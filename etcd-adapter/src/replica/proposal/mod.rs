@@ -29,15 +29,16 @@ pub use task::{EndReason, Proposals, SelfDescription};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
 
-/// The budget for all commands whose callers wait for a reply, in bytes (backpressure). Commands that were sent and are
-/// not applied yet have a second limit of the same size, because they stay in memory after their callers give up.
+/// The budget for all commands whose callers wait for a reply, in bytes (backpressure). The same number also limits,
+/// separately, the commands that were sent but not yet applied, because they stay in memory after their callers give
+/// up.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Bytes of commands that may queue for that budget. Limited, because each command is held in memory meanwhile.
 const QUEUED_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
 /// Time after which a command from [`Proposer::submit`] is dropped if it is not sent yet.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time after a refusal for lack of space during which [`Proposer::is_out_of_space`] is true, unless the journal
-/// accepts an ordinary command earlier.
+/// How long [`Proposer::is_out_of_space`] stays true after a refusal for lack of space. It turns false earlier if the
+/// journal accepts an ordinary (not urgent) command.
 const OUT_OF_SPACE_MAX: Duration = Duration::from_secs(60);
 /// Bytes that a command costs beside its contents.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
@@ -85,8 +86,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Whether an entry can hold a command whose size was estimated as `bytes`. Measures the command only if the
-    /// estimate is too long.
+    /// Whether an entry can hold a command whose size was estimated as `bytes`. Computes the exact size only if the
+    /// estimate exceeds the limit.
     fn fits(&self, command: &Command, caller: Option<&Caller>, bytes: usize) -> bool {
         let bytes_max = self.command_bytes_max.load(Ordering::Relaxed);
         bytes <= bytes_max || encoded_len(command) + caller.map_or(0, of_caller) <= bytes_max
@@ -105,8 +106,8 @@ struct Inbox {
     /// Until this time, the adapter itself refuses ordinary commands, because the journal has just reported a lack of
     /// space.
     out_of_space_until: Option<Instant>,
-    /// When the journal last refused a command for lack of space. Reset to `None` when an ordinary command that was
-    /// sent after that time is applied.
+    /// When the journal last refused a command for lack of space. Reset to `None` once this adapter applies an ordinary
+    /// command that it sent after the refusal.
     out_of_space: Option<Instant>,
     last_applied: Option<Instant>,
     stopped: bool,
@@ -175,9 +176,9 @@ impl Proposer {
         }
     }
 
-    /// Proposes a command of this adapter's own, and does not wait. A command that cannot be sent soon is dropped, and
-    /// the caller checks again later, with newer information. Otherwise an expiry that was proposed before an outage
-    /// would end its lease right after the outage, before the owner could renew it.
+    /// Proposes a command of this adapter's own, and does not wait. If the command cannot be sent soon, it is dropped.
+    /// The caller then decides later, with newer information, whether to propose it again. Otherwise an expiry that was
+    /// proposed before an outage would end its lease right after the outage, before the owner could renew it.
     pub fn submit(&self, command: Command) {
         let bytes = size_of(&command);
         let waiter = Waiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
@@ -185,9 +186,10 @@ impl Proposer {
         self.shared.wake.notify_one();
     }
 
-    /// Lets a read be confirmed by the entry that is about to be sent, if there is one. The receiver resolves once
-    /// that entry is applied and published, which is proof enough because the entry is first sent after this call.
-    /// The receiver fails if that entry cannot confirm the read.
+    /// Lets a read be confirmed by the entry that is about to be sent, if there is one. The receiver resolves once that
+    /// entry is applied and published. This confirms the read, because the entry is first sent after this call, and so
+    /// follows every write that was acknowledged before the call. The receiver fails if that entry cannot confirm the
+    /// read.
     pub fn confirm_read(&self) -> Option<oneshot::Receiver<()>> {
         let mut inbox = self.shared.inbox.lock();
         if inbox.waiting.is_empty() {
@@ -265,14 +267,14 @@ impl Proposer {
         self.shared.wake.notify_one();
     }
 
-    /// When this adapter first sent the last of its entries that it has applied. The journal accepted entries at least
-    /// until then. The time of applying proves less, because a journal that accepts no more entries may deliver this
-    /// one much later.
+    /// The time at which this adapter first sent its most recently applied entry. The journal accepted entries at least
+    /// until then. The time of applying would prove less, because the journal may deliver the entry long after it
+    /// stopped accepting new entries.
     pub fn last_applied(&self) -> Option<Instant> {
         self.shared.inbox.lock().last_applied
     }
 
-    /// Whether the journal refuses ordinary commands for lack of space, as far as this adapter has tried.
+    /// Whether the journal refuses ordinary commands for lack of space, judging by this adapter's recent appends.
     pub fn is_out_of_space(&self) -> bool {
         self.shared.inbox.lock().out_of_space.is_some_and(|refused| refused.elapsed() < OUT_OF_SPACE_MAX)
     }
@@ -339,14 +341,14 @@ fn is_final(action: Action) -> bool {
     matches!(action, Action::Replaced | Action::Contradiction { .. })
 }
 
-/// Whether a command is admitted when space is short. These are the commands that free space or that a cluster cannot
-/// do without: all commands that use no quota. A Txn that only deletes is one of them, because a Kubernetes API server
-/// deletes with such Txns.
+/// Whether a command is admitted when space is short. This is true of all commands that use no quota: they either free
+/// space, or are essential to the cluster. A Txn that only deletes counts as such a command, because a Kubernetes API
+/// server deletes with such Txns.
 fn is_urgent(command: &Command) -> bool {
     quota_cost(command) == 0
 }
 
-/// Bytes that the caller of a command takes in an entry, at most.
+/// Upper bound on the encoded size of a `Caller` in an entry.
 fn of_caller(caller: &Caller) -> usize {
     const NUMBERS_BYTES: usize = 21;
     NUMBERS_BYTES + caller.user.len()
@@ -425,7 +427,8 @@ mod tests {
         Txn { compare, success: ops.clone(), failure: ops }
     }
 
-    /// A command that is longer than counted would be packed into an entry that the journal never takes.
+    /// If a command's size were underestimated, the command could be packed into an entry that is too long for the
+    /// journal.
     #[test]
     fn no_command_is_longer_in_an_entry_than_it_was_counted() {
         let put = Put { key: big(), value: big(), lease: i64::MIN, ..Default::default() };

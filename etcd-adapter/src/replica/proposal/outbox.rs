@@ -24,7 +24,7 @@ use etcd_state::mvcc::Reply;
 /// Bytes that an entry costs beside its commands.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// One command, with the caller that waits for it, if there is one, and the deadline after which it must not be sent.
+/// One command, with its deadline for being sent, and the channel for its reply if a caller waits.
 pub struct PendingCommand {
     pub command: Command,
     /// The client that sent the command, if it is not the adapter's own.
@@ -66,8 +66,8 @@ pub struct SentEntry {
 }
 
 impl SentEntry {
-    /// Uses the size with which each command was counted when it was proposed. The overhead covers status reports
-    /// without commands.
+    /// The entry's size: the sum of the sizes that were estimated when its commands were proposed, plus an overhead.
+    /// The overhead ensures that an entry with only a status report counts too.
     fn bytes(&self) -> usize {
         ENTRY_OVERHEAD_BYTES + self.commands.iter().map(|pending| pending.bytes).sum::<usize>()
     }
@@ -76,9 +76,9 @@ impl SentEntry {
 /// The applier's report about an entry that concerns this adapter.
 #[derive(Debug)]
 pub enum AppliedEntry {
-    /// An own entry took effect.
+    /// An entry of this adapter took effect.
     Applied { producer: Position, seq: u64, replies: Vec<Reply> },
-    /// An own entry was skipped while its producer lives.
+    /// An entry of this adapter was skipped, although its producer is live.
     Skipped { producer: Position, seq: u64, position: Position },
     /// A `Hello` in this adapter's name began a producer.
     Started { nonce: u64, position: Position },
@@ -120,12 +120,13 @@ pub struct Outbox {
     pub unresolved: VecDeque<SentEntry>,
     /// Bytes of the unresolved entries.
     bytes: usize,
-    /// Own entries that apply skipped. An entry that is also in `acknowledged` is a contradiction.
+    /// This adapter's entries that apply skipped. An entry that is also in `acknowledged` is a contradiction.
     skipped: VecDeque<(u64, Position)>,
-    /// Own entries that were acknowledged when they were first sent. All earlier entries of the same stream were
-    /// acknowledged, too.
+    /// This adapter's entries that were acknowledged when they were first sent. All earlier entries of the same stream
+    /// were acknowledged, too.
     acknowledged: VecDeque<(u64, Position)>,
-    /// This process's `Hello` was applied, and the entries that were unresolved before it are not taken away yet.
+    /// True from the moment when this process's `Hello` is applied until `take_unresolved` removes the entries of the
+    /// earlier producer.
     unsettled: bool,
 }
 
@@ -154,7 +155,8 @@ impl Outbox {
         self.producer
     }
 
-    /// The producer for which entries may be numbered now. `None` while entries of an earlier producer are unsettled.
+    /// The producer for which entries may be numbered now. `None` until `take_unresolved` has removed the entries of
+    /// the earlier producer.
     pub fn ready_producer(&self) -> Option<Position> {
         self.producer.filter(|_| !self.unsettled)
     }

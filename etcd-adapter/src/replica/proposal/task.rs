@@ -24,7 +24,7 @@ use etcd_state::command::{self, EntryBody, Hello, StatusReport};
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Bytes that an entry holds beside its commands, at most.
 const ENVELOPE_BYTES_MAX: usize = 4 << 10;
-/// The feature level that every command known to this program needs.
+/// The feature level written into each entry of commands. It is enough for every command that this program knows.
 const COMMANDS_LEVEL: u32 = 1;
 /// Entries under way at once: one that the nodes are syncing, and one in transit to them. More would make batches
 /// smaller, and each batch costs work on every node.
@@ -49,8 +49,8 @@ pub struct SelfDescription {
     pub client_urls: Vec<String>,
 }
 
-/// An append under way: its sequence number (0 for the `Hello`), whether a numbered entry is sent for the first time,
-/// when it was sent, and its ticket.
+/// An append under way: its sequence number (0 for a `Hello`), whether this is the entry's first attempt (always false
+/// for a `Hello`), when it was sent, and its ticket.
 type InFlight = (u64, bool, Instant, Ticket);
 type StatusReports = Box<dyn Fn() -> StatusReport + Send + Sync>;
 type Nonces = Box<dyn FnMut() -> u64 + Send + Sync>;
@@ -82,7 +82,7 @@ pub enum EndReason {
 
 /// Why a stream ended, and what must happen next.
 enum Break {
-    /// Send the open entries again on another stream.
+    /// Send the unresolved entries again on another stream.
     Stream,
     /// The journal refused an entry for lack of space.
     OutOfSpace,
@@ -207,8 +207,9 @@ impl Proposals {
                         let (mut inbox, now) = (self.shared.inbox.lock(), Instant::now());
                         (inbox.out_of_space, inbox.out_of_space_until) = (Some(now), Some(now + OUT_OF_SPACE_FOR));
                     }
-                    // The refused entry is not in the journal, but its sequence number is spent. Only a new `Hello`
-                    // lets later entries, such as deletes, take effect without it.
+                    // The refused entry is not in the journal, but its sequence number is spent. Later entries, such as
+                    // deletes, cannot take effect after this gap in the numbers, so a new `Hello` must begin a new
+                    // producer.
                     self.prepare_hello();
                 }
                 Break::Stream => {}
@@ -339,7 +340,8 @@ impl Proposals {
             return false;
         }
         let outbox = self.shared.outbox.lock();
-        // Age does not count once apply has stopped for good, because a new producer would never be seen.
+        // Ignore the age of the entries once apply has stopped for good, because this adapter would never see a new
+        // `Hello` applied.
         let oldest = outbox.unresolved.front().filter(|_| !stopped).map(|sent| sent.first_sent);
         outbox.producer().is_none() || oldest.is_some_and(|oldest| oldest.elapsed() > self.shared.timeout)
     }
@@ -574,8 +576,8 @@ mod tests {
         }
     }
 
-    /// Thousands of puts with `ignore_value` would fit into one entry, and each may write more than a megabyte on every
-    /// adapter.
+    /// Otherwise thousands of puts with `ignore_value` would fit into one entry, although each put may write more than
+    /// a megabyte on every adapter.
     #[tokio::test]
     async fn a_put_that_keeps_its_value_has_an_entry_for_itself() {
         let (proposer, proposals) = alone();

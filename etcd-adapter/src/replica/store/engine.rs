@@ -90,10 +90,10 @@ pub(super) trait Engine: Send + Sync {
     fn unflushed_bytes(&self) -> u64;
     /// Allows the engine to drop rows from now on.
     fn attached(&self);
-    /// Where a piece of a sweep that begins at `from` should end, so that it can be compacted in one call. `end` at
-    /// the latest.
+    /// Chooses the end of the sweep's piece that begins at `from`, so that the piece can be compacted in one call. The
+    /// result is at most `end`.
     fn piece_end(&self, from: Revision, end: Revision) -> Revision;
-    /// Drops the rows of `[from, to)` that may be dropped. Returns `false` if the compaction failed, for example for
-    /// lack of space; the rows are still there then.
+    /// Drops those rows of `[from, to)` that `sweeps` allows to be dropped. Returns `false` if the compaction failed,
+    /// for example for lack of space; the rows are still there then.
     fn compact(&self, from: At, to: At, sweeps: &Sweeps) -> Result<bool, StoreError>;
 }

@@ -1,5 +1,5 @@
-//! The in-memory engine: two ordered maps. It serves simulation, so it can undo what a crash would lose, and it
-//! starts no thread.
+//! The in-memory engine: two ordered maps. It is made for simulation, so it starts no thread, and it can undo the
+//! writes that a crash would lose.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;

@@ -1,12 +1,12 @@
 //! The adapter's store (MVCC storage): `log` holds the versions of all keys by their place (revision and sub-revision).
 //! `meta` holds the records of the state: leases, members and everything else that has no revisions.
 //!
-//! A batch takes effect when its records in `meta` are written. They are written in one write, and never before the
-//! rows. The journal serves as the write-ahead log: when the process dies, the writes that were not flushed are
-//! lost, and the entries are replayed from the journal. The lost writes are always a suffix of what was written, the
-//! same for `log` and `meta`. Rows of a batch whose records were never written lie above the revision in `meta`;
-//! they are ignored and written again. Values are read by place, so the store must hold every version that the index
-//! knows.
+//! A batch takes effect when its records in `meta` are written. The records are written in one write, and never before
+//! the rows. The journal serves as the write-ahead log: when the process dies, the writes that were not flushed are
+//! lost, and the entries are replayed from the journal. The lost writes are always the most recent ones, and `log` and
+//! `meta` are cut at the same point. If a batch's rows survive without its records, the rows lie above the revision in
+//! `meta`, so they are ignored and written again. Values are read by place, so the store must hold every version that
+//! the index knows.
 //!
 //! Rows that the index no longer knows are dropped when the engine compacts. A tombstone is kept until a complete sweep
 //! (a compaction of `log` from its start) has dropped the older versions of its key, because a rebuilt index would
@@ -47,11 +47,11 @@ pub struct Origin {
     /// The last entry applied, and the checksum of its payload.
     pub entry: Position,
     pub checksum: u32,
-    /// Where the state hashes of the replay that filled the store were disputed, if they were.
+    /// Set if the replay that filled the store is disputed: the positions between which its state began to differ.
     pub dispute: Option<Dispute>,
 }
 
-/// How far the store would be after a crash of the process.
+/// The position and compact revision that the store would have after a crash of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flushed {
     /// The next position to apply.
@@ -96,7 +96,7 @@ pub struct Part<'a> {
 }
 
 impl Batch {
-    /// The present content of these records, without any rows.
+    /// A batch without rows, which writes the present content of these records.
     pub fn of_records(records: BTreeSet<MetaKey>) -> Batch {
         Batch { dirty: records, ..Batch::default() }
     }
@@ -121,7 +121,7 @@ impl Batch {
         self.bytes
     }
 
-    /// Encodes the batch. `state` must be as the last entry added has left it.
+    /// Encodes the batch. `state` must be the state right after the batch's last entry.
     pub fn seal(self, state: &State, origin: Origin) -> EncodedBatch {
         let keys = self.dirty.into_iter().chain([MetaKey::Scalars]);
         let mut records: Vec<_> = keys.map(|key| (key.to_bytes(), state.record(key))).collect();
@@ -183,8 +183,8 @@ impl Store {
         Ok(Some((origin, restore.finish()?)))
     }
 
-    /// Lets the engine drop what `index` no longer knows. Before this call it drops nothing, because the index must
-    /// be rebuilt first.
+    /// Lets the engine drop what `index` no longer knows. Before this call the engine drops nothing, because the index
+    /// must be rebuilt first.
     pub fn attach(&self, index: Arc<dyn KnownRows>) {
         self.sweeps.attach(index);
         self.engine.attached();
@@ -219,8 +219,9 @@ impl Store {
         self.engine.visit(places, visitor)
     }
 
-    /// The rows of `[from, to)` in their order: at most `rows_max`, and of about `bytes_max` bytes, but at least
-    /// one. At or above the compact revision no row is missing; below it, dropped rows are.
+    /// The rows of `[from, to)` in their order: at most `rows_max`, and of about `bytes_max` bytes, but at least one.
+    /// At or above the compact revision no row is missing; below it, the result lacks the rows that were dropped
+    /// already.
     pub fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
         self.engine.scan(from, to, rows_max, bytes_max)
     }
@@ -236,7 +237,8 @@ impl Store {
         self.engine.flush()
     }
 
-    /// How far the store would be if the process died now. `None` if it would be empty.
+    /// The position and compact revision that the store would have if the process died now. `None` if the store would
+    /// be empty.
     pub fn flushed(&self) -> Result<Option<Flushed>, StoreError> {
         let Some(record) = self.engine.flushed_record(&MetaKey::Scalars.to_bytes())? else { return Ok(None) };
         let (applied, compact_revision) = etcd_state::mvcc::read_scalars(record)?;
@@ -259,15 +261,16 @@ impl Store {
         self.engine.compact(from, to, &self.sweeps).map(drop)
     }
 
-    /// Lets the engine drop what the index has forgotten by now, up to `floor`, whenever it compacts. The permission
-    /// lasts until the end of a sweep. Each sweep calls this function when it begins.
+    /// Allows the engine to drop rows whenever it compacts: those up to `floor` that the index has forgotten (no longer
+    /// knows) by now. The permission lasts until the end of a sweep. Each sweep calls this function when it begins.
     pub fn forgot(&self, floor: Revision) {
         self.sweeps.forgot(floor);
     }
 
     /// Drops forgotten rows from one piece of `log`. Returns whether there is more to do. When a sweep begins, the
-    /// index must have forgotten everything up to `floor`; a higher floor given during a sweep waits for the next
-    /// one. If a piece cannot be compacted, the sweep stops there, and a later call tries that piece again.
+    /// index must have forgotten everything up to `floor`. A higher floor that is passed during a sweep takes effect
+    /// only in the next sweep. If a piece cannot be compacted, the sweep stops there, and a later call tries that piece
+    /// again.
     pub fn sweep(&self, floor: Revision) -> Result<bool, StoreError> {
         let Some(piece) = self.sweeps.next(floor, |from, end| self.engine.piece_end(from, end)) else {
             return Ok(false);
@@ -286,7 +289,8 @@ impl Store {
     }
 }
 
-/// The written rows together with those of a batch that is not written yet. Commands are decided from these values.
+/// The written rows together with those of a batch that is not written yet. Apply reads these values to compute the
+/// outcome of a command.
 pub struct Staged<'a> {
     pub store: &'a Store,
     pub batch: &'a Batch,

@@ -1,9 +1,9 @@
 //! The production engine: RocksDB, on tmpfs.
 //!
 //! `log` is written in the order of its keys and its rows never change, so its memtables and files hardly overlap.
-//! `meta` is small and rewritten. There is no write-ahead log; `atomic_flush` makes both column families survive a
-//! crash together or not at all. Files are read through mmap, because on tmpfs they are in memory already, and mmap
-//! avoids a copy.
+//! `meta` is small, and its records are overwritten often. There is no write-ahead log; `atomic_flush` makes both
+//! column families survive a crash together or not at all. Files are read through mmap, because on tmpfs they are in
+//! memory already, and mmap avoids a copy.
 //!
 //! RocksDB's own snapshots are never used: rows do not change, and the compaction filter would not respect a
 //! snapshot. [`Engine::hold`] uses iterators instead, which keep their files alive.
@@ -42,18 +42,18 @@ impl Default for RocksOptions {
 
 const LOG: &str = "log";
 const META: &str = "meta";
-/// Minimum number of revisions in a piece of a sweep. A piece is extended while it holds at most about
-/// [`PIECE_BYTES`]. That is about the size of a file, because every piece rewrites whole files. Other work gets its
+/// Minimum number of revisions in a piece of a sweep. A piece is extended while it holds at most about [`PIECE_BYTES`].
+/// That limit is chosen to be about the size of a file, because every piece rewrites whole files. Other work gets its
 /// turn between two pieces.
 const PIECE: Revision = 1 << 16;
 /// Maximum size in bytes up to which a piece of a sweep is extended beyond [`PIECE`] revisions.
 const PIECE_BYTES: u64 = 64 << 20;
-/// If the wanted places are on average at most this many revisions apart, one iterator reads them instead of a lookup
-/// for each, because skipping a few rows costs less than a lookup. The iterator seeks after skipping `2 * DENSE` rows,
+/// If the wanted places are on average at most this many revisions apart, they are read with one iterator, because
+/// skipping a few rows costs less than a lookup for each place. The iterator seeks after skipping `2 * DENSE` rows,
 /// because a revision may have any number of rows.
 const DENSE: usize = 4;
-/// Maximum number of rows in one lookup, because all of them are in memory at once. RocksDB itself looks up as many at
-/// a time.
+/// Maximum number of rows in one lookup, because all of them are in memory at once. RocksDB uses the same batch size
+/// internally.
 const LOOKUPS: usize = 32;
 
 pub struct Rocks {
@@ -183,8 +183,8 @@ fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
     let mut log = log_files();
     log.set_write_buffer_size(options.memtable_bytes);
     log.set_max_write_buffer_number(4);
-    // No compaction before the index is rebuilt, because the filter needs it. [`Engine::attached`] turns compactions
-    // on.
+    // No compaction before the index is rebuilt, because the compaction filter needs the index. [`Engine::attached`]
+    // turns compactions on.
     log.set_disable_auto_compactions(true);
     log.set_compaction_filter("what-the-index-forgot", move |_level, place, value| {
         let (Ok(at), Ok(row)) = (read_place(place), read_row(value)) else { return Decision::Keep };
@@ -241,7 +241,7 @@ impl Engine for Rocks {
         self.db.write_opt(batch, &options).map_err(engine)
     }
 
-    /// Writes a file of its own and adds it to the last level, where nothing has to compact it any more.
+    /// Writes the rows into a new file and adds that file to the last level, so that it needs no further compaction.
     fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
         let (path, options) = (self.db.path().join("appended.sst"), log_files());
         let mut file = SstFileWriter::create(&options);
@@ -286,7 +286,8 @@ impl Engine for Rocks {
         items.map(|item| item.map(|(key, value)| (key.into_vec(), value.into())).map_err(engine)).collect()
     }
 
-    /// Iterators borrow the database, so a thread of its own owns both. It ends when the returned value is dropped.
+    /// Starts a thread that owns both the iterators and a handle to the database, because the iterators borrow the
+    /// database. The thread ends when the returned value is dropped.
     fn hold(self: Arc<Self>) -> Result<Box<dyn EngineSnapshot>, StoreError> {
         let failed = |error: &dyn std::fmt::Display| StoreError::Engine(format!("cannot open a snapshot: {error}"));
         let (requests, inbox) = mpsc::sync_channel(0);

@@ -26,7 +26,7 @@ pub(super) fn read_place(place: &[u8]) -> Result<At, Malformed> {
     Ok(At { main: i64::from_be_bytes(*main), sub: u32::from_be_bytes(sub) })
 }
 
-/// The place nearest to malformed bytes in the order of `log`, for error messages.
+/// For error messages: the valid place that sorts closest to a malformed key of `log`.
 pub(super) fn nearest_place(bytes: &[u8]) -> At {
     let mut place = [0; PLACE_LEN];
     let length = bytes.len().min(PLACE_LEN);

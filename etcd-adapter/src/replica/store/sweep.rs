@@ -1,13 +1,14 @@
 //! Garbage collection of `log`: which rows may be dropped, and the sweeps that drop them.
 //!
-//! A sweep begins after the index has forgotten everything up to the sweep's floor. It asks the index once for all
-//! places that it still knows up to the floor; every row at another place may be dropped. The engine's threads read
-//! that list and never the index, because a thread that is preempted while it holds the index lock would block apply.
+//! A sweep begins after the index has forgotten everything up to the sweep's floor. The sweep asks the index once for
+//! all places up to the floor that the index still knows. Every other row up to the floor may be dropped. The engine's
+//! threads read the list of known places and never the index, because a thread that is preempted while it holds the
+//! index lock would block apply.
 //!
 //! The row of a value may be dropped at once. A tombstone may not: if it were dropped while a value that it hides is
-//! still in some file, an index rebuilt from `log` would show the deleted key again. So a forgotten tombstone is
-//! kept until a whole sweep has passed over `log` below it, and that sweep must have begun after the index had
-//! forgotten what the tombstone hides.
+//! still in some file, an index rebuilt from `log` would show the deleted key again. So a forgotten tombstone is kept
+//! until a whole sweep has passed over the part of `log` below the tombstone. That sweep must have begun after the
+//! index forgot the values that the tombstone hides.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -26,7 +27,7 @@ pub(super) struct Sweeps {
     running: Mutex<Option<Sweep>>,
 }
 
-/// The places up to a floor that the index knows, sorted. This set never grows, because versions are only added at
+/// The places that the index knows, up to `floor`, sorted. This set never grows, because versions are only added at
 /// newer places.
 struct Known {
     floor: Revision,
@@ -90,8 +91,8 @@ impl Sweeps {
     /// The next piece of the running sweep, or of a new one up to `floor`. All callers get the same piece until it is
     /// done. `piece_end(from, end)` returns where the piece that begins at `from` ends, which is `end` at the latest.
     ///
-    /// Pieces are not a fixed number of revisions, because few rows are left of old revisions and such pieces would
-    /// be almost empty.
+    /// Pieces vary in their number of revisions, because old revisions have few rows left, and a piece of a fixed
+    /// length would be almost empty there.
     pub fn next(&self, floor: Revision, piece_end: impl Fn(Revision, Revision) -> Revision) -> Option<Piece> {
         let mut running = self.running.lock();
         if running.is_none() && floor > self.swept.load(Ordering::Acquire) && self.forgot(floor) {
@@ -135,7 +136,8 @@ mod tests {
         }
     }
 
-    /// Otherwise, a tombstone above a piece that was never swept would be dropped before the values that it hides.
+    /// Otherwise, a piece could be skipped, and a tombstone would be dropped while the values that it hides remain in
+    /// that piece.
     #[test]
     fn a_late_piece_counts_once_and_only_for_its_sweep() {
         let sweeps = Sweeps::new();

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::WatcherKey;
 use etcd_state::mvcc::{At, Revision};
 
-/// A watcher belongs to the first group whose distance it is within, in revisions.
+/// For each group, the most revisions that its watchers may be behind. A watcher belongs to the first group that fits.
 const GROUPS: [Revision; 5] = [1 << 16, 1 << 20, 1 << 24, 1 << 28, Revision::MAX];
 
-/// A session whose queue has space. The watcher ID is set while that watcher receives a revision in parts, and then
-/// only that watcher may be served.
+/// A session whose queue has space. The second field names the watcher, if any, that is receiving a revision in parts.
+/// Until it has all parts, no other watcher of the session may be served.
 pub type Ready = (u64, Option<i64>);
 
 #[derive(Debug, Default)]

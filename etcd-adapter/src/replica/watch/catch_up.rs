@@ -1,25 +1,26 @@
 //! The catch-up reader: one task that serves all watchers that are behind.
 //!
-//! It has a thread of its own, reads the log in pieces, and reads each row once for all watchers that need it, together
-//! with the key's previous version. It puts the events into the queues of the sessions. A session whose queue is full
-//! is skipped until its client has read more, so a slow client holds up only itself.
+//! The reader has a thread of its own, and reads the store's log in pieces. It reads each row, and the previous version
+//! of the row's key, only once for all watchers that need the row. It puts the events into the queues of the sessions.
+//! A session whose queue is full is skipped until its client has read more, so a slow client holds up only itself.
 //!
 //! # Why there is no gap and no repetition
 //!
-//! A watcher that is behind has one place: it was handed every event that it wants before this place, and none from
-//! there on. Only three steps move a place, each under the hub's lock, together with the queueing of the events.
+//! Each watcher that is behind has a place (revision and sub-revision). The watcher has been handed every event that it
+//! wants before this place, and none from there on. Only three steps move a place. Each step moves the place and queues
+//! the events together, under the lock of the hub (the registry of all watchers).
 //!
-//! 1. *From the log.* Apply writes a revision to the store before it publishes it here. So the store has every row up
-//!    to the hub's revision, and none above it is read. The watcher gets the events that were found from its place on,
-//!    and its place becomes the end of the piece. It gets nothing if its place has changed since the read began, or if
-//!    its ID belongs to another watcher by now.
-//! 2. *From the ring.* The ring (the buffer of recent events) has all events from one revision on. While it is walked
-//!    nothing can be published.
+//! 1. *From the log.* Apply writes a revision to the store before it publishes the revision to the hub. So the store
+//!    has every row up to the hub's revision, and the reader reads no row above that revision. The watcher gets the
+//!    events that were found from its place on, and its place becomes the end of the piece. It gets nothing if its
+//!    place has changed since the read began, or if its ID belongs to another watcher by now.
+//! 2. *From the ring.* The ring (the buffer of recent events) has all events from one revision on. Apply cannot publish
+//!    while the reader walks the ring.
 //! 3. *To the live stream.* If the new place is above the hub's revision, the watcher is synced in the same step. The
 //!    next batch that apply publishes holds the first events that the watcher lacks.
 //!
 //! A compaction may delete rows while they are read. So the compact revision is checked after the read. A watcher whose
-//! place is below it gets no events, and is canceled.
+//! place is below the compact revision gets no events, and is canceled.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -53,7 +54,7 @@ const MEMORY_EVERY: Duration = Duration::from_millis(100);
 /// The catch-up reader.
 pub struct CatchUpReader {
     hub: Hub,
-    /// Since when there was no memory for another piece.
+    /// When the reader began to wait for memory for another piece.
     full_since: Option<Instant>,
     /// Least and most bytes of one piece.
     pub(super) piece_bytes: RangeInclusive<usize>,
@@ -165,7 +166,7 @@ impl CatchUpReader {
         let complete = At::start_of(state.ring.from());
         let woken = state.deliver(group, complete, next);
         state.ring.grow(grown);
-        // A waiting publisher gets its turn.
+        // Unlock fairly, so that apply gets the lock next if it waits to publish.
         MutexGuard::unlock_fair(guard);
         woken.iter().for_each(|queue| queue.wake());
         Ok(true)
@@ -178,8 +179,8 @@ impl CatchUpReader {
             let Some(from) = state.next_place() else { return Ok(ReadRound::Idle) };
             (from, state.revision, state.memory.clone())
         };
-        // Wait for memory for at most `READ_TIMEOUT`. By then the clients that hold it have read their events, or their
-        // streams have been ended.
+        // Wait for memory for at most `READ_TIMEOUT`. By then the clients that hold the memory have read their events,
+        // or their streams have been ended.
         if memory.is_full() && self.full_since.get_or_insert_with(Instant::now).elapsed() < READ_TIMEOUT {
             return Ok(ReadRound::Full);
         }
@@ -233,7 +234,7 @@ impl Hub {
 }
 
 impl HubState {
-    /// The sessions that have watchers behind, and can take more.
+    /// The sessions that have a watcher that is behind, and space in their queue.
     fn ready(&self) -> Vec<Ready> {
         let sessions = self.behind.sessions().filter(|session| self.sessions[session].has_space());
         sessions.map(|session| (session, self.unfinished.get(&session).map(|one| one.id))).collect()
@@ -245,15 +246,15 @@ impl HubState {
         self.behind.next(&ready, self.revision, At::start_of(self.ring.from()))
     }
 
-    /// The watchers that need a place in `[from, to)` next, and can take more.
+    /// The watchers whose next place is in `[from, to)`, and whose session has space in its queue.
     fn members(&self, from: At, to: At) -> Vec<Member> {
         let ready = self.ready();
         let places = self.behind.within(&ready, from, to).take(MEMBERS_MAX);
         places.map(|(key, from)| Member { key, from, options: self.watchers[&key].options.clone() }).collect()
     }
 
-    /// Hands the members what was found for them: everything that they want from `complete` up to `next`. Returns the
-    /// queues to be woken.
+    /// Queues the events that were found for each member, and moves the member's place to `next`. Skips members whose
+    /// place is below `complete`, because events before `complete` may be missing. Returns the queues to be woken.
     fn deliver(&mut self, group: Group, complete: At, next: At) -> Vec<Arc<Queue>> {
         let mut staged = BTreeMap::<u64, StagedEvents>::new();
         let mut finished = Vec::new();
@@ -264,7 +265,8 @@ impl HubState {
                 continue;
             }
             let mut reached = from.max(next);
-            // If `next` lies within a revision, its events are a part of it.
+            // If `next` lies in the middle of a revision, only some of that revision's events were found. Split them
+            // off as a part.
             let part = events.split_off(events.partition_point(|event| event.row.at.main < next.main));
             watcher.handed = events.last().map_or(watcher.handed, |event| event.row.at.main);
             let caught_up = Some(self.revision);
@@ -279,7 +281,8 @@ impl HubState {
                 staged.items.push(item(events, false));
             }
             if !part.is_empty() {
-                // Only one watcher of a session at a time, because the parts of a revision must follow each other.
+                // Only one watcher of a session may receive parts at a time, because the parts of a revision must
+                // follow each other.
                 if self.begin(key) {
                     staged.last = Some(item(part, true));
                 } else {

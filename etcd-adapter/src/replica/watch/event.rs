@@ -16,8 +16,8 @@ use etcd_state::mvcc::Row;
 /// Field number of `events` in a watch response.
 const EVENTS: u32 = 11;
 
-/// A row, and the version that it replaced. Its bytes count once against the memory of watches, for as long as the
-/// event exists.
+/// A row, and the version that it replaced. While the event exists, its bytes count against the memory budget of
+/// watches. They count only once, however many queues hold the event.
 pub struct Event {
     pub row: Row,
     share: PoolShare,
@@ -32,8 +32,8 @@ impl Event {
         Arc::new(Event { row, share, without_prev: OnceLock::new(), with_prev: OnceLock::new() })
     }
 
-    /// Approximate size in memory and on the wire. A deletion is small, but together with the version before it, it is
-    /// as large as that version.
+    /// Approximate size in memory and on the wire. The size includes the previous version once that is kept, so even a
+    /// deletion can be large.
     pub fn size(&self) -> usize {
         size_of_row(&self.row) + self.with_prev.get().map_or(0, Bytes::len)
     }
@@ -51,8 +51,8 @@ impl Event {
         self.without_prev.get_or_init(write).clone()
     }
 
-    /// Keeps the previous version for all watchers that want it. Only the first call looks it up. Returns whether this
-    /// call did.
+    /// Keeps the previous version for all watchers that want it. Only the first call looks the version up, with `find`.
+    /// Returns true for that call.
     pub fn keep_prev<E>(&self, find: impl FnOnce(&Row) -> Result<Option<Row>, E>) -> Result<bool, E> {
         if self.with_prev.get().is_some() {
             return Ok(false);

@@ -17,14 +17,14 @@ pub struct Keys {
 pub enum End {
     /// The one key.
     Single,
-    /// Up to this key, without it.
+    /// Up to this key, exclusive.
     Before(Bytes),
     /// Every key from the start on.
     Never,
 }
 
 impl Keys {
-    /// From the two fields of a request. `None` if no key can be in the range.
+    /// Builds the range from the two fields of a request. `None` if the range is empty.
     pub fn of_request(key: Bytes, range_end: Bytes) -> Option<Keys> {
         let zero: &[u8] = &[0];
         let start = if key.is_empty() { Bytes::from_static(&[0]) } else { key };
@@ -46,24 +46,25 @@ impl Keys {
     }
 }
 
-/// Values of type `T` by the keys they want.
+/// Maps key ranges to values of type `T`, such as watchers.
 #[derive(Debug)]
 pub struct Intervals<T> {
-    /// Sets, because very many watchers may want the same key, and all may end at once.
+    /// The values are in sets so that removal is fast: very many watchers may want the same key, and all may end at
+    /// once.
     singles: BTreeMap<Bytes, BTreeSet<T>>,
     ranges: BTreeMap<Keys, BTreeSet<T>>,
-    /// The keys that `ranges` had at the last rebuild, in their order, as a balanced tree in an array.
+    /// The ranges that were in `ranges` at the last rebuild. The array is sorted, and is searched as a balanced tree.
     tree: Vec<Node>,
-    /// The keys of `ranges` that are not in the tree yet.
+    /// The ranges that are in `ranges` but not yet in the tree.
     added: BTreeSet<Keys>,
-    /// Number of keys in the tree that `ranges` no longer has.
+    /// Number of ranges that are still in the tree but no longer in `ranges`.
     removed: usize,
 }
 
 #[derive(Debug)]
 struct Node {
     keys: Keys,
-    /// The furthest end within this part of the array. `None` if one of its ranges never ends.
+    /// The highest range end in this node's subtree. `None` if a range in the subtree has no end.
     furthest: Option<Bytes>,
 }
 
@@ -115,7 +116,7 @@ impl<T: Copy + Ord> Intervals<T> {
         }
     }
 
-    /// Calls `found` for every value that wants the key.
+    /// Calls `found` for every value whose range contains the key.
     pub fn find(&mut self, key: &[u8], mut found: impl FnMut(T)) {
         if let Some(values) = self.singles.get(key) {
             values.iter().copied().for_each(&mut found);
@@ -164,7 +165,7 @@ impl<T: Copy + Ord> Intervals<T> {
     }
 }
 
-/// Sets the furthest end of every part, and returns that of the whole.
+/// Sets `furthest` in every node of this subtree, and returns the value for the subtree's root.
 fn set_furthest(part: &mut [Node]) -> Option<Bytes> {
     let middle = part.len() / 2;
     let (left, rest) = part.split_at_mut(middle);

@@ -1,10 +1,10 @@
 //! Watches: delivers applied events to the watchers of their keys (fan-out with flow control).
 //!
-//! The applier publishes each batch to the [`Hub`], which queues every event for the sessions whose watchers want it.
-//! The queue of each session is bounded, and so is the memory of all queues (backpressure). A watcher whose session
-//! does not keep up falls behind, and so does one that begins in the past. The catch-up reader ([`CatchUpReader`])
-//! reads what they miss, for all of them together. No slow client holds up apply. A revision with very many changes is
-//! not queued at all: every watcher of its keys falls behind.
+//! The applier publishes each batch to the [`Hub`], which queues every event for the sessions whose watchers want it. A
+//! session is one watch stream of a client. The queue of each session is bounded, and so is the memory of all queues
+//! (backpressure). A watcher whose session does not keep up falls behind, and so does one that begins in the past. The
+//! catch-up reader ([`CatchUpReader`]) reads the missed events for all such watchers together. No slow client holds up
+//! apply. A revision with very many changes is not queued at all: every watcher of its keys falls behind.
 //!
 //! These must never happen: a watch gets an event twice or not at all, a revision is split over two responses, progress
 //! is reported before the events that it covers, or progress goes back.
@@ -39,8 +39,8 @@ use crate::memory::Pool;
 use crate::replica::view::{ReadError, View};
 use etcd_state::mvcc::{At, Key, Revision, Row};
 
-/// Bytes of recent events that are kept for watchers that are a little behind. Never more than a quarter of the memory
-/// of watches, because an event takes twice as much once it is encoded.
+/// Bytes of recent events that are kept for watchers that are a little behind. The limit is also capped at a quarter of
+/// the memory budget of watches, because an event doubles in size once it is encoded.
 const RING_BYTES_MAX: usize = 16 << 20;
 
 /// Limits on a revision that is queued for watchers: its number of changes, and their approximate bytes including
@@ -72,8 +72,8 @@ pub struct WatchOptions {
     pub compacted: Revision,
     pub progress: bool,
     pub fragment: bool,
-    /// The watcher never falls behind. Its events are dropped instead, and its stream is notified, so that it can read
-    /// the current state.
+    /// The watcher never falls behind. Its events are dropped instead, and its stream is notified, so that the stream
+    /// can read the current state.
     pub newest_only: bool,
 }
 
@@ -120,8 +120,8 @@ struct Watcher {
     sync_state: SyncState,
     /// The revision of the last event or progress notification that was queued for the watcher.
     handed: Revision,
-    /// Lowest revision that a progress notification to the watcher may name: the start revision that it asked for, or
-    /// the newest revision at its creation if it asked for none.
+    /// Lowest revision that a progress notification to the watcher may name. This is the requested start revision. If
+    /// the request had none, it is the newest revision at the time of the watcher's creation.
     progress_from: Revision,
 }
 
@@ -144,7 +144,7 @@ pub struct Hub {
 struct HubState {
     /// Memory budget of events, wherever they are queued.
     memory: Arc<Pool>,
-    /// Everything up to this revision has been handed out.
+    /// All events up to this revision have been handed out: queued for the synced watchers that want them.
     revision: Revision,
     watchers: BTreeMap<WatcherKey, Watcher>,
     synced: Intervals<WatcherKey>,
@@ -157,8 +157,8 @@ struct HubState {
     ring: Ring,
     /// Watchers that asked for progress, by their keys.
     prompted: BTreeMap<Keys, BTreeSet<WatcherKey>>,
-    /// Key ranges that a client has listed at a revision whose events are not queued yet. Their watchers get a progress
-    /// notification once these events are queued.
+    /// Deferred progress notifications: a client has listed the key range at this revision, but the revision's events
+    /// are not queued yet. The watchers of the range get their notification once the events are queued.
     awaited: BTreeMap<Keys, Revision>,
 }
 
@@ -167,7 +167,7 @@ struct HubState {
 struct UnfinishedRevision {
     /// The watcher that gets the parts.
     id: i64,
-    /// Answers to requests that wait for the last part.
+    /// Answers to the client's requests. They are held back until the last part is queued.
     waiting: Vec<Item>,
 }
 
@@ -175,21 +175,22 @@ struct UnfinishedRevision {
 #[derive(Default)]
 struct StagedEvents {
     items: Vec<Item>,
-    /// A part of a large revision. It comes last, because the next part must follow it.
+    /// A part of a large revision. It is queued after `items`, because the next part must follow it directly.
     last: Option<Item>,
     bytes: usize,
 }
 
-/// One part of the changes that are published together. Parts are in the order of their revisions.
+/// A group of whole revisions within one call of [`Hub::publish`]. The groups are in revision order.
 enum Part {
     /// Changes of any number of revisions.
     Rows(Vec<Row>),
-    /// A revision with too many changes to be handed out, and the keys that changed, in their order.
+    /// A revision with too many changes to be handed out. `keys` are the keys that it changed, sorted.
     Large { revision: Revision, keys: Vec<Key> },
 }
 
 impl Hub {
-    /// Watchers that begin at the view's revision or earlier are behind.
+    /// Creates a hub that publishes the revisions after the view's revision. A watcher that asks for earlier events
+    /// starts out behind.
     pub fn new(view: View, memory: Arc<Pool>) -> Hub {
         let (reader, revision) = (Arc::<Notify>::default(), view.revision());
         let ring = Ring::new(revision + 1, RING_BYTES_MAX.min(memory.bytes_max() / 4));
@@ -210,9 +211,9 @@ impl Hub {
         Hub { view, state: Arc::new(Mutex::new(state)), reader }
     }
 
-    /// Hands out every row of every revision up to `revision`, in order, once all of them are applied and readable.
-    /// The versions before them are looked up at once if a watcher wants them, because a compaction may remove them
-    /// before the events are sent.
+    /// Hands out `rows`, which must be all new rows up to `revision`, in order. Call it once the rows are applied and
+    /// readable. If a watcher wants the previous version of a row, this function looks that version up at once, because
+    /// a compaction may remove it before the event is sent.
     pub fn publish(&self, rows: Vec<Row>, revision: Revision) -> Result<(), ReadError> {
         let parts = self.parts(rows);
         let mut state = self.state.lock();
@@ -274,10 +275,10 @@ impl Hub {
         parts
     }
 
-    /// Reports progress at once to the watchers of exactly these keys that asked for it. A Kubernetes API server needs
-    /// this for a consistent list: it has read `revision`, and waits until its watch cache for these keys has reached
-    /// that revision. A revision is readable a moment before its events are handed out. During that moment, the
-    /// notification is deferred until the events are queued.
+    /// Reports progress at once to each watcher that watches exactly this key range and has asked for progress
+    /// notifications. A Kubernetes API server needs this for a consistent list: it has read `revision`, and waits until
+    /// its watch cache for these keys has reached that revision. A revision is readable a moment before its events are
+    /// handed out. During that moment, the notification is deferred until the events are queued.
     pub fn prompt(&self, keys: &Keys, revision: Revision) {
         let mut state = self.state.lock();
         let mut woken = Vec::new();
@@ -302,8 +303,8 @@ impl Hub {
 }
 
 impl HubState {
-    /// Queues progress for the watchers of these keys that asked for it and have all events, unless they know already
-    /// that they have everything up to `seen`.
+    /// Queues progress for each watcher of this key range that has asked for progress and is up to date. Skips a
+    /// watcher whose last event or notification has already reached revision `seen`.
     fn report_progress(&mut self, keys: &Keys, seen: Revision, woken: &mut Vec<Arc<Queue>>) {
         let prompted = self.prompted.get(keys).into_iter().flatten();
         let waiting: Vec<_> = prompted.filter(|key| self.watchers[key].handed < seen).copied().collect();
@@ -331,8 +332,8 @@ impl HubState {
         self.sessions[&session].push_progress(up_to_date, revision);
     }
 
-    /// Stages an event for every synced watcher that wants it. Returns the sessions that want the version before it,
-    /// some of them several times.
+    /// Stages an event for every synced watcher that wants it. Returns the sessions that also want the key's previous
+    /// version. The list may contain duplicates.
     fn hand_out(&mut self, event: &Arc<Event>, staged: &mut BTreeMap<u64, StagedEvents>) -> Vec<u64> {
         let HubState { synced, watchers, sessions, unfinished, .. } = self;
         let main = event.row.at.main;
@@ -346,7 +347,7 @@ impl HubState {
             let staged = staged.entry(key.session).or_default();
             let has_space = staged.bytes + sessions[&key.session].bytes() < QUEUE_BYTES_MAX
                 && (unfinished.is_empty() || !unfinished.contains_key(&key.session));
-            // A revision that has begun goes in whole, even if the queue is full.
+            // Once a watcher has one event of a revision, it gets the rest too, even if the queue is full.
             if has_space || watcher.handed == main {
                 watcher.handed = main;
                 if watcher.options.wants_prev(main) && with_prev.last() != Some(&key.session) {
@@ -410,10 +411,10 @@ impl HubState {
         woken
     }
 
-    /// Backpressure: while events take more than their part of the memory, the sessions that are furthest behind drop
-    /// what is queued for them. They read these events from the store later. Sessions that were up to date at `before`
-    /// keep their queues, because they had no time to read them yet. Sessions with only recent events keep them, too,
-    /// because dropping those would free nothing.
+    /// Backpressure: while events exceed their memory budget, the sessions that are furthest behind drop what is queued
+    /// for them. They read these events from the store later. A session keeps its queue if all its events are newer
+    /// than revision `before`, because it has had no time to read them. It also keeps its queue if the ring of recent
+    /// events still holds them all, because dropping them would free nothing.
     fn shed_slowest(&mut self, before: Revision, woken: &mut Vec<Arc<Queue>>) {
         if !self.memory.is_full() {
             return;
@@ -515,7 +516,7 @@ impl HubState {
 }
 
 impl StagedEvents {
-    /// Appends an event, and adds it to the last item if that item holds events of the same watcher.
+    /// Adds an event to the last item if that item holds events of the same watcher, and otherwise to a new item.
     fn join(&mut self, id: i64, options: &Arc<WatchOptions>, event: Arc<Event>) {
         match self.items.last_mut() {
             Some(Item::Events { watcher, events, .. }) if *watcher == id => events.push(event),

@@ -1,7 +1,8 @@
 //! The queue between the hub and one stream.
 //!
 //! It keeps the hub's order: the creation of a watcher comes before its events, and progress comes after the events
-//! that it covers. The stream may join events of one watcher, but must not move them past an item that is no event.
+//! that it covers. The stream may merge the events of one watcher into one response, but must not move events past any
+//! other kind of item.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,8 +25,8 @@ pub enum Item {
         watcher: i64,
         options: Arc<WatchOptions>,
         events: Vec<Arc<Event>>,
-        /// The newest revision at the time when they were read for a watcher that was behind. `None` if they were
-        /// handed out as they were published.
+        /// If the catch-up reader read these events: the newest revision at the time of that read. `None` if the hub
+        /// queued the events directly when they were published.
         caught_up: Option<Revision>,
         /// The last revision is so large that more of its events follow in the next item. All other revisions are
         /// queued whole, but the items of several watchers may alternate.
@@ -44,7 +45,7 @@ pub enum Item {
         watcher: i64,
         revision: Revision,
     },
-    /// The server ended the watcher, because it needs revisions below this compaction.
+    /// The server ended the watcher, because the watcher needs revisions below the compact revision `compacted`.
     Compacted {
         watcher: i64,
         compacted: Revision,
@@ -63,7 +64,7 @@ pub enum Item {
 }
 
 impl Item {
-    /// Whether the rest of a revision must follow it.
+    /// Whether this item ends in the middle of a revision, whose rest must follow.
     pub fn is_unfinished(&self) -> bool {
         matches!(self, Item::Events { unfinished: true, .. })
     }
@@ -100,8 +101,9 @@ impl Queue {
         self.content.lock().items.push(item);
     }
 
-    /// Queues progress. Between two events only the last progress of each watcher is kept, so that at most one
-    /// notification per watcher waits there for a client that does not read.
+    /// Queues progress. If the watcher already has a notification among the notifications at the end of the queue,
+    /// updates that notification instead. So even if the client stops reading, each watcher has at most one
+    /// notification between two events.
     pub fn push_progress(&self, mut of: BTreeSet<i64>, upto: Revision) {
         let items = &mut self.content.lock().items;
         let after_events =
@@ -120,7 +122,7 @@ impl Queue {
 
     pub fn push_all(&self, more: Vec<Item>, bytes: usize) {
         let items = &mut self.content.lock().items;
-        // Under the lock, because a stream that takes the queue sets the count back to zero.
+        // Update the count under the lock, because `take` resets it to zero.
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if items.is_empty() {
             *items = more;
@@ -161,9 +163,9 @@ impl Queue {
         })
     }
 
-    /// Drops all queued events, and the progress that covered them. Returns the watchers that must get them again,
-    /// each with its first place. Drops nothing if the client has a part of a revision, because no other response may
-    /// come before the rest.
+    /// Drops all queued events, and the progress that covered them. Returns the watchers that lost events, each with
+    /// the place of its first lost event. Leaves the queue unchanged while the client has only a part of a revision,
+    /// because the rest of that revision must come next.
     pub fn drop_events(&self) -> BTreeMap<i64, At> {
         let mut dropped = BTreeMap::new();
         let mut content = self.content.lock();

@@ -9,7 +9,7 @@ use etcd_state::mvcc::{At, Revision};
 #[derive(Debug)]
 pub struct Ring {
     events: VecDeque<Arc<Event>>,
-    /// The sum of [`Event::size`], and the most that it may be.
+    /// The sum of [`Event::size`] over all events, and the limit on that sum.
     bytes: usize,
     bytes_max: usize,
     /// The ring has all events of this revision and of all later revisions.
@@ -49,7 +49,7 @@ impl Ring {
         }
     }
 
-    /// The events from this place on. They are complete unless the place is before [`Ring::from`].
+    /// The events from this place on. They are complete if the place is in revision [`Ring::from`] or later.
     pub fn since(&self, from: At) -> impl Iterator<Item = &Arc<Event>> {
         let first = self.events.partition_point(|event| event.row.at < from);
         self.events.range(first..)

@@ -8,7 +8,8 @@ use super::queue::{Item, Queue, Taken};
 use super::{Hub, HubState, SyncState, WatchOptions, Watcher, WatcherKey};
 use etcd_state::mvcc::At;
 
-/// Number of watchers that are removed under one lock of the hub. Then a waiting publisher gets its turn.
+/// Number of watchers that a dropped session removes before it releases the hub's lock, so that a waiting publisher
+/// gets its turn.
 const ENDED_AT_ONCE: usize = 256;
 
 /// The result of a request to watch.
@@ -42,8 +43,8 @@ impl Session {
         WatcherKey { session: self.number, id }
     }
 
-    /// Creates a watcher. If `options.from` is 0, the watcher begins after the revision that clients can read, which
-    /// may be above the last revision that was handed out. With an `id` of 0, the session chooses one.
+    /// Creates a watcher. If `options.from` is 0, the watcher begins after the newest revision that clients can read.
+    /// The hub may not have handed that revision out yet. With an `id` of 0, the session chooses one.
     pub fn create(&mut self, id: i64, mut options: WatchOptions) -> CreateResult {
         let mut state = self.hub.state.lock();
         let session = self.number;
@@ -73,15 +74,15 @@ impl Session {
         CreateResult::Watcher(id)
     }
 
-    /// Refuses a request for a watcher, in the order of the requests.
+    /// Refuses a request for a watcher. The refusal is queued, so that answers keep the order of their requests.
     pub fn refuse(&self, reason: impl Into<String>) {
         let mut state = self.hub.state.lock();
         let revision = state.revision;
         state.answer(self.number, Item::Refused { revision, reason: reason.into() });
     }
 
-    /// Ends a watch, and confirms that after the events that are queued for it. Returns false if there is no watch of
-    /// this ID.
+    /// Ends a watch. The confirmation follows the events that are already queued for the watch. Returns false if there
+    /// is no watch of this ID.
     pub fn cancel(&self, id: i64) -> bool {
         let mut state = self.hub.state.lock();
         let revision = state.revision;
@@ -92,8 +93,8 @@ impl Session {
         removed
     }
 
-    /// Queues progress for the whole stream, `times` times, if all its watchers have been handed all events that they
-    /// want up to now.
+    /// Queues progress for the whole stream, to be sent `times` times. Does so only if every watcher of the stream is
+    /// up to date.
     pub fn progress_of_all(&self, times: usize) {
         let mut state = self.hub.state.lock();
         let revision = state.revision;

@@ -167,7 +167,7 @@ fn a_newest_only_watcher_is_told_about_a_gap() {
     assert!(!missed && matches!(items[..], [Item::Events { .. }]));
 }
 
-/// A deletion is small, but together with its previous version it is as large as that version.
+/// A deletion alone is small, but with `prev_kv` its event carries the whole deleted value.
 #[test]
 fn previous_versions_count_towards_the_size_of_events() {
     const BYTES: usize = 500 << 10;
@@ -245,8 +245,8 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     assert_eq!(behind(&hub), [(WatcherKey { session: 2, id: 0 }, At::start_of(2))]);
 }
 
-/// Otherwise, all events of the revision would have to be in memory before apply could continue, at the cost of one
-/// store read for each.
+/// If such a revision were queued, all its events would have to be in memory before apply could continue. Each event
+/// would also cost one store read.
 #[test]
 fn a_very_large_revision_is_read_from_the_store() {
     let mut world = World::new(Pool::new(RING_BYTES_MAX));
@@ -277,7 +277,7 @@ fn a_very_large_revision_is_read_from_the_store() {
 #[test]
 fn a_blocked_session_is_skipped_and_resumes() {
     const CHANGES: usize = 200;
-    // The ring gets a quarter of this budget, so the oldest changes are only in the log.
+    // The ring gets a quarter of this budget, so the oldest changes are only in the store.
     let mut world = World::new(Pool::new(32 << 20));
     let [mut reader, mut sleeper] = [(); 2].map(|()| Session::open(&world.hub));
     for _ in 0..CHANGES {
@@ -358,7 +358,7 @@ struct Received {
 /// A client that checks everything that its stream delivers.
 struct Client {
     session: Session,
-    /// Watchers that are not announced yet.
+    /// Watchers that the client has requested, and whose `Created` item has not arrived yet.
     asked: Vec<Received>,
     received: BTreeMap<i64, Received>,
     /// The watcher that got a part of a revision, and must get the rest next.
@@ -424,7 +424,7 @@ impl Received {
 }
 
 proptest! {
-    /// Pieces are so small that most revisions come in parts.
+    /// The catch-up reader reads so few bytes at a time that it delivers most revisions in parts.
     #[test]
     fn every_watcher_gets_every_event_once_and_in_order(
         acts in proptest::collection::vec(act(), 1..80),

@@ -55,8 +55,8 @@ pub enum AuthCommand {
         range_end: Bytes,
     },
     /// A user has logged in. An adapter has verified the password at this auth revision, and gives the client a token.
-    /// Only the token's digest is written, so that a reader of the journal cannot use the token. Times are milliseconds
-    /// since 1970.
+    /// `token` is only the digest of that token, so that a reader of the journal cannot use the token. Times are
+    /// milliseconds since 1970.
     Login {
         user: String,
         revision: u64,

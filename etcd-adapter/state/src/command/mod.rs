@@ -1,9 +1,9 @@
 //! The content of an entry: the commands, their envelope and their encoding.
 //!
-//! An entry is written by one adapter and read by all of them, possibly by other versions, for as long as the
-//! journal holds it. So the entry itself holds everything that decides its effect, and no command line flag influences
-//! how it is applied. Each reader checks the bytes: malformed input must never cause a panic, nor an allocation larger
-//! than the input.
+//! One adapter writes an entry, and all adapters read it for as long as the journal holds it. The readers may be of
+//! other releases than the writer. So the entry itself holds everything that decides its effect, and no command line
+//! flag influences how it is applied. Each reader checks the bytes: malformed input must never cause a panic, nor an
+//! allocation larger than the input.
 
 mod auth;
 mod codec;
@@ -120,7 +120,7 @@ pub enum Command {
     MemberAdd {
         peer_urls: Vec<String>,
         learner: bool,
-        /// Maximum number of learners according to the proposer's flags, including the new member.
+        /// Maximum number of learners, counting the new member. It comes from the proposer's flags.
         learners_max: u32,
     },
     MemberPromote {
@@ -133,15 +133,16 @@ pub enum Command {
         id: u64,
         peer_urls: Vec<String>,
     },
-    /// Has no effect unless `term` is still the current term.
+    /// Takes effect only if `term` is still the current term.
     MoveLeader {
         target: u64,
         term: u64,
     },
     /// Allowed only as the single command of an entry without a producer.
     Hello(Hello),
-    /// Ends a producer that has stopped. If another producer sends the command, it has no effect when `producer` has
-    /// written an entry after `last_entry`. If a producer sends it about itself, `last_entry` is ignored.
+    /// Ends a producer that has stopped. If another producer sends the command, `last_entry` is a condition: the
+    /// command is ignored if `producer` has written a later entry. A producer that sends the command about itself ends
+    /// unconditionally.
     Gone {
         producer: Position,
         last_entry: Position,
@@ -157,9 +158,9 @@ pub enum Command {
     /// The journal was restored, and the newest entries of the old journal may be lost. So the revision rises by
     /// `raise`, above every revision that clients may have seen, and the history is compacted. Clients then list again
     /// instead of trusting their caches. The command also ends all producers, clears all alarms, renews all leases, and
-    /// removes the members that were not added by an operator. It takes effect only if `generation` is newer than the
-    /// state's generation, so several adapters may safely propose it. Allowed only as the single command of an entry
-    /// without a producer.
+    /// removes the members that were not added by an operator. The command takes effect only if `generation` is newer
+    /// than the state's generation, so several adapters may safely propose it. Allowed only as the single command of an
+    /// entry without a producer.
     Restored {
         generation: u64,
         raise: u64,
@@ -186,9 +187,10 @@ pub struct Hello {
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
     /// A random number for each `Hello`. A `Hello` with a nonce that was used before is refused. The nonce's upper half
-    /// is the same for all successive processes that use the same data directory.
+    /// identifies the adapter's data directory, so it stays the same across restarts.
     pub nonce: u64,
-    /// The current producer of the member `name`, as far as the adapter knows; [`Position::NONE`] if it has none.
+    /// The current producer of the member `name`, as far as the adapter knows; [`Position::NONE`] if the member has no
+    /// producer.
     pub replaces: Position,
     /// The highest feature level that this adapter understands.
     pub level: u32,

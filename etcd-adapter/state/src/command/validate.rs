@@ -138,16 +138,17 @@ fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// The keys that one branch of a Txn writes, to check that no key is put twice, or both put and deleted by the same
-/// branch.
+/// The keys that one branch of a Txn writes. Used to refuse a branch that puts a key twice, or that both puts and
+/// deletes a key.
 ///
-/// etcd checks nested Txns in order, and before the branch's own puts. It also treats the end of a deleted range as
-/// plain bytes, so `\0`, which elsewhere means "everything from here", covers nothing. So some overlaps pass this
-/// check, and apply must cope with a key that changes twice in one revision.
+/// This check copies etcd's. etcd compares the puts of a nested Txn with the deletes of earlier nested Txns, but not of
+/// later ones, and checks the branch's own puts last. etcd also treats the end of a deleted range as plain bytes, so
+/// `\0`, which elsewhere means "everything from here", covers nothing. So some overlaps pass this check, and apply must
+/// cope with a key that changes twice in one revision.
 ///
-/// A request can hold a hundred thousand operations in nested Txns. It is validated on a thread that serves other
-/// clients, and before the permission check. So each operation must cost only a few lookups, however many operations
-/// there are.
+/// A request can hold a hundred thousand operations in nested Txns. Validation runs before the permission check, on a
+/// thread that also serves other clients. So each operation must cost only a few lookups, however many operations there
+/// are.
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
@@ -202,7 +203,8 @@ fn after(key: &Bytes) -> Bytes {
     [&key[..], &[0]].concat().into()
 }
 
-/// Ranges of keys, each with its first key and its end. Ranges that overlap or touch are merged.
+/// Ranges of keys, as a map from the first key of each range to its exclusive end. Ranges that overlap or touch are
+/// merged.
 #[derive(Default)]
 struct Ranges(BTreeMap<Bytes, Bytes>);
 

@@ -1,14 +1,15 @@
 //! Applies one entry (the state machine): admits or skips the entry, decides each command, and commits its changes.
 //!
 //! Each command has two phases. `decide` computes the command's result and changes from the state, without modifying
-//! the state. A panic in `decide` becomes the command's result. `commit` then makes the changes. It checks nothing,
-//! because it must not be able to fail. Nothing here depends on which adapter applies the entry, on what else is in the
-//! same batch, or on the time.
+//! the state. A panic in `decide` becomes the command's result. `commit` then makes the changes. `commit` has no
+//! checks, because it must always succeed. Nothing here depends on which adapter applies the entry, on what else is in
+//! the same batch, or on the time.
 //!
 //! A large entry may take long, so it is applied in steps ([`Application`]), between which the lock of the state can be
 //! released. A decision that may visit many keys needs only a read lock, and a large set of changes is made in batches.
 //! The result does not depend on the steps. Between two steps, reads at an earlier revision see nothing of the entry.
-//! The key lists of leases have no revisions, so readers must check [`State::is_whole`] before they return them.
+//! But the key lists of leases have no revisions, so a reader may return such a list only while [`State::is_whole`] is
+//! true.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,11 +25,12 @@ use super::types::{Alarm, Answer, Lease, Refusal, Reply, Revision, Row, ValueLos
 use super::{alarms, auth, compaction, lease};
 use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
 
-/// A lease revocation with at most this many keys, or a Txn without ranges and with at most this many operations, is
-/// quick to decide, so it is decided under the write lock, without a separate [`Step::Decide`].
+/// Limit for a command that is quick to decide: the number of keys of a revoked lease, or the number of operations of a
+/// Txn without ranges. Up to this limit, the command is decided under the write lock, without a separate
+/// [`Step::Decide`].
 const FEW_KEYS: usize = 100;
 
-/// A restore never raises the revision to this value or above, so that later writes cannot run out of revisions.
+/// A restore must keep the revision below this value, so that enough revisions remain for later writes.
 const REVISION_END: Revision = 1 << 62;
 
 /// The result of applying one entry.
@@ -72,7 +74,8 @@ pub enum Skipped {
     Misplaced,
 }
 
-/// Applies one entry. Positions must increase, and skipped positions must hold no entry.
+/// Applies one entry. Call it for every entry of the journal, in order. Positions may have gaps only where the journal
+/// holds no entry.
 ///
 /// An error means that the store failed during a decision. The entry may then be partly applied, so the process must
 /// exit.
@@ -103,8 +106,8 @@ pub struct Application<'a> {
     /// The key changes of the current command, and how many of them are applied so far.
     changes: Vec<Row>,
     made: usize,
-    /// A lease that ended. It may have very many keys, and freeing them takes long, so it is dropped only in
-    /// [`Application::finish`], which runs without the lock of the state.
+    /// A lease that ended. Freeing its key list may take long, because a lease may have very many keys. So the lease is
+    /// dropped only in [`Application::finish`], which runs without the lock of the state.
     ended: Option<Lease>,
 }
 
@@ -306,7 +309,7 @@ fn may_visit_many_keys(state: &State, command: &Command) -> bool {
     }
 }
 
-/// Admits exactly the next entry of a live producer, or the `Hello` that starts one.
+/// Admits an entry only if it is the next entry of a live producer, or a lone `Hello` or `Restored` without a producer.
 fn admit(state: &State, body: &EntryBody) -> Result<(), Skipped> {
     if body.producer == Position::NONE {
         let begins = body.seq == 0 && matches!(body.commands[..], [Command::Hello(_) | Command::Restored { .. }]);
@@ -454,7 +457,7 @@ fn decide(
     Ok((answer, Effect::Registry(change)))
 }
 
-/// Revokes a lease: deletes its keys in their order, in one revision. Without keys there is no new revision.
+/// Revokes a lease: deletes its keys in key order, in one revision. The revision rises only if the lease has keys.
 fn revoke(id: i64, lease: &Lease, mut draft: Draft<'_>) -> Effect {
     let keys: Vec<_> = lease.keys.iter().cloned().collect();
     draft.delete_keys(keys);

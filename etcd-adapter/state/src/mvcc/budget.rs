@@ -2,16 +2,16 @@
 //!
 //! An expensive entry cannot be skipped, because every adapter must apply it, and must apply it again at each replay. A
 //! Txn of one megabyte can hold tens of thousands of comparisons, each over a range of millions of keys, which would
-//! take hours. So the number of keys that a Txn visits is estimated beforehand, and a Txn far beyond any reasonable use
-//! is refused.
+//! take hours. So the number of keys that a Txn visits is estimated beforehand, and the Txn is refused if that number
+//! is far beyond any reasonable use.
 //!
 //! The refusal is part of the entry's effect, so it must be the same on every adapter. Therefore the estimate depends
 //! only on the Txn and the replicated state. It ignores that a failed comparison may end the work early, and it ignores
 //! compacted versions, which each replica garbage-collects at its own pace. The estimate may change only with a new
-//! feature level. It costs two lookups for each range, however long the range is.
+//! feature level. Computing the estimate takes two lookups for each range, however long the range is.
 //!
-//! Other commands need no budget, because the keys that a delete or a lease revocation visits are deleted afterwards,
-//! so a second command cannot visit them again.
+//! Only Txns need a budget. A delete or a lease revocation may also visit many keys, but it deletes them, so a second
+//! command cannot visit them again.
 
 use super::key_range::KeyRange;
 use super::state::State;
@@ -20,13 +20,13 @@ use crate::command::{Compare, CompareTarget, DeleteRange, Op, Put, Range, SortOr
 
 /// Maximum number of keys that one Txn may visit: about ten seconds of work.
 const KEYS_MAX: u64 = 100_000_000;
-/// The cost of reading a value, in visited keys. Each [`VALUE_PIECE_BYTES`] of the value add the cost of one more key.
+/// Reading a value costs as much as visiting this many keys, plus one key for every [`VALUE_PIECE_BYTES`] of the value.
 const VALUE_KEYS: u64 = 32;
 const VALUE_PIECE_BYTES: u64 = 16;
 
 impl State {
-    /// Refuses a Txn that would visit too many keys. Proposers call this too, before the Txn enters the journal, and
-    /// so do adapters that answer a read-only Txn without the journal.
+    /// Refuses a Txn that would visit too many keys. The state machine calls this when it applies a Txn. An adapter
+    /// also calls it before it proposes a Txn, and before it answers a read-only Txn without the journal.
     pub fn check_budget(&self, txn: &Txn) -> Result<(), Refusal> {
         Budget { state: self, left: KEYS_MAX, puts: 0 }.txn(txn)
     }
@@ -35,7 +35,8 @@ impl State {
 struct Budget<'a> {
     state: &'a State,
     left: u64,
-    /// Number of puts before this operation. A delete visits the keys that the same Txn has put.
+    /// Number of puts counted so far. They add to the cost of a range delete, because the delete also visits the keys
+    /// that the same Txn has put.
     puts: u64,
 }
 

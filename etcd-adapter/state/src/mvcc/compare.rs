@@ -9,8 +9,8 @@ use super::types::{At, Key, Version};
 use crate::command::{Compare, CompareResult, CompareTarget};
 
 /// A comparison in progress. It walks the index in steps. The values that a step needs are requested in one batch after
-/// that step, so that a reader does not hold the index lock while it reads values. A value is not requested if its size
-/// and digest already decide the comparison.
+/// that step, so that a reader does not hold the index lock while it reads values. A value is requested only if its
+/// size and digest leave the result open.
 #[derive(Debug)]
 pub struct Comparison<'a> {
     compare: &'a Compare,

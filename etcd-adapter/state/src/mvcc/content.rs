@@ -1,10 +1,10 @@
 //! The content hash: a checksum over all versions in a checkpoint. These are the versions that a read at or above
 //! the compact revision can see, and the tombstones that a watch from there on reports.
 //!
-//! The state hash cannot tell whether the history is complete, because it covers the history only by a running sum
-//! over all changes ever made, which cannot be recomputed from a copy. The content hash is computed on demand by a
-//! walk of the index, and a state that was rebuilt from rows ([`super::Restore`]) gives the same result. The result
-//! does not depend on how far a replica's garbage collection has progressed.
+//! The state hash cannot tell whether the history is complete, because it covers the history only by a running sum over
+//! all changes ever made. That sum cannot be recomputed from a copy of the state. The content hash is computed on
+//! demand by a walk of the index, and a state that was rebuilt from rows ([`super::Restore`]) gives the same result.
+//! The result does not depend on how far a replica's garbage collection has progressed.
 
 use super::hash;
 use super::index::Index;
@@ -27,8 +27,8 @@ impl ContentHash {
         ContentHash { floor: state.compact_revision(), bound: At::end_of(state.revision()), next: None, sum: 0 }
     }
 
-    /// Visits up to `steps` keys. Returns true if all keys are visited. Fails if the index has begun to forget versions
-    /// that belong to the hash, because the state was compacted since.
+    /// Visits up to `steps` keys. Returns true if all keys are visited. Fails if the state was compacted after
+    /// [`ContentHash::new`], and the index has begun to forget versions that belong to the hash.
     pub fn step(&mut self, index: &Index, steps: usize) -> Result<bool, Refusal> {
         if index.floor() > self.floor.max(0) {
             return Err(Refusal::Compacted);

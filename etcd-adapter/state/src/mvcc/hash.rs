@@ -1,20 +1,22 @@
 //! The state hash: an order-independent 128-bit checksum over the whole replicated state.
 //!
-//! Each record adds its hash to the sum, and a record that is removed subtracts it. So the sum costs a few additions
-//! for each entry, does not depend on the order of changes, and can be recomputed from a copy. Two adapters at the same
-//! position must have equal sums. State that may differ between replicas is left out: the progress of garbage
-//! collection, and the flushed position. Only those fields of a status report that affect apply are included.
+//! The state hash is a sum: adding a record adds the record's hash, and removing the record subtracts that hash. So the
+//! sum costs a few additions for each entry, does not depend on the order of changes, and can be recomputed from a
+//! copy. Two adapters at the same position must have equal sums. State that may differ between replicas is left out:
+//! the progress of garbage collection, and the flushed position. Only those fields of a status report that affect apply
+//! are included.
 //!
 //! The journal holds these hashes, because each adapter writes its hash in its status reports. Each replay is compared
 //! with the hashes in the journal. So the hash at an old position must never change:
 //!
 //! - The hashed encoding is defined here, in `hash_record.rs` and in `auth/hash.rs`, separately from the store's
 //!   encoding.
-//! - A field with its default value is left out. So a field that a later version adds does not change the hash at
-//!   positions where no command could set it yet.
+//! - A field with its default value is left out. So a later release can add a field without changing old hashes,
+//!   because the field has its default value at all old positions.
 //! - Any other change of the encoding needs a new feature level ([`super::State::level`]), and the entry that raises
-//!   the level must recompute the hashes of scalars and registry. The encoding of versions and leases never changes,
-//!   because there may be millions of them, and rehashing them would take too long for one entry.
+//!   the level must recompute the hashes of the scalars (such as the revision) and of the registry (members and
+//!   producers). The encoding of key versions and leases never changes, because there may be millions of them, and
+//!   rehashing them would take too long for one entry.
 
 use proto::Position;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -37,8 +39,8 @@ pub(super) struct Sums {
     pub registry: u128,
 }
 
-/// The hash of one version of a key: the same for the change event and for the live version. No feature level may
-/// change it, because checkpoints are verified with it, and recomputing it for all versions would take seconds.
+/// The hash of one version of a key. Both `Sums::events` and `Sums::live` use it. It must stay the same at all feature
+/// levels, because checkpoints are verified with it, and recomputing it for all versions would take seconds.
 pub(super) fn of_version(key: &[u8], version: &Version) -> u128 {
     let mut record = [0u8; 192];
     let fields = [
@@ -68,7 +70,8 @@ pub(super) fn of_lease(id: i64, lease: &Lease) -> u128 {
     Record::new(Kind::Lease, id as u64).int(1, lease.ttl).uint(2, lease.renewed_at.0).hash()
 }
 
-/// Includes only the `ready` flag of the last status report, because the other fields affect no command.
+/// The hash of a producer. From the producer's last status report, it includes only the `ready` flag, because the other
+/// fields affect no command.
 pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
     Record::new(Kind::Producer, id.0)
         .uint(1, producer.member)
@@ -91,14 +94,15 @@ pub(super) fn of_member(id: u64, member: &Member) -> u128 {
         .hash()
 }
 
-/// The hash of the leader, and of the remembered data about past members and producers.
+/// The hash of the leader and its term, the names of removed members, and the nonces of past `Hello`s.
 pub(super) fn of_past(registry: &Registry) -> u128 {
     let record = Record::new(Kind::Past, 0).uint(1, registry.leader.0).uint(5, registry.term);
     let record = record.texts(2, &registry.fenced);
     registry.nonces.iter().fold(record, |record, (at, nonce)| record.uint(3, at.0).uint(4, *nonce)).hash()
 }
 
-/// Leaves out the position, because replicas pass positions without entries at their own pace.
+/// The hash of the state's single values, such as the revision. Leaves out the applied position, because some positions
+/// hold no entry, and each replica moves past those at its own pace.
 pub(super) fn of_scalars(state: &State) -> u128 {
     let record = Record::new(Kind::Scalars, 0)
         .int(1, state.revision)

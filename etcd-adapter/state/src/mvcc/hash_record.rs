@@ -18,7 +18,8 @@ pub(super) enum Kind {
     Token = 9,
 }
 
-/// The hashed encoding of a record: each field with its number, without fields that have their default value.
+/// The hashed encoding of a record: each field is written with its field number. Fields that have their default value
+/// are left out.
 pub(super) struct Record(Vec<u8>);
 
 impl Record {

@@ -4,9 +4,9 @@
 //! It covers the *logical* content, regardless of how many compacted rows this replica has deleted. If the state is
 //! compacted while rows are added, the caller must start over.
 //!
-//! One behaviour of etcd is not copied. etcd caches the hash that it computes during a compaction, until it restarts. A
-//! request for the revision of that compaction gets the cached hash, with the previous `compact_revision`. This module
-//! always answers for the present compact revision, as a restarted etcd member does.
+//! One behaviour of etcd is not copied. etcd computes a hash during each compaction, and caches it until the member
+//! restarts. If a request names the revision of that compaction, etcd returns the cached hash, with the previous
+//! `compact_revision`. This module always answers for the present compact revision, as a restarted etcd member does.
 
 use super::etcd_row;
 use super::index::Index;

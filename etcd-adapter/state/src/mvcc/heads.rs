@@ -1,8 +1,9 @@
-//! Searches a node of the tree while reading as few of its keys as possible, because each key costs a cache miss.
+//! Searches one node of the index's tree. The search reads as few of the node's keys as possible, because each key
+//! costs a cache miss.
 //!
-//! The keys of a node mostly share a prefix. The search compares the first eight bytes *after* that prefix, which are
-//! stored as numbers in one array. Only keys that are equal in those bytes are compared in full, and that is usually
-//! just the matching key.
+//! The keys of a node mostly share a prefix. The search compares the first eight bytes *after* that prefix: the *head*
+//! of each key. The heads are stored as numbers in one array. A key is compared in full only if its head matches, which
+//! usually leaves just the key that is searched for.
 //!
 //! All keys of the node share their first `skip` bytes, and possibly more. The head of a key is the big-endian number
 //! formed by its next eight bytes, padded with zeros, so a smaller key never has a greater head.

@@ -5,11 +5,11 @@
 //! versions. Versions are only added at the end, so a read of an old revision sees the same content throughout, even if
 //! it runs in steps.
 //!
-//! Garbage collection forgets the versions that no read at or above a floor revision can see. It works in small steps,
-//! and for each floor it visits every *prunable* key once. A key is prunable while it has more than one version or is
-//! deleted. So the cost depends on the number of keys that changed, and not on the size of the index or the number of
-//! versions. A tombstone *at* the floor is kept until the floor has passed it, because a watch that begins there must
-//! report it.
+//! Garbage collection is given a revision, the *floor*. It keeps the versions that a read at or above the floor can
+//! see, and forgets the others. It works in small steps, and for each floor it visits every *prunable* key once. A key
+//! is prunable while it has more than one version or is deleted. So the cost depends on the number of keys that
+//! changed, and not on the size of the index or the number of versions. A tombstone *at* the floor is kept until the
+//! floor rises, because a watch that begins at the floor must report the deletion.
 
 use std::collections::VecDeque;
 
@@ -80,13 +80,14 @@ impl Delta {
     }
 }
 
-/// Consecutive deltas. The deltas of one range deletion are adjacent, so most groups lie entirely inside or outside of
-/// a range, and a count can use a group's `growth` without reading its keys.
+/// Consecutive deltas. The deltas of one range deletion have neighbouring keys, so most groups lie entirely inside or
+/// outside of the key range that a reader counts. The count can then add the group's `growth`, or skip the group,
+/// without reading its keys.
 #[derive(Clone, Debug)]
 struct Group {
     /// In the order of places.
     deltas: Vec<Delta>,
-    /// The smallest and the greatest of their keys.
+    /// The smallest and the greatest key in `deltas`.
     least: Key,
     greatest: Key,
     /// Keys created minus keys deleted.
@@ -125,7 +126,7 @@ impl Group {
         self.deltas.last().expect("a group begins with a delta").at
     }
 
-    /// Keys of the range created after `bound`, minus those deleted after it.
+    /// Counts this group's deltas that are in `range` and after `bound`: creations minus deletions.
     fn growth_in(&self, range: &KeyRange, bound: At) -> i64 {
         if range.misses(&self.least, &self.greatest) {
             return 0;
@@ -144,8 +145,8 @@ const GROUP_BYTES_MAX: usize = 1 << 20;
 /// Number of deltas to remember. With them, the count of live keys at a recent revision is derived from the present
 /// count, without a walk.
 const DELTAS_MAX: usize = 1 << 16;
-/// Limit on the key bytes of remembered deltas. It is needed because the deltas may keep keys in memory that are gone
-/// from the index.
+/// Limit on the key bytes of remembered deltas. It is needed because a delta keeps its key in memory even after the
+/// index has dropped the key.
 const DELTAS_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of groups that [`Index::set_published`] drops in one call, because readers wait meanwhile. Dropping
 /// this many takes about a millisecond.
@@ -171,8 +172,8 @@ pub struct Index {
     published: Option<Revision>,
     /// All prunable keys, each once.
     prunable: VecDeque<Key>,
-    /// The floor of the last garbage collection, and how many keys at the front of `prunable` are still to be visited
-    /// for it.
+    /// The floor of the last garbage collection, and how many keys at the front of `prunable` that collection still has
+    /// to visit.
     floor: Revision,
     unvisited: usize,
 }
@@ -214,9 +215,9 @@ impl Index {
         self.at(key, at).is_some_and(|version| version.at == at)
     }
 
-    /// For the next `keys_max` keys, appends the places of all known versions at or below `floor`. Returns the key at
-    /// which to continue. The store may drop every other row up to `floor`, tombstones last (see `replica/store` of the
-    /// adapter).
+    /// Visits up to `keys_max` keys, starting at `from`. Appends to `places` the place of each version at or below
+    /// `floor` that the index still holds. Returns the key at which to continue. The store may drop all unlisted rows
+    /// up to `floor`, but must drop tombstones last (see `replica/store` of the adapter).
     pub fn known(&self, from: &[u8], floor: Revision, keys_max: usize, places: &mut Vec<At>) -> Option<Key> {
         let mut left = keys_max;
         let mut next = None;
@@ -233,9 +234,9 @@ impl Index {
         next
     }
 
-    /// For the next `keys_max` keys, calls `visitor` with each version up to `bound` that a read or a watch at or above
-    /// `floor` can see. Returns the key at which to continue. Garbage collection does not affect the result, as long as
-    /// its floor was not above `floor`.
+    /// Visits up to `keys_max` keys, starting at `from`. Calls `visitor` with each version that a read or a watch at or
+    /// above `floor` can see, except for versions after `bound`. Returns the key at which to continue. Garbage
+    /// collection up to `floor` leaves the result unchanged.
     pub fn content(
         &self,
         from: &[u8],
@@ -296,8 +297,8 @@ impl Index {
 
     /// Calls `visitor` with the keys that were live at `bound`, in order, beginning at `from` if it is given. Stops
     /// when `visitor` returns `false` or after `steps` keys. Returns the key at which to continue, or `None` at the end
-    /// of the range or when `visitor` stopped the walk. Deleted keys count as steps too, unless nothing has changed
-    /// since `bound`.
+    /// of the range or when `visitor` stopped the walk. If the index has changed since `bound`, deleted keys count as
+    /// steps too.
     pub fn walk(
         &self,
         range: &KeyRange,
@@ -392,7 +393,8 @@ impl Index {
         self.drop_oldest_group();
     }
 
-    /// Drops the oldest group of deltas if there are too many and no reader needs it. Returns whether it did.
+    /// Drops the oldest group if the deltas exceed their limits, but keeps a group that readers still need. Returns
+    /// whether a group was dropped.
     fn drop_oldest_group(&mut self) -> bool {
         if self.deltas_len <= DELTAS_MAX && self.deltas_bytes <= DELTAS_BYTES_MAX {
             return false;
@@ -411,8 +413,8 @@ impl Index {
     /// Sets the newest revision that readers may see.
     pub(super) fn set_published(&mut self, revision: Revision) {
         self.published = Some(revision);
-        // Drops groups here too, because a very large change leaves very many deltas, and perhaps no key is created
-        // or deleted for a long time after it.
+        // Drop groups here as well as in `record_delta`, because a very large change leaves very many deltas, and the
+        // next creation or deletion of a key may come much later.
         for _ in 0..GROUPS_AT_ONCE {
             if !self.drop_oldest_group() {
                 break;
@@ -420,14 +422,15 @@ impl Index {
         }
     }
 
-    /// Marks the end of a restore. Counts before `revision` need a walk, because a restore omits forgotten versions.
+    /// Called after the index was rebuilt from rows. Counts before `revision` then need a walk, because the rows lack
+    /// the forgotten versions, so the deltas are incomplete.
     pub(super) fn finish_restore(&mut self, revision: Revision) {
         self.deltas.clear();
         (self.deltas_len, self.deltas_bytes) = (0, 0);
         self.deltas_after = At::end_of(revision);
     }
 
-    /// Forgets the versions that no read at or above `floor` can see, visiting at most `steps` keys. Returns how many
+    /// Forgets the versions that only a read below `floor` could see. Visits at most `steps` keys. Returns how many
     /// keys it visited.
     pub(super) fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         if floor != self.floor {
@@ -448,7 +451,7 @@ impl Index {
         visited
     }
 
-    /// The floor of the last garbage collection. Versions that are invisible at and above it may be gone.
+    /// The floor of the last garbage collection. Versions that only a read below the floor could see may be gone.
     pub(super) fn floor(&self) -> Revision {
         self.floor
     }
@@ -562,7 +565,7 @@ mod tests {
         assert_eq!((index.latest(b"a"), index.versions(), index.prunable.len()), (None, 1, 0));
     }
 
-    /// The cost must not be per version, or a frequently updated key would cost a step and memory for each put.
+    /// If the cost were per version, a frequently updated key would cost a step and memory for each put.
     #[test]
     fn forgetting_costs_one_step_per_changed_key() {
         let mut index = Index::default();
@@ -639,8 +642,8 @@ mod tests {
         assert_eq!(index.count_at(&all(), At::end_of(299)), Some(index.live()));
     }
 
-    /// Readers are behind the index while a very large deletion is applied or written. Without the deltas, every page
-    /// of a list would then walk over all keys.
+    /// While a very large deletion is applied or written to the store, readers still read at the revision before it.
+    /// Without the deltas, every page of a list would then walk over all keys.
     #[test]
     fn counts_before_an_unpublished_change_need_no_walk() {
         const KEYS: i64 = 3 * DELTAS_MAX as i64;

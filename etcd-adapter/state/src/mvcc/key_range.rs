@@ -43,7 +43,7 @@ impl KeyRange {
         key >= &self.from[..] && self.reaches(key)
     }
 
-    /// Whether the range contains no key from `least` to `greatest`, inclusive.
+    /// Whether the range lies entirely outside the interval from `least` to `greatest`, inclusive.
     pub(super) fn misses(&self, least: &[u8], greatest: &[u8]) -> bool {
         let begins_later = match &self.to {
             To::Itself => least > &self.from[..],
@@ -53,7 +53,7 @@ impl KeyRange {
         begins_later || greatest < &self.from[..]
     }
 
-    /// Whether a key is in the range, given that it is not below `from`.
+    /// Whether `key` is in the range. Checks only the end of the range, so `key` must be at or above `from`.
     pub(super) fn reaches(&self, key: &[u8]) -> bool {
         match &self.to {
             To::Itself => key == &self.from[..],

@@ -1,8 +1,8 @@
 //! Leases: the keys attached to them, and when they were last renewed.
 //!
 //! A lease stores positions instead of times, because the state machine has no clock. An adapter measures the TTL on
-//! its own clock and then proposes the expiry ([`crate::command::Command::Expire`]), with the position of the renewal
-//! at which it began to measure. The proposal has no effect if the lease was renewed since.
+//! its own clock and then proposes the expiry ([`crate::command::Command::Expire`]). The proposal names the position of
+//! the renewal from which the adapter measured, and has no effect if the lease was renewed after that position.
 
 use proto::Position;
 

@@ -2,10 +2,10 @@
 //!
 //! A **producer** is one adapter's session as a writer. It lasts from one `Hello` command to the next. An adapter sends
 //! a `Hello` at each start, after an outage of the journal, and after a refusal for lack of space. The id of a producer
-//! is the position of its `Hello`. Each entry has a sequence number. The state machine accepts only the entry with the
-//! next sequence number of a live producer, and skips all other entries (`admit` in `apply.rs`), so an entry that is
-//! sent twice or delayed takes effect at most once. A `Hello` is a compare-and-set on the member's current producer, so
-//! the previous producer ends on all adapters at the same position.
+//! is the position of its `Hello`. Each entry has a sequence number. From each live producer, the state machine accepts
+//! only the entry with the next sequence number. It skips all other entries (`admit` in `apply.rs`), so an entry that
+//! is sent twice or delayed takes effect at most once. A `Hello` is a compare-and-set on the member's current producer,
+//! so the previous producer ends on all adapters at the same position.
 //!
 //! A **member** is an item of MemberList. There is one member for each name that a producer has had, and one for each
 //! member that an operator added. As in etcd, a member remains after its process exits, until it is removed. If an
@@ -14,8 +14,8 @@
 //!
 //! The **leader** is the producer that does the work which exactly one adapter must do. It leads until it ends or
 //! another producer is chosen. Each change of the leader begins a new **term**. A command that chooses a leader carries
-//! the current term, and is refused in any other term. So if several adapters notice that the leader has stopped
-//! reporting, only the first of them replaces the leader.
+//! the term in which it was proposed, and is refused if that term has ended. So if several adapters notice that the
+//! leader has stopped reporting, only the first of them replaces the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,8 +45,9 @@ pub struct Producer {
 /// compare-and-set on the current producer can refuse it.
 const NONCES_MAX: usize = 256;
 
-/// Limit on stopped members, which have no live producer and were not added by an operator. At the limit, the next new
-/// member removes all stopped members. Otherwise, adapters whose names change at each start would fill the member list.
+/// Limit on the number of stopped members. A member counts as stopped if a `Hello` (not an operator) created it and its
+/// producer has ended. At the limit, the next `Hello` that creates a member also removes all stopped members.
+/// Otherwise, adapters whose names change at each start would fill the member list.
 const STOPPED_MAX: usize = 100;
 
 /// Producers, members, and what must be remembered of removed members and past producers.
@@ -186,7 +187,8 @@ impl Registry {
         Ok((Answer::Hello { member: id }, change))
     }
 
-    /// Ends a producer if `last_entry` is still its last entry, or if the producer itself sent the command.
+    /// Ends a producer in two cases: `last_entry` is still the producer's last entry, or the producer itself sent the
+    /// command.
     pub fn gone(&self, producer: Position, last_entry: Position, sender: Position) -> (Answer, RegistryChange) {
         let mut change = RegistryChange::default();
         let record = self.producers.get(&producer).filter(|p| p.last_entry == last_entry || sender == producer);
@@ -196,7 +198,7 @@ impl Registry {
         (Answer::Gone { gone: record.is_some() }, change)
     }
 
-    /// Ends all producers, and removes the members that were not added by an operator.
+    /// Returns the change that ends all producers and keeps only the members that an operator added.
     pub fn end_all(&self) -> RegistryChange {
         let rest = |member: &Member| member.added.then(|| Member { producer: None, ..member.clone() });
         RegistryChange {
@@ -280,7 +282,8 @@ impl Registry {
         others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url))
     }
 
-    /// The answer with the list of members after the change.
+    /// Turns the changes in `members` into a `RegistryChange`, and into an answer that lists all members as they will
+    /// be afterwards.
     fn with_list(&self, added: Option<Member>, members: Vec<(u64, Option<Member>)>) -> (Answer, RegistryChange) {
         let mut list = self.members.clone();
         for (id, member) in &members {
@@ -318,8 +321,8 @@ mod tests {
 
     use super::*;
 
-    /// Every adapter applies the command, and applies it again at each replay. An adapter is killed if one command
-    /// takes minutes.
+    /// The comparison must be quick, because an adapter is killed if one command takes minutes. Such a command would
+    /// hit every adapter, and hit it again at each replay.
     #[test]
     fn long_lists_of_peer_urls_are_compared_quickly() {
         const URLS: u32 = 200_000;

@@ -1,9 +1,9 @@
-//! The encoding of the state in the store's `meta` records, and the restore from them. The state hash has an
-//! encoding of its own ([`super::hash`]), so this encoding may change between versions.
+//! Encodes the state as the store's `meta` records, and rebuilds a state from these records. The state hash has an
+//! encoding of its own ([`super::hash`]), so the encoding of the records may change between releases.
 //!
 //! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). These records are encoded once,
-//! when a batch is written ([`super::State::record`]). The index and the key lists of leases have no records, because
-//! they are rebuilt from `log`, the store's table of all versions.
+//! when a batch is written ([`super::State::record`]). The index has no record, and neither has the list of keys of a
+//! lease, because they are rebuilt from `log`, the store's table of all versions.
 
 use bytes::Bytes;
 use proto::Position;
@@ -21,7 +21,8 @@ use crate::command::{alarm, alarm_byte, put_status_report, status_report};
 const FORMAT: u8 = 1;
 
 impl State {
-    /// Encodes a record of the present state. `None` if the object does not exist (any more).
+    /// Encodes the record `key` from the present state. Returns `None` if the state has no such lease, producer, member
+    /// or login.
     pub fn record(&self, key: MetaKey) -> Option<Vec<u8>> {
         match key {
             MetaKey::Scalars => Some(scalars(self)),
@@ -34,8 +35,8 @@ impl State {
         }
     }
 
-    /// Moves this state to another journal, as the state after that journal's entry at `position`. Members, producers
-    /// and logins are dropped, and leases count as renewed at `position`.
+    /// Moves this state to another journal. There it counts as the state after the entry at `position`. Members,
+    /// producers and logins are dropped, and leases count as renewed at `position`.
     pub fn move_to(&mut self, cluster: u64, position: Position) {
         (self.cluster, self.applied, self.registry) = (cluster, position.next(), Registry::default());
         self.leases.values_mut().for_each(|lease| lease.renewed_at = position);
@@ -128,7 +129,7 @@ fn past_record(registry: &Registry) -> Vec<u8> {
     out
 }
 
-/// Why a state could not be rebuilt. The store is useless then, and is deleted.
+/// Why a state could not be rebuilt. After such an error the store is useless, and is deleted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
     #[error("a record is malformed: {0}")]
@@ -190,7 +191,8 @@ impl Restore {
         Restore { state: State::new(0), expected: ExpectedHash::Unknown }
     }
 
-    /// Begins an imported state, which has no records and no members. The caller adds its rows next.
+    /// Begins a state from `imported` instead of from stored records. The state has no members. The caller adds its
+    /// rows next.
     pub fn import(imported: Imported) -> Restore {
         let mut state = State::new(0);
         (state.revision, state.compact_revision) = (imported.revision, imported.compact_revision);
@@ -222,7 +224,7 @@ impl Restore {
         Ok(())
     }
 
-    /// The revision of the state in the records.
+    /// The state's revision, as read from the records.
     pub fn revision(&self) -> Revision {
         self.state.revision
     }

@@ -7,7 +7,7 @@ use crate::command::wire::Malformed;
 /// The name of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MetaKey {
-    /// Positions, revisions, sums, alarms: written with every batch.
+    /// The applied position, the revisions, the hashes and the alarms. This record is written with every batch.
     Scalars,
     Lease(i64),
     Producer(Position),

@@ -6,8 +6,8 @@
 //! only I/O is reading values that a command's decision needs ([`Values`]), and these reads must return the same bytes
 //! on every adapter.
 //!
-//! A command is decided completely before anything changes, so a panic during the decision can become the command's
-//! result, which is the same on every adapter.
+//! The state machine first decides all effects of a command, and only then changes the state. So a panic during the
+//! decision leaves the state intact and can become the command's result. That result is the same on every adapter.
 //!
 //! Reads are not answered here. A reply refers to versions by their place, which is their main and sub revision
 //! ([`At`]). The adapter that answers the client fetches these versions from its store. It must do so before garbage

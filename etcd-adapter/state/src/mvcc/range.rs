@@ -1,11 +1,12 @@
 //! Range reads: which keys, in which order, how many.
 //!
 //! A scan walks the index in steps, so that the caller can release the index lock between them. This is safe because
-//! later writes do not change the versions that are visible at the scan's revision. The reader checks that its revision
-//! is readable twice: before the first step, and after the last value was fetched ([`super::State::readable`]).
+//! later writes do not change the versions that are visible at the scan's revision. The caller checks twice that this
+//! revision is still readable: before the first step, and after the last value was fetched
+//! ([`super::State::readable`]).
 //!
-//! As in etcd, the limit is applied before sorting if the request has neither a sort order nor a filter. Otherwise it
-//! is applied after sorting. `count` ignores both the limit and the filters.
+//! As in etcd, the limit is applied after sorting if the request has a sort order or a filter, and before sorting
+//! otherwise. `count` ignores both the limit and the filters.
 
 use bytes::Bytes;
 
@@ -28,7 +29,7 @@ pub struct Found {
 pub struct Selection {
     pub found: Vec<Found>,
     pub more: bool,
-    /// All live keys of the range, whatever the limit and the filters.
+    /// The number of live keys in the range, whatever the limit and the filters.
     pub count: i64,
 }
 
@@ -47,14 +48,14 @@ pub struct RangeScan {
 }
 
 impl RangeScan {
-    /// Begins a read of the versions visible at `bound`: [`At::end_of`] the revision that the request refers to. The
-    /// revision in the request itself is ignored.
+    /// Begins a read of the versions visible at `bound`. The scan ignores `request.revision`, so the caller must pass
+    /// the revision to read as `bound` (see [`At::end_of`]).
     pub fn new(request: Range, bound: At) -> RangeScan {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         RangeScan { request, range, bound, count: None, next: None, started: false, walked: 0, found: Vec::new() }
     }
 
-    /// Sets the exact number of keys, if the caller knows it. The walk can then stop at the limit.
+    /// Sets the exact number of live keys in the range, if the caller knows it. The walk can then stop at the limit.
     pub fn with_count(mut self, count: u64) -> RangeScan {
         self.count = Some(count);
         self
@@ -105,8 +106,8 @@ impl RangeScan {
     }
 
     /// The places of the next values that [`RangeScan::finish`] needs for a sort by value. `read` is the number of
-    /// values that the caller has already fetched. Returns at most `rows_max` places, whose values total about
-    /// `bytes_max` bytes at most. Empty if no more values are needed.
+    /// values that the caller has already fetched. Returns at most `rows_max` places, and stops as soon as their values
+    /// add up to `bytes_max` bytes. Empty if no more values are needed.
     pub fn values_to_sort(&self, read: usize, rows_max: usize, bytes_max: usize) -> Vec<At> {
         if self.request.sort_target != SortTarget::Value {
             return Vec::new();
@@ -155,7 +156,8 @@ impl RangeScan {
         self.finish(values)
     }
 
-    /// Number of keys that must be found: one more than the limit, if the limit applies before sorting.
+    /// Number of keys that the walk must collect. If the limit applies before sorting, this is the limit plus one, and
+    /// the extra key shows whether there are more. Otherwise, the walk collects all keys.
     fn keys_needed(&self) -> usize {
         let request = &self.request;
         let by_key = matches!(request.sort_target, SortTarget::Key | SortTarget::Unknown);
@@ -165,7 +167,8 @@ impl RangeScan {
             SortOrder::Descend => false,
         };
         match usize::try_from(request.limit) {
-            // Filters are applied during the walk, so they only matter here if the limit applies before a sort.
+            // The walk itself applies the filters. So a filter forces a full walk only if the result is then sorted by
+            // something other than the key.
             Ok(limit @ 1..) if in_key_order && (by_key || !request.has_filters()) => limit.saturating_add(1),
             _ => usize::MAX,
         }

@@ -38,8 +38,8 @@ pub struct State {
 }
 
 impl State {
-    /// The state before the first entry. `cluster` is the cluster id, from the journal's identity:
-    /// member ids are derived from it.
+    /// The state before the first entry. `cluster` is the cluster id, which comes from the journal's identity. Member
+    /// ids are derived from the cluster id.
     pub fn new(cluster: u64) -> State {
         State {
             cluster,
@@ -84,7 +84,8 @@ impl State {
         self.whole
     }
 
-    /// Sets the newest revision that readers may see, so that the index keeps the counts that they need.
+    /// Sets the newest revision that readers may see, so that the index keeps what it needs to count the keys of a
+    /// range at that revision.
     pub fn set_published(&mut self, revision: Revision) {
         self.index.set_published(revision);
     }
@@ -104,8 +105,8 @@ impl State {
         self.generation
     }
 
-    /// The level to which the level in force can be raised, because all live producers have announced it. `None` if
-    /// that level is not above the level in force.
+    /// The highest feature level that all live producers have announced, if it is above the level in force. The level
+    /// in force can then be raised that far.
     pub fn next_level(&self) -> Option<u32> {
         let announced = self.registry.producers.values().map(|producer| producer.level).min();
         announced.filter(|level| *level > self.level)
@@ -172,7 +173,7 @@ impl State {
         self.registry.leader
     }
 
-    /// Rises whenever another producer leads.
+    /// The term of the adapters' leader. It rises whenever a different producer becomes the leader.
     pub fn term(&self) -> u64 {
         self.registry.term
     }
@@ -201,7 +202,8 @@ impl State {
         self.index.bytes() + LEASE_BYTES * self.leases.len() as u64
     }
 
-    /// Whether [`State::logical_bytes`] will shrink, because compacted versions are not forgotten yet.
+    /// Whether the index still holds compacted versions. [`State::logical_bytes`] will shrink when the index forgets
+    /// them.
     pub fn will_shrink(&self) -> bool {
         self.compact_revision > 0 && !self.index.has_forgotten(self.compact_revision)
     }
@@ -218,11 +220,11 @@ impl State {
         self.hash().wrapping_sub(self.sums.live)
     }
 
-    /// Lets the index forget the versions that no read at or above `floor` can see, in at most `steps` steps. Returns
-    /// how many steps were taken: fewer than `steps` when nothing is left to do.
+    /// Lets the index forget the versions that only a read below `floor` could see. Takes at most `steps` steps, one
+    /// for each key visited. Returns how many steps were taken: fewer than `steps` when nothing is left to do.
     ///
-    /// `floor` must not be above the compact revision in the last *flushed* meta record, nor above any revision that is
-    /// still being read.
+    /// `floor` must be at or below the compact revision in the last *flushed* meta record, and at or below every
+    /// revision that is still being read.
     pub fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         let floor = floor.min(self.compact_revision);
         self.index.forget(floor, steps)

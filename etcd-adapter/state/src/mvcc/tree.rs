@@ -1,11 +1,11 @@
-//! An ordered map that can count: a B+ tree (order statistics) whose inner nodes store the number and the total size of
-//! the *live* values below each child. So counting the live keys of a range costs two descents, however long the range
-//! is.
+//! An ordered map that can count: an order-statistics B+ tree. For each child, an inner node stores the number and the
+//! total size of the *live* values in that child's subtree. A value is live unless its key is deleted. So counting the
+//! live keys of a range costs two descents, however long the range is.
 //!
 //! A search compares as few whole keys as possible: see [`super::heads`].
 //!
-//! Invariants: a child's `live` is the sum over the live values in its subtree. A child's `first` is at or below
-//! every key in it, and above every key before it. No node but the root is empty.
+//! Invariants: a child's `live` is the sum over the live values in its subtree. A child's `first` is at or below every
+//! key in that child, and above every key in the children before it. Only the root may be empty.
 
 use std::iter::Sum;
 use std::ops::{Add, Sub};
@@ -46,7 +46,7 @@ impl Sum for Live {
 
 /// A value that contributes to the tree's totals.
 pub(super) trait Count {
-    /// This value's contribution to the totals. Its `keys` and `bytes` are 0 unless the value is live.
+    /// This value's contribution to the totals. Only a live value adds to `keys` and `bytes`.
     fn live(&self) -> Live;
 }
 
@@ -229,7 +229,7 @@ fn walk<'a, V: Count>(
     }
 }
 
-/// Changes a value. Returns its live count before and after.
+/// Changes a value. Returns the value's contribution to the totals before and after the change.
 fn update<V: Count>(node: &mut Node<V>, key: &[u8], change: impl FnOnce(&mut V)) -> Option<(Live, Live)> {
     match node {
         Node::Leaf(heads, entries) => {

@@ -1,8 +1,8 @@
-//! Decides puts, deletes and Txns from the index, without changing it.
+//! Works out the effects of puts, deletes and Txns. This reads the index but leaves it unchanged.
 //!
 //! A [`Draft`] collects the changes of one command. Only later operations of the same Txn see these changes. As in
-//! etcd, everything that can refuse a Txn is checked against the state *before* it: the comparisons of nested Txns,
-//! leases, the keys that `ignore_value` needs, the revisions of ranges.
+//! etcd, everything that can refuse a Txn is checked against the state *before* the Txn: the comparisons of nested
+//! Txns, leases, the keys that `ignore_value` needs, the revisions of ranges.
 //!
 //! A key may change twice in one revision, because etcd's check for duplicate keys lets some nested Txns through.
 
@@ -19,8 +19,8 @@ use crate::command::{Compare, DeleteRange, Op, Put, Range, Txn};
 
 /// Number of keys that a comparison visits before it fetches their values from the store in one batch.
 const COMPARED_AT_ONCE: usize = 1000;
-/// Values shorter than this, in bytes, are copied. A slice would keep the whole entry in memory, and the adapter keeps
-/// very many small rows in memory for a while.
+/// Values shorter than this, in bytes, are copied. A slice of the journal entry would keep that whole entry in memory,
+/// and the adapter keeps very many small rows in memory for a while.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Why a decision ended early.
@@ -49,8 +49,8 @@ pub(super) struct Draft<'a> {
     /// The changes that earlier commands of the same entry made.
     earlier: &'a [Row],
     changes: Vec<Row>,
-    /// The index of the last change of each key, among the first `tracked` of `changes`. The map is updated only when
-    /// the next operation begins, so it stays empty for a command with a single operation.
+    /// For each key, the offset of its last change in `changes`. Covers only `changes[..tracked]`. The map is updated
+    /// only when the next operation begins, so it stays empty for a command with a single operation.
     drafted: BTreeMap<Key, usize>,
     tracked: usize,
 }
@@ -92,7 +92,7 @@ impl<'a> Draft<'a> {
         self.changes.push(Row { at, key, value: Bytes::new(), create: 0, version: 0, lease: 0 });
     }
 
-    /// Deletes the given keys that are live, in the order given. Each key must be given only once.
+    /// Deletes these keys in the order given, and skips those that are not live. Each key must be given only once.
     pub fn delete_keys(&mut self, keys: Vec<Key>) {
         for key in keys {
             if let Some((key, _)) = self.current(&key) {
@@ -122,7 +122,7 @@ impl<'a> Draft<'a> {
         At { main: self.main(), sub: self.changes.len() as u32 }
     }
 
-    /// A live key and its version after the drafted changes.
+    /// Looks up a key as it is after the drafted changes. Returns the key and its version if the key is live.
     fn current(&self, key: &[u8]) -> Option<(Key, Version)> {
         if let Some((key, i)) = self.drafted.get_key_value(key) {
             let row = &self.changes[*i];
@@ -228,7 +228,7 @@ impl<'a> Draft<'a> {
         Ok(Path { holds, nested })
     }
 
-    /// Whether every key of a comparison's range satisfies it.
+    /// Whether the comparison holds for every key in its range.
     fn holds(&self, compare: &Compare) -> Result<bool, ValueLost> {
         let mut comparison = Comparison::new(compare, At::end_of(self.state.revision));
         loop {
@@ -291,8 +291,8 @@ impl<'a> Draft<'a> {
         Ok(TxnAnswer { succeeded: path.holds, ops })
     }
 
-    /// The bound of a range read inside the Txn: it sees the changes drafted so far, unless it asks for an old
-    /// revision.
+    /// The last place that a range read inside the Txn can see. The read sees the changes drafted so far, unless it
+    /// asks for a specific revision.
     fn bound(&self, revision: Revision) -> At {
         match (revision, self.changes.last()) {
             (1.., _) => At::end_of(revision),

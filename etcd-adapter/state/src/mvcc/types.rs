@@ -12,8 +12,8 @@ use crate::command::{AlarmKind, Range};
 /// etcd's counter: 1 on an empty store, one more for each command that changes a key.
 pub type Revision = i64;
 
-/// A key in an allocation of its own, which the index shares with leases and rows. It is never a slice of an entry,
-/// because a slice would keep the whole entry in memory.
+/// A key in an allocation of its own. The index, leases and rows share that allocation. A key is never a slice of a
+/// journal entry, because a slice would keep the whole entry in memory.
 pub type Key = Arc<[u8]>;
 
 /// The place of one version: its revision, and its number among the changes of that revision.
@@ -110,14 +110,14 @@ impl fmt::Debug for Row {
     }
 }
 
-/// Reads values by their place. Deciding a command needs this for a comparison of values, and for a put that keeps the
-/// old value. An implementation must hold every version that the index knows, including versions that are not written
-/// to the store yet.
+/// Reads values by their place. The state machine needs values in two cases: to compare them in a Txn, and for a put
+/// that keeps the old value. An implementation must hold every version that the index knows, including versions that
+/// are not written to the store yet.
 pub trait Values {
     /// The values at these places, in this order.
     fn values(&self, places: &[At]) -> Result<Vec<Bytes>, ValueLost>;
 
-    /// Calls `visitor` with the same values, in any order and without keeping them.
+    /// Calls `visitor` with the value at each of these places, in any order. The values are not kept afterwards.
     fn for_each_value(&self, places: &[At], visitor: &mut dyn FnMut(&[u8])) -> Result<(), ValueLost> {
         self.values(places)?.iter().for_each(|value| visitor(value));
         Ok(())
@@ -189,7 +189,7 @@ pub enum Answer {
         level: u32,
     },
     Downgrade,
-    /// `first` is false if the state has this generation already.
+    /// The journal was restored. `first` is false if an earlier entry has already recorded this restore.
     Restored {
         first: bool,
     },
@@ -331,10 +331,10 @@ pub struct Alarm {
 pub struct Lease {
     /// The granted TTL in seconds.
     pub ttl: i64,
-    /// The position at which it was granted or last renewed.
+    /// The position at which the lease was granted or last renewed.
     pub renewed_at: Position,
-    /// The live keys attached to it. They are not in the lease's stored record, because they are rebuilt from the
-    /// versions.
+    /// The live keys attached to the lease. They are not in the lease's stored record, because they are rebuilt from
+    /// the versions.
     pub keys: BTreeSet<Key>,
 }
 
@@ -342,7 +342,7 @@ pub struct Lease {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub id: u64,
-    /// Empty until a process with these URLs has written a `Hello`.
+    /// Empty until a process with this member's peer URLs has written a `Hello`.
     pub name: String,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,

@@ -1,7 +1,8 @@
 //! Usage by key prefix, as `du` shows it for directories.
 //!
 //! Kubernetes' keys are paths, such as `/registry/pods/default/web-0`. A *part* is a prefix that ends with a `/`, like
-//! a directory. The index holds sums, so each part costs a few searches, however many keys it has.
+//! a directory. The index stores totals for ranges of keys, so summing up a part costs only a few searches, however
+//! many keys the part has.
 
 use bytes::Bytes;
 
@@ -15,9 +16,9 @@ const PARTS_MAX: usize = 1000;
 /// The keys that begin with one part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// The common prefix of the keys, which ends with a `/`. The last item of a list may have the requested prefix
-    /// itself here. That item sums up the rest: the keys without a further `/`, the keys beyond the thousandth part,
-    /// and the deleted keys of parts without live keys.
+    /// The common prefix of the keys, which ends with a `/`. In the last item of a list, `part` may be the requested
+    /// prefix itself. That item sums up all remaining keys: those without a further `/`, those beyond the first
+    /// thousand parts, and those in parts whose keys are all deleted.
     pub part: Bytes,
     /// Live keys, and the bytes of their newest values.
     pub keys: u64,
@@ -69,7 +70,7 @@ impl Index {
     }
 }
 
-/// All keys with a prefix, which is empty or ends with a `/`.
+/// The range of all keys that begin with `prefix`. The prefix must be empty or end with a `/`.
 fn below(prefix: &Bytes) -> KeyRange {
     let end = match prefix.split_last() {
         None => Bytes::from_static(b"\0"),

@@ -56,7 +56,7 @@ impl Client {
         read(self.send(headers, path, body).await).await
     }
 
-    /// Begins a stream of responses. It ends with the connection.
+    /// Sends a request and returns its stream of responses. The stream ends when the connection closes.
     pub async fn open(mut self, path: &str, body: &str) -> Lines {
         let response = self.send(&[], path, body).await;
         assert_eq!(response.status(), 200);
@@ -64,7 +64,8 @@ impl Client {
     }
 }
 
-/// Returns the HTTP status and the body. A body of several lines becomes an array, and text that is not JSON a string.
+/// Returns the HTTP status and the body. A body of several JSON lines becomes an array. A body that is not JSON becomes
+/// a string.
 pub async fn read(response: Response<Incoming>) -> (u16, Value) {
     let status = response.status().as_u16();
     let text = response.into_body().collect().await.unwrap().to_bytes();
@@ -84,7 +85,8 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// The next line. Like real clients, this treats the data read so far as whole lines once it ends with a line feed.
+    /// Returns the next line. Like real clients, this method reads chunks until one ends with a line feed, and then
+    /// parses all that it has read.
     pub async fn next(&mut self) -> Value {
         let mut line = Vec::new();
         while !line.ends_with(b"\n") {

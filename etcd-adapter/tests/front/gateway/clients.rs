@@ -1,5 +1,5 @@
-//! The requests of two JSON-only clients, and the parts of the answers that each one reads: Patroni's driver `etcd3`,
-//! and APISIX with lua-resty-etcd.
+//! Tests with the requests of two clients that speak only JSON: Patroni's driver `etcd3`, and APISIX with
+//! lua-resty-etcd. The tests check the parts of the answers that each client reads.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -58,7 +58,7 @@ async fn gw_8_patroni_finds_the_cluster_takes_the_lead_and_watches() {
     // The response stream of a keep-alive must end when the request ends.
     let renewed = ask(&mut client, "/v3/lease/keepalive", json!({"ID": lease})).await;
     assert_eq!(renewed["result"]["TTL"], "30");
-    // The leader moves its key to another lease, or creates it if it is gone.
+    // Patroni's leader moves its key to another lease, or creates the key if the key is gone.
     let own = json!({"key": leader, "target": "VALUE", "value": encoded("another")});
     let create = json!({"compare": [{"key": leader, "target": "CREATE", "create_revision": "0"}],
         "success": [{"request_put": fields}]});

@@ -1,4 +1,4 @@
-//! The JSON gateway: its answers are those that were recorded from etcd, and the requests of Patroni and APISIX work.
+//! The JSON gateway gives the same answers as were recorded from etcd, and the requests of Patroni and APISIX work.
 
 mod client;
 mod clients;
@@ -57,7 +57,7 @@ async fn gw_4_a_watch_gets_one_line_per_response() {
     assert_eq!(value, STANDARD.encode("x".repeat(1 << 20)));
 }
 
-/// The client may send a request once it has read the answer to the last one.
+/// A client may wait for the answer to one request before it sends the next request.
 #[tokio::test]
 async fn gw_4_requests_and_responses_of_a_stream_may_alternate() {
     let mut world = World::new().await;
@@ -122,7 +122,7 @@ async fn gw_6_unlisted_origins_and_hosts_are_refused() {
     assert_eq!(Client::of(&without).await.ask("/v3/kv/range", range).await.0, 404);
 }
 
-/// The gateway must read an oversized request to its end before it refuses it, because clients send the whole request
+/// The gateway may refuse an oversized request only after reading all of it, because clients send the whole request
 /// before they read the answer.
 #[tokio::test]
 async fn gw_3_requests_above_the_limit_are_refused() {

@@ -10,8 +10,8 @@ use serde_json::Value;
 use super::client::{self, Client};
 use crate::world::World;
 
-/// Paths below `/v3/` and bodies. Without a body the request is a GET. The answers are in `recorded.txt`, a line each:
-/// the HTTP status, and the JSON.
+/// Each request is a path below `/v3/` and a body. An empty body makes the request a GET. The answers are in
+/// `recorded.txt`, a line each: the HTTP status, and the JSON.
 const REQUESTS: &[(&str, &str)] = &[
     // Names, numbers, bytes, enum values and unknown fields.
     ("kv/put", r#"{"key":"YQ==","value":"YjxiPg=="}"#),
@@ -91,7 +91,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("maintenance/defragment", "{}"),
     ("maintenance/transfer-leadership", r#"{"targetID":"5"}"#),
     ("maintenance/downgrade", r#"{"action":"VALIDATE","version":"3.6"}"#),
-    // Without users, so that authentication is off.
+    // Authentication, which is off because there are no users.
     ("auth/status", "{}"),
     ("auth/authenticate", r#"{"name":"root","password":"secret"}"#),
 ];

@@ -95,7 +95,7 @@ pub struct Script {
     pub catalogue: VecDeque<OnCall>,
     pub inflight_bytes_max: Option<u64>,
     pub entry_bytes_max: Option<u64>,
-    /// For each term whose leadership this node gave up, the next leader.
+    /// Maps each term in which this node gave up the leadership to the node that took over.
     moved: BTreeMap<u64, usize>,
 }
 
@@ -117,7 +117,7 @@ pub enum OnAppend {
     Delay(Duration),
     /// Answers for more entries than it got.
     Overanswer,
-    /// Commits the first `commit` entries and moves the leadership to that node.
+    /// Commits the first `commit` entries and moves the leadership to the node `to`.
     Move { commit: usize, to: usize },
 }
 
@@ -258,7 +258,7 @@ impl World {
         self.with_log(|log| log.entries.values().map(text).collect())
     }
 
-    /// Begins a new term with this leader, or with none. Its first position holds no entry.
+    /// Begins a new term with this leader, or without a leader. The term's first position holds no entry.
     pub fn elect(&self, leader: Option<usize>) {
         self.change(|log| {
             log.leader = leader;

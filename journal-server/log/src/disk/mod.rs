@@ -58,7 +58,8 @@ pub trait File: Debug + Send + Sync + 'static {
         write_zeros(from, to, |zeros, at| self.write_all_at(zeros, at))
     }
     /// `fdatasync`: on return, everything written before the call survives a power cut. An error is final: the caller
-    /// must never retry, because the kernel may then report pages as clean that never reached the disk.
+    /// must never retry, because after a failed sync the kernel may treat pages as clean although they never reached
+    /// the disk.
     fn sync(&self) -> io::Result<()>;
     fn len(&self) -> io::Result<u64>;
     /// Evicts the clean pages of the file from the page cache, so that the next reads come from the device.

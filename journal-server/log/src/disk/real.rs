@@ -1,8 +1,8 @@
 //! The real disk: [`Fs`] and [`File`] on Linux system calls. The only state is the file descriptors.
 //!
-//! Interrupted calls are repeated, and short writes continue. Every other error goes to the caller unchanged and is
-//! never retried, because after a failed `fdatasync` a second one succeeds without having written anything. Calls block
-//! their thread.
+//! A call that a signal interrupts is repeated, and a short write is continued with the remaining bytes. Every other
+//! error goes to the caller unchanged and is never retried, because after a failed `fdatasync` a second one succeeds
+//! without having written anything. Calls block their thread.
 
 // The standard library has no `pwritev`, `posix_fadvise` or `statvfs`.
 #![allow(unsafe_code)]
@@ -33,8 +33,8 @@ const DIRECT_ALIGN: u64 = 4096;
 
 impl Fs for RealFs {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        // Sync the parent of every directory from the top down, even if the directory exists, because a process may
-        // have been killed after it created a directory and before it synced the parent.
+        // Create the directories from the top down, and sync the parent of each. Sync even if the directory exists
+        // already, because an earlier process may have been killed between creating it and syncing its parent.
         let mut chain: Vec<&Path> = dir.ancestors().filter(|it| !it.as_os_str().is_empty()).collect();
         chain.reverse();
         for part in chain {
@@ -180,7 +180,7 @@ impl RealFile {
     }
 }
 
-/// Writes all of the buffers with a call that may be interrupted or write less than it was given.
+/// Calls `write` until all buffers are written. A single call may be interrupted, or may write only some of the bytes.
 fn write_all(
     buffers: &[IoSlice<'_>],
     mut offset: u64,

@@ -3,8 +3,8 @@
 //!
 //! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. The seal and the trailer together are
 //! called the footer. A frame is a header of [`FRAME_HEADER_BYTES`] and a payload. Every frame header repeats all the
-//! small state of the log at that point (vote, purge mark, hints, last id, chain), so any later frame restores that
-//! state if a frame is lost. Only entries and versions of the state can be lost with a frame.
+//! small state of the log at that point (vote, purge mark, hints, last id, chain), so if a frame is lost, recovery
+//! takes that state from any later frame. Only entries and versions of the state can be lost with a frame.
 //!
 //! All numbers are little-endian; frames begin at multiples of 8.
 
@@ -28,8 +28,8 @@ pub(crate) const BLOCK: u64 = 4096;
 pub(crate) const DATA_START: u64 = 2 * BLOCK;
 pub(crate) const FRAME_HEADER_BYTES: usize = 192;
 pub(crate) const ENTRY_RECORD_BYTES: usize = 16;
-/// Maximum number of distinct writers (clients) among the entries of one frame, because a row of the table has one byte
-/// for its writer.
+/// Maximum number of distinct writers (clients) among the entries of one frame, because the frame's table identifies
+/// each entry's writer by one byte.
 pub(crate) const FRAME_WRITERS_MAX: usize = u8::MAX as usize;
 pub(crate) const TRAILER_BYTES: u64 = 64;
 /// Largest payload in bytes that is written twice. Applies only to frame kinds that have two copies.
@@ -60,12 +60,12 @@ pub enum FrameKind {
     Vote = 3,
     /// Removes all entries after `at`, or all entries if `at` is absent. `aux`: the chain at `at`.
     Truncate = 4,
-    /// A new purge mark, which the header holds. `aux`: the chain at the mark. `sub` 1: all entries were dropped.
+    /// A new purge mark, which the header holds. `aux`: the chain at the mark. `sub` is 1 if all entries were dropped.
     Purge = 5,
     /// A version of the state in force from `at` on. Payload: its bytes.
     Version = 6,
-    /// An installed snapshot: the log begins after `at`. `sub` 1: all entries were dropped; 0: the entries after `at`
-    /// are kept. `aux`: the chain at `at`.
+    /// An installed snapshot: the log begins after `at`. `sub` is 1 if all entries were dropped, and 0 if the entries
+    /// after `at` are kept. `aux`: the chain at `at`.
     Snapshot = 7,
     /// Carries no data, and only proves that all earlier frames are synced. `sub`: 1 idle, 2 clean stop, 3 long idle.
     Mark = 8,
@@ -83,9 +83,10 @@ impl FrameKind {
 
     /// True if the frame is written twice, in two different blocks, before the same sync. One good copy is enough.
     ///
-    /// A mark shares its block with the frames that it proves to be synced, so the loss of that block would look like
-    /// the end of the log. The mark's second copy prevents that. Only the idle mark (`SUB_IDLE`) has no second copy,
-    /// because it may be written after every entry, and each second copy costs up to a block of disk space.
+    /// A Mark frame proves that the frames before it are synced, but it may share a block with them. If that block were
+    /// lost, the proof would be lost too, and the damage would look like the end of the log. The mark's second copy
+    /// prevents that. Only the idle mark (`SUB_IDLE`) has no second copy, because it may be written after every entry,
+    /// and each second copy costs up to a block of disk space.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
         matches!(self, State | Vote | Truncate | Purge | Version | Snapshot) || (self == Mark && sub != SUB_IDLE)
@@ -100,8 +101,8 @@ pub(crate) const SUB_INCARNATION: u8 = 1;
 
 /// The value of `truncated_low` in a segment without truncations.
 pub(crate) const NOT_TRUNCATED: u64 = u64::MAX;
-/// Upper limit for terms and positions. No log reaches it, so a header with such a number is invalid, and arithmetic on
-/// valid numbers cannot overflow.
+/// Exclusive upper limit for terms and positions. No log reaches it, so a header with a number at or above it is
+/// invalid. The limit ensures that arithmetic on valid numbers cannot overflow.
 pub const NUMBERS_END: u64 = 1 << 62;
 /// The same limit for incarnations and for counters within one segment.
 const COUNTS_END: u32 = 1 << 31;
@@ -130,8 +131,8 @@ pub struct FrameHeader {
     /// CRC-32 of the payload. In an Entries frame it covers only the table, because each body has its own CRC.
     pub payload_crc: u32,
     pub count: u32,
-    /// Number of truncations (and drops of all entries) in this segment before this frame, and (in `truncated_low`) the
-    /// lowest position that they removed.
+    /// Number of truncations in this segment before this frame. Dropping all entries counts as a truncation.
+    /// `truncated_low` is the lowest position that these truncations removed.
     pub truncations: u32,
     pub truncated_low: u64,
     /// Number of Version and Snapshot frames in this segment before this frame.
@@ -288,7 +289,7 @@ impl FrameHeader {
         put.id(152, self.applied);
         put.id(168, self.at);
         put.u64(184, self.aux.unwrap_or(0));
-        // The count uses three bytes, and `sub` is the fourth.
+        // `count` needs only three of its four bytes, so `sub` overwrites the fourth.
         put.0[47] = self.sub;
         let crc = crc32fast::hash(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -402,8 +403,8 @@ impl FrameHeader {
     }
 }
 
-/// Offset of the second copy of a frame whose first copy lies at `offset`: in a block that the first copy does not
-/// touch.
+/// Offset of the second copy of a frame whose first copy lies at `offset`. The second copy begins at the next block
+/// boundary after the first copy, so that the two share no block.
 pub(crate) fn second_copy_offset(offset: u64, own_len: u64) -> u64 {
     align_up(offset + own_len, BLOCK)
 }
@@ -446,7 +447,8 @@ pub(crate) fn encode_table<'a>(entries: impl IntoIterator<Item = &'a LogEntry>, 
     out.resize(from + (out.len() - from).next_multiple_of(8), 0);
 }
 
-/// Decodes the names after the rows of a table. No name is empty, so a length of 0 begins the padding.
+/// Decodes the writers' names, which follow the rows of a table. Every name has at least one byte, so a length of 0
+/// marks the start of the padding.
 fn decode_writers(mut bytes: &[u8]) -> Option<WriterTable> {
     let mut names = Vec::new();
     while let Some((len, rest)) = bytes.split_first().filter(|(len, _)| **len > 0) {
@@ -518,7 +520,7 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<Version>> {
     (at == payload.len()).then_some(versions)
 }
 
-/// An entry of the sparse index, at which a scan can start: the frame at `offset` holds `position`.
+/// A point in the sparse index where a scan can start: the frame at `offset` holds `position`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     pub position: u64,

@@ -1,5 +1,5 @@
-//! Tracks which ids a log holds, without the entries: the purge mark, the first id of each term, the last id. It is
-//! small and does no I/O, so checking whether an id is in the log needs no disk access.
+//! Tracks which ids a log holds. The outline stores no entries, only the purge mark, the first id of each term, and the
+//! last id. It is small and does no I/O, so checking whether an id is in the log needs no disk access.
 //!
 //! Invariants: `term_starts` increases in position and term; `term_starts` is empty iff no entry is present, and then
 //! `last == purged`; present positions are `[term_starts[0].position, last.position]`.
@@ -108,14 +108,15 @@ impl Outline {
         !self.term_starts.is_empty() && self.last.is_some_and(|last| last.position >= position)
     }
 
-    /// During recovery: the outline of the log below the oldest segment, where only the last id and the purge mark are
-    /// known. Until [`Outline::is_complete`] returns true, the ids between `purged` and `last` may be unknown.
+    /// During recovery: creates the outline for the part of the log before the oldest segment. Only the last id and the
+    /// purge mark of that part are known. Until [`Outline::is_complete`] returns true, the ids between `purged` and
+    /// `last` may be unknown.
     pub(crate) fn unknown_upto(last: Option<LogId>, purged: Option<LogId>) -> Self {
         Outline { purged, term_starts: Vec::new(), last }
     }
 
-    /// During recovery: removes every position from `first_removed` on, known or not. The log then continues after
-    /// `before`.
+    /// During recovery: removes every position from `first_removed` on, whether or not its id is known. The log then
+    /// continues after `before`.
     pub(crate) fn cut_after(&mut self, first_removed: u64, before: Option<LogId>) {
         if next_position(self.last) <= first_removed {
             return;
@@ -191,7 +192,7 @@ impl Versions {
         &self.0
     }
 
-    /// Saves a version. Replaces versions at the same id or a higher one, because those come from an earlier execution
+    /// Saves a version. Drops all versions at the same id or a higher id, because they come from an earlier execution
     /// of the same entries.
     pub(crate) fn save(&mut self, version: Version) {
         self.0.retain(|old| old.at < version.at);
@@ -215,8 +216,8 @@ impl Versions {
         self.0.truncate(count);
     }
 
-    /// Removes the versions before the one that is in force at `upto`. They are never needed again, because the log
-    /// cannot be truncated below its purge mark.
+    /// Removes all versions older than the version in force at `upto`. These older versions are never needed again,
+    /// because the log cannot be truncated below its purge mark.
     pub(crate) fn purge(&mut self, upto: LogId) {
         let keep_from = self.0.partition_point(|version| version.at <= upto).saturating_sub(1);
         self.0.drain(..keep_from);

@@ -60,9 +60,9 @@ impl Window {
         self.unreadable.range(offset / BLOCK * BLOCK..).copied()
     }
 
-    /// After a read of `piece` has failed with `error`, reads it block by block and skips the bad blocks. Returns
-    /// `error` if all its blocks are unreadable and the first block of the file is unreadable too, because then the
-    /// whole device is unavailable, perhaps only briefly.
+    /// After a read of `piece` has failed with `error`, reads it block by block and skips the bad blocks. If every
+    /// block of the piece is unreadable, tries the first block of the file. If that read fails too, returns `error`,
+    /// because then the whole device is unavailable, perhaps only briefly.
     fn read_around(&mut self, piece: &mut [u8], offset: u64, error: io::Error) -> io::Result<()> {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return Err(error);
@@ -73,7 +73,8 @@ impl Window {
             if !self.is_beginning_readable() {
                 return Err(error);
             }
-            // Read again, because either the unreadable range is larger than a piece or the device has just recovered.
+            // The device works now. Either the whole piece is bad, or the device has just recovered from an outage.
+            // Read the piece again to find out which.
             unreadable = self.read_blocks(piece, offset);
         }
         self.unreadable.extend(unreadable);
@@ -104,7 +105,7 @@ impl Window {
     }
 }
 
-/// An Entries frame whose header and table are verified, but not its bodies.
+/// An Entries frame with a verified header and table. Its bodies are not verified yet.
 pub(crate) struct EntriesFrame {
     pub header: FrameHeader,
     pub records: Vec<EntryRecord>,
@@ -148,8 +149,8 @@ pub(crate) enum FrameRead {
     NoFrame,
 }
 
-/// The frame header at `offset`, if there is one. Ignores a header older than `incarnation`, because an earlier opening
-/// of the log left it behind.
+/// The frame header at `offset`, if there is one. Ignores a header from an incarnation before `incarnation`, because
+/// such a header is a leftover of an earlier opening of the log.
 pub(crate) fn header_at(
     window: &mut Window,
     ids: &Ids,
@@ -215,7 +216,7 @@ pub(crate) fn second_copy(
     Ok(None)
 }
 
-/// The first readable frame header at or after `from` whose incarnation is not older than `incarnation`.
+/// Finds the first readable frame header at or after `from`. Skips headers from incarnations before `incarnation`.
 pub(crate) fn next_header(
     window: &mut Window,
     ids: &Ids,

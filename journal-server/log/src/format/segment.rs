@@ -1,4 +1,4 @@
-//! A segment's file: its name, its header, and the trailer that ends it once it is sealed.
+//! The name of a segment's file, the segment header, and the trailer at the end of a sealed segment.
 
 use std::path::Path;
 
@@ -95,7 +95,8 @@ impl SegmentHeader {
         if header.is_sane() { Ok(header) } else { Err(BadHeader::Damaged) }
     }
 
-    /// A header for a segment whose own header is lost: the state before it is not known.
+    /// A substitute for a lost segment header. The state before the segment is unknown, so the `previous_*` fields are
+    /// those of an empty log.
     pub(crate) fn unknown(ids: &Ids, number: u64) -> SegmentHeader {
         SegmentHeader {
             ids: *ids,

@@ -1,4 +1,4 @@
-//! Prints a segment frame by frame for operators: all readable frames, and the ranges that cannot be read.
+//! Lists the contents of a segment for the operator's tool: all readable frames, and the ranges that cannot be read.
 
 use std::io;
 use std::path::Path;

@@ -26,13 +26,13 @@ pub struct Verification {
     pub vote: Option<Vote>,
     /// The log ends with a clean-stop mark.
     pub clean: bool,
-    /// Holes: frames that were synced, cannot be read, and are needed.
+    /// Holes: synced entries that the log still needs, but that cannot be read.
     pub holes: Vec<Hole>,
     /// The state at the purge mark cannot be read. Entries from peers cannot replace it.
     pub state_lost: bool,
     /// Why the files are not a valid log.
     pub invalid: Option<String>,
-    /// Other findings. None of them keeps a node from running.
+    /// Other findings. A node can run despite them.
     pub findings: Vec<Finding>,
 }
 

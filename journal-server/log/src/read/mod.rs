@@ -1,5 +1,6 @@
-//! Reads entries from synced segments and verifies their checksums. Every reader scans frames forward from an offset
-//! that the sparse index gives it. It reads large pieces of the file, and entry bodies are slices of those pieces.
+//! Reads entries from synced segments and verifies their checksums. A reader looks up an offset in the sparse index,
+//! and scans the frames from there. The reader fetches large pieces of the file, and entry bodies are slices of those
+//! pieces.
 
 pub(crate) mod scrub;
 
@@ -44,8 +45,8 @@ impl<'a> SegmentScan<'a> {
         SegmentScan { shared, segment, window, offset }
     }
 
-    /// Returns the next Entries frame, with unverified bodies, for a reader at `position`. Skips unreadable frames that
-    /// this reader does not need.
+    /// Returns the next Entries frame, without verifying its bodies. `position` is the next entry that the reader
+    /// wants. An unreadable frame is skipped if it is known to hold no entry at or after `position`.
     fn next(&mut self, position: u64) -> Result<Option<EntriesFrame>, Stop> {
         while self.offset < self.segment.end {
             let (ids, number) = (&self.shared.ids, self.segment.number);
@@ -75,8 +76,9 @@ impl<'a> SegmentScan<'a> {
     }
 }
 
-/// Runs `read` for `position`. If the read hits damage, the segment is inspected once. Afterwards either the position
-/// is in a hole, or a second read succeeds, because the index now points past the damage or to the repaired file.
+/// Runs `read` for `position`. If the read hits damage, the segment is inspected once. If the inspection finds a hole
+/// at `position`, returns that hole as an error. Otherwise runs `read` again, which succeeds because the index now
+/// points past the damage or to the repaired file.
 fn read_at<T>(shared: &Shared, position: u64, mut read: impl FnMut() -> Result<T, Stop>) -> Result<T, Error> {
     let segment = match read() {
         Ok(value) => return Ok(value),

@@ -19,8 +19,8 @@ pub enum Scrubbed {
     PassDone,
 }
 
-/// Reads the sealed segments of a log. Damage becomes a hole of the log ([`crate::Log::watch_holes`]), which the repair
-/// from peers then closes.
+/// Reads the sealed segments of a log. Reports damage as a hole of the log ([`crate::Log::watch_holes`]). The hole is
+/// then repaired with entries from peers.
 pub struct Scrubber {
     shared: Arc<Shared>,
     /// The scrubber continues with the first sealed segment whose number is at least this.
@@ -86,8 +86,8 @@ impl Scrubber {
         Some((segment, window, DATA_START))
     }
 
-    /// Returns the end offset of the frame at `offset` if it is good, or if its content can be read elsewhere. `None`
-    /// means damage.
+    /// Returns the end offset of the frame at `offset`, if the frame is good or its content can be read elsewhere.
+    /// `None` means damage.
     fn good_frame_end(&self, segment: &Segment, window: &mut Window, offset: u64) -> Result<Option<u64>, Error> {
         let shared = &self.shared;
         let (ids, number) = (&shared.ids, segment.number);

@@ -4,10 +4,10 @@
 /// The cause of an unreadable frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BadFrame {
-    /// A torn write: a crash interrupted it before it was acknowledged. Recovery cuts it and everything after it,
-    /// without asking other nodes.
+    /// A torn write: a crash interrupted it before it was acknowledged. Recovery cuts the frame and everything after
+    /// it, without asking other nodes.
     Torn,
-    /// Corruption of a frame that was synced once. Never cut it, because its entries may have been acknowledged.
+    /// Corruption of a frame that had been synced. Never cut it, because its entries may have been acknowledged.
     Damaged,
 }
 
@@ -16,15 +16,16 @@ pub(crate) enum BadFrame {
 ///
 /// These inputs suffice, because the writer syncs one write batch before it lays out the next, and every header records
 /// the offset up to which earlier batches are synced. So every batch proves that all earlier batches were synced. Only
-/// the last batch has no such proof: either it was never acknowledged, or it was synced and nothing records that.
+/// the last batch has no such proof: it may never have been acknowledged, or it may have been synced with no later
+/// frame to record the sync.
 ///
 /// To supply the proof, the writer adds a Mark frame (the idle mark) ten milliseconds after the last write. That mark
 /// may be lost together with the batch, because they may share a block. So after two seconds, and at a clean stop, the
 /// writer adds another mark, which has a copy in the next block.
 ///
 /// A following segment is a proof too, because a segment is sealed and synced before the first write to the next
-/// segment. (The caller checks one more proof: a segment is deleted only after the purge mark that allows the deletion
-/// is synced.)
+/// segment. (The caller checks one more proof. A deleted segment proves that a frame with a purge mark was synced,
+/// because segments are deleted only after that sync.)
 pub(crate) fn classify(at: u64, synced_offsets: impl IntoIterator<Item = u64>, followed: bool) -> BadFrame {
     let is_proven = synced_offsets.into_iter().any(|synced_upto| synced_upto > at);
     if is_proven || followed { BadFrame::Damaged } else { BadFrame::Torn }

@@ -38,9 +38,9 @@ pub(crate) struct Continuation {
 }
 
 impl Continuation {
-    /// Moves the state of the log, the index and the last segment out of `replay`. Pass `seals = false` for a log with
-    /// holes: then no segment is sealed, because the next start would trust the footer, skip the frames and miss the
-    /// hole.
+    /// Moves the state of the log, the index and the last segment out of `replay`. For a log with holes, pass
+    /// `seals = false`, which keeps the last segment unsealed. If that segment were sealed, the next start would trust
+    /// its footer, skip its frames and miss the hole.
     pub(crate) fn on(
         location: &LogLocation,
         replay: &mut Replay,
@@ -59,7 +59,7 @@ impl Continuation {
         if let Some((number, spare)) = unused {
             spares.put(number, spare);
         }
-        // A placeholder: without a last segment, `open_segment` replaces it before anything is written.
+        // A placeholder for a log that has no segment yet. `open_segment` replaces it before anything is written.
         let mut active = Active::new(0, Arc::new(NoFile), 0);
         let mut begins = Some((last_number + 1, PreviousSegment::NONE));
         if let Some(tail) = replay.tail.take() {
@@ -94,8 +94,8 @@ impl Continuation {
         Continuation { layout, spares, index, begins }
     }
 
-    /// Writes and syncs the frames that `what` lays out. Begins a new segment first if necessary; the last argument of
-    /// `what` is then true.
+    /// Writes and syncs the frames that the callback `what` lays out. Begins a new segment first if necessary. The last
+    /// argument of the callback says whether a segment was begun.
     pub(crate) fn write(
         &mut self,
         what: impl FnOnce(&mut FrameLayout, &mut DiskOps, bool) -> std::io::Result<()>,

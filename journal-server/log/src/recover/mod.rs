@@ -4,12 +4,13 @@
 //! is cut, zeroed and synced, without asking other nodes. Damage is never cut: the log does not run until its peers
 //! have repaired the damage, or have confirmed that they never had those entries ([`crate::Damaged`]).
 //!
-//! **Order.** Recovery first syncs unsealed segments and the directory, because a killed process may have written bytes
-//! that it never synced, and bytes that are only in the page cache must not be acknowledged. Then recovery drops the
+//! **Order.** Recovery first syncs unsealed segments and the directory, because a killed process may have left unsynced
+//! bytes in the page cache. The log must not acknowledge such bytes before they are on disk. Then recovery drops the
 //! cached pages of those segments, and only then reads them.
 //!
 //! **Stale frames.** Each opening of a journal is an incarnation with its own number, which never decreases within a
-//! segment. A frame of an older incarnation after a frame of a newer one is a leftover and is never accepted.
+//! segment. If a frame has a lower number than a frame before it, it is a leftover of an earlier opening, and is never
+//! accepted.
 
 pub(crate) mod classify;
 pub(crate) mod continuation;
@@ -75,7 +76,8 @@ fn find(fs: &dyn Fs, dir: &Path, options: &Options) -> Result<Vec<(u64, PathBuf)
     Ok(numbered)
 }
 
-/// Separates segments with a header from the spare, after syncing all files that may hold unsynced bytes.
+/// Syncs all files that may hold unsynced bytes. Sorts the files into begun segments, which have a header, and the
+/// spare segment.
 fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Result<Files, Error> {
     fs.sync_dir(dir).map_err(Error::io(format!("syncing {}", dir.display())))?;
     let mut opened = Vec::with_capacity(files.len());
@@ -150,8 +152,8 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
     Ok(Files { begun, unused })
 }
 
-/// Atomically replaces a file with an empty one. The name must exist at every moment, because recovery takes a sealed
-/// segment without a next segment as proof that the newest part of the log is lost.
+/// Atomically replaces a file with an empty one. The name must exist at every moment, because recovery expects a file
+/// after every sealed segment. If that file is missing, recovery concludes that the newest part of the log is lost.
 fn replace(fs: &dyn Fs, dir: &Path, path: &Path) -> std::io::Result<Arc<dyn File>> {
     let empty = path.with_extension("tmp");
     let file = fs.create(&empty)?;

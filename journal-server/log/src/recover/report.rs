@@ -6,7 +6,7 @@ pub struct Report {
     pub segments: usize,
     /// Frames read in full.
     pub frames: u64,
-    /// Bytes that were cut, from the first torn frame to the last leftover.
+    /// Bytes that were cut, from the first torn frame to the last non-zero byte after it.
     pub torn_bytes: u64,
     /// Torn ends that were cut, at most one for each segment that was being written.
     pub torn_frames: u64,

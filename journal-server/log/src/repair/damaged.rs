@@ -1,10 +1,10 @@
-//! A log that cannot run yet, because synced frames or the state at its purge mark cannot be read. It waits for repair
-//! by its peers, and refuses everything else.
+//! A log that must be repaired before it can run, because synced frames or the state at its purge mark are unreadable.
+//! The log waits for repair by its peers, and refuses everything else.
 //!
 //! **Nothing is guessed.** A hole is filled only with entries that are proven to be the lost ones
 //! (`shared/open_hole.rs`). Alternatively, the caller may cut the log at the hole, after other nodes have confirmed
-//! that its entries cannot have been committed. Before a cut the node stores a vote ([`Damaged::store_vote`]), so that
-//! it cannot later help an older leader commit the dropped entries.
+//! that the entries in the hole cannot have been committed. Before a cut the node stores a vote
+//! ([`Damaged::store_vote`]), so that it cannot later help an older leader commit the dropped entries.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +24,7 @@ use crate::types::{Error, Hole, LogEntry, LogId, Version, Vote, next_position};
 pub struct Damaged {
     pub(crate) location: LogLocation,
     open_holes: Vec<OpenHole>,
-    /// Holes that are not complete. A hole is complete once peers have supplied all its entries.
+    /// The holes that still wait for entries. Once peers have supplied all entries of a hole, it is called complete.
     holes: Vec<Hole>,
     vote: Option<Vote>,
     purged: Option<LogId>,
@@ -105,8 +105,8 @@ impl Damaged {
         &self.holes
     }
 
-    /// The durable vote. It survives damage to its frame, because a frame counts as damaged only if something was
-    /// written after it, and every later frame repeats the vote.
+    /// The durable vote. The vote is known even if its frame is damaged: a frame counts as damaged only if a later
+    /// write exists, and every later frame repeats the vote.
     pub fn vote(&self) -> Option<Vote> {
         self.vote
     }
@@ -120,13 +120,13 @@ impl Damaged {
         self.last
     }
 
-    /// The commit hint, if the entry with exactly that id can be read on this node.
+    /// The commit hint, if exactly that id is in this node's log. The entry itself may be in a hole.
     pub fn committed(&self) -> Option<LogId> {
         self.committed
     }
 
-    /// True if the state at the purge mark is lost as well. Entries from peers cannot restore it, so the node must be
-    /// replaced.
+    /// True if the state at the purge mark is lost as well. Entries from peers cannot restore that state, so the node
+    /// must be replaced.
     pub fn is_state_lost(&self) -> bool {
         self.state_lost
     }
@@ -244,7 +244,8 @@ impl Damaged {
     /// Offers entries from a peer for the holes. A segment is rewritten once peers have supplied the entries of all its
     /// holes. Returns true when no hole is left; then call [`Damaged::reopen`].
     ///
-    /// [`Error::Refused`] means that the offered entries are not the lost ones. Other peers may offer theirs.
+    /// [`Error::Refused`] means that the offered entries are not the lost ones. The caller can then try the entries of
+    /// another peer.
     pub fn fill(&mut self, entries: &[LogEntry]) -> Result<bool, Error> {
         self.check_usable()?;
         let mut refused = None;
@@ -276,7 +277,7 @@ impl Damaged {
     }
 
     /// Returns a segment that can be rewritten. The last segment is rewritten only when the holes of all segments are
-    /// complete, because votes and cuts are written to it until then.
+    /// complete, because until then votes and cuts are appended to the last segment.
     fn complete_segment(&self) -> Option<u64> {
         let last = self.continuation.index.segments().next_back()?.number;
         let is_complete = |number: u64| {
@@ -327,9 +328,9 @@ impl Damaged {
         Ok(())
     }
 
-    /// Drops all entries from `from` on, which must be the first position of the lowest hole. Call it after other nodes
-    /// have confirmed that none of these entries can have been committed. Refused if this node knows that one of them
-    /// was committed.
+    /// Drops all entries from `from` on. `from` must be the first position of the lowest hole. Call this only after
+    /// other nodes have confirmed that none of these entries can have been committed. Returns an error if this node
+    /// knows that one of the entries was committed.
     pub fn cut(&mut self, from: u64) -> Result<(), Error> {
         if let Some(committed) = self.committed.filter(|id| id.position >= from) {
             return Err(Error::Refused { why: format!("this node knows that {committed} was committed") });
@@ -392,7 +393,7 @@ impl Damaged {
             let file = &segment.file;
             let Some(at) = segment.file_bytes.checked_sub(TRAILER_BYTES) else { continue };
             let mut trailer = [0; TRAILER_BYTES as usize];
-            // An unreadable trailer need not be erased, because recovery cannot find the footer through it.
+            // Erase only a valid trailer, because recovery ignores an unreadable trailer anyway.
             if file.read_exact_at(&mut trailer, at).is_ok()
                 && decode_trailer(&trailer, &self.location.ids, segment.number).is_some()
             {

@@ -2,7 +2,7 @@
 //! entries, the whole segment is rewritten (`rewrite.rs`).
 //!
 //! To find all damage, the segment is read once more (`replay`) and compared with the current log. Damage is a hole
-//! only if it destroyed entries that the log still needs, which excludes truncated and purged entries. The index
+//! only if it destroyed entries that the log still needs. Truncated and purged entries are not needed. The index
 //! directs readers past all other damage.
 
 pub(crate) mod damaged;
@@ -74,8 +74,8 @@ impl Shared {
     }
 }
 
-/// Finds all damage in a segment, and returns the hole that contains `position`. If no hole contains it, the index
-/// directs readers past the damage from now on.
+/// Finds all damage in a segment, and returns the hole that contains `position`. If the position is outside all holes,
+/// returns `None`, and the index directs readers past the damage from now on.
 pub(crate) fn inspect(shared: &Shared, segment: u64, position: u64) -> Result<Option<Hole>, Error> {
     if let Some(hole) = shared.known_hole(position) {
         return Ok(Some(hole));
@@ -84,15 +84,15 @@ pub(crate) fn inspect(shared: &Shared, segment: u64, position: u64) -> Result<Op
     Ok(shared.known_hole(position))
 }
 
-/// Reads a whole segment and adds all holes in entries that the log still needs.
+/// Reads a whole segment. Records a hole wherever damage has destroyed entries that the log still needs.
 pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
     // Wait while a repair replaces the file.
     let _patching = shared.patching.lock();
     let Some(segment) = shared.index.read().segment(segment).cloned() else { return Ok(()) };
     let replay = examine(shared, &segment)?;
     if replay.ends_unread {
-        // End the segment, because the next segment's header will show what the unreadable frames held, and prove to
-        // later starts that they were synced. The next inspection then finds the hole.
+        // Make the writer begin a new segment. The header of the new segment will show what the unreadable frames held,
+        // and will prove to crash recovery that these frames were synced. The next inspection then finds the hole.
         shared.end_segment(segment.number);
     }
     shared.index.write().add_places(segment.number, replay.index.places());
@@ -134,8 +134,9 @@ fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
         header: header.unwrap_or_else(|_| SegmentHeader::unknown(&shared.ids, segment.number)),
     };
     let mut replay = Replay::for_inspection(shared.ids, shared.options.index_step_bytes);
-    // Use the next header only if our copy of `segment` is sealed. If the writer has sealed the segment since the copy
-    // was made, that header records an end beyond `segment.end`.
+    // `segment` is a copy from the index, and may be out of date. Use the next segment's header only if the copy is
+    // marked as sealed. If the writer sealed the segment after the copy was made, that header records an end beyond
+    // `segment.end`.
     let next = if segment.sealed { next_header(shared, segment) } else { None };
     replay.inspect(&begun, next.as_ref())?;
     Ok(replay)
@@ -146,7 +147,8 @@ fn next_header(shared: &Shared, segment: &Segment) -> Option<SegmentHeader> {
     read_header(&next.file, next.file_bytes).ok()
 }
 
-/// The holes of `replay` whose entries the current log still needs, with their ids filled in from the log's outline.
+/// Returns the holes of `replay` whose entries the current log still needs. Fills in the ids of these entries from the
+/// log's outline.
 fn needed(shared: &Shared, segment: &Segment, replay: Replay) -> Vec<OpenHole> {
     replay.open_holes.into_iter().filter_map(|open_hole| needed_part(shared, segment, open_hole)).collect()
 }
@@ -228,7 +230,8 @@ pub(crate) fn patch_blocking(shared: &Shared, entries: &[LogEntry]) -> Result<()
     }
 }
 
-/// Rewrites a segment, unless the writer still appends to it. In that case a later offer repairs it, once it is sealed.
+/// Rewrites a segment if it is sealed. If the writer still appends to the segment, does nothing; the first offer after
+/// the segment is sealed then repairs it.
 fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), Error> {
     let segment = shared.index.read().segment(number).cloned();
     let Some(segment) = segment.filter(|segment| segment.sealed) else { return Ok(()) };

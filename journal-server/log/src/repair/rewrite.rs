@@ -24,13 +24,13 @@ use crate::types::{Error, Ids, LogId, Options, next_position};
 use crate::write::layout::{Active, FrameLayout, Registers};
 use crate::write::ops::DiskOps;
 
-/// Bytes that are written before each sync. This limits the memory of a repair, and keeps each sync short, because the
-/// writer's own syncs wait for it.
+/// Bytes that a repair writes before each sync. This limits the memory of a repair. It also keeps each sync short,
+/// which matters because the writer's own syncs wait behind those of the repair.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// A repair fills frames up to at least this many bytes, several times the normal limit, so that it needs no more
-/// frames than were lost. More frames could make the repaired segment longer than the original, because each frame
-/// repeats the names of the clients that wrote its entries. A longer segment is refused.
+/// During a repair, the size limit of a frame is raised to at least this many bytes, several times the normal limit.
+/// The repair then needs no more frames than were lost. More frames could make the repaired segment longer than the
+/// original, because each frame repeats the names of the clients that wrote its entries. A longer segment is refused.
 const FRAME_BYTES_MIN: usize = 4 << 20;
 
 /// A repair starts only if `segment_bytes / KEPT_FREE_PART` bytes stay free after it has written the new file. With the
@@ -54,8 +54,8 @@ pub(crate) enum End {
 }
 
 /// Rewrites the segment with the entries offered for `open_holes`, and replaces the old file. Every hole must have all
-/// its entries. Returns the replay of the new segment: its index has the new file and places, and any holes left in it
-/// are in entries that the log does not need.
+/// its entries. Returns the replay of the new segment, whose index has the new file and places. If the replay still has
+/// holes, they cover only entries that the log does not need.
 pub(crate) fn rewrite(
     context: &RepairContext<'_>,
     old: &Segment,
@@ -64,7 +64,7 @@ pub(crate) fn rewrite(
 ) -> Result<Replay, Error> {
     let path = old.path.with_extension("tmp");
     let fs = &context.spares.fs;
-    // A failed attempt may have left the file.
+    // An earlier, failed attempt may have left the file behind.
     let _ = fs.unlink(&path);
     let space_check = context.spares.check_free_space(old.end, context.options.segment_bytes / KEPT_FREE_PART);
     space_check.map_err(Error::io(format!("repairing {}", old.path.display())))?;
@@ -120,8 +120,8 @@ fn write(
             why: format!("the offered entries cannot be read back from the new file ({})", open_hole.hole),
         });
     }
-    // A footer does not record holes. So a segment that lacks trimmed or truncated entries gets no footer, and recovery
-    // reads it frame by frame.
+    // A footer does not record holes. So write the trailer only if the new segment is free of holes. A segment that
+    // still has holes (in trimmed or truncated entries) has no complete footer, so recovery reads it frame by frame.
     if let Some(seal) = copy.seal.filter(|_| replay.open_holes.is_empty()) {
         let trailer = encode_trailer(context.ids, number, seal);
         file.write_all_at(&[std::io::IoSlice::new(&trailer)], offset).and_then(|()| file.sync()).map_err(writing())?;
@@ -234,7 +234,7 @@ impl<'a> SegmentCopy<'a> {
         self.perform(STEP_BYTES)
     }
 
-    /// Writes the entries offered for a hole. If a truncation was lost with them, writes that truncation first.
+    /// Writes the entries offered for a hole. If the lost frames included a truncation, writes that truncation first.
     fn fill(&mut self, open_hole: &OpenHole) -> std::io::Result<()> {
         let Some((start, header_state)) = &open_hole.lost else { return Ok(()) };
         let (layout, ops, hole) = (&mut self.layout, &mut self.ops, &open_hole.hole);

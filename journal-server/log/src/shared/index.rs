@@ -1,5 +1,6 @@
-//! The sparse index that locates the synced part of the log on disk. It lists the segments, and places (a position and
-//! the offset of its frame) in position order. Readers use it for every position that the ring does not hold.
+//! The sparse index that locates the synced part of the log on disk. It holds the list of segments, and a list of
+//! places in position order. A place is a position and the offset of its frame. Readers use the index for every
+//! position that the ring does not hold.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -33,13 +34,14 @@ pub(crate) struct Index {
     /// Sorted by position, and therefore also by segment number.
     spots: VecDeque<Spot>,
     segments: BTreeMap<u64, Segment>,
-    /// Purge mark and last position of the log *as written*. Requests that are not synced yet are not included, because
-    /// a crash may undo them, and the log then still needs the segments.
+    /// Purge mark and last position of the log *as written*. Only synced requests count, because a crash may undo an
+    /// unsynced purge, and the log then still needs its old segments.
     purged: Option<u64>,
     last: Option<u64>,
 }
 
-/// The part of a segment between two places of the index. A reader scans it from `offset`, for positions below `limit`.
+/// The part of a segment between two places of the index. A reader starts its scan at `offset`, and takes only
+/// positions below `limit`.
 #[derive(Debug)]
 pub(crate) struct Stretch {
     pub segment: Segment,
@@ -126,14 +128,14 @@ impl Index {
         self.spots.range(self.spots.partition_point(|spot| spot.place.position < position)..)
     }
 
-    /// Sets the synced range of the log, after its places were added and cut.
+    /// Sets the synced range of the log. Call it after the places of the index are up to date.
     pub(crate) fn set_written(&mut self, purged: Option<LogId>, last: Option<LogId>) {
         self.purged = purged.map(|id| id.position);
         self.last = last.map(|id| id.position);
     }
 
     /// The oldest segment, if the durable purge mark covers everything in it. The segment that is being written is
-    /// never returned, because it holds the state.
+    /// never returned, because it holds the current state of the log.
     pub(crate) fn purged_segment(&self) -> Option<&Segment> {
         let purged = self.purged?;
         if self.segments.len() < 2 {

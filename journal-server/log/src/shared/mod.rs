@@ -147,8 +147,8 @@ impl Shared {
     }
 
     /// Stops the log with a fatal error: all open requests are answered with it, and nothing is ever written again. A
-    /// failed write must not be retried, because after a failed sync the kernel may report pages as clean that never
-    /// reached the disk.
+    /// failed write must not be retried, because after a failed sync the kernel may mark pages as clean although they
+    /// never reached the disk.
     pub(crate) fn fail(&self, why: &str) {
         let mut waiters: Vec<Done> = Vec::new();
         {
@@ -186,8 +186,8 @@ pub(crate) struct KeeperWakeup {
     pub state: Mutex<Wakeup>,
     pub wake: Condvar,
     pub notify: Notify,
-    /// True if the last step failed and the keeper pauses before it retries. The writer must then not wake the keeper
-    /// after every batch, because each attempt creates a file and logs a line.
+    /// True if the last step failed and the keeper pauses before it retries. During that pause the writer must stop its
+    /// usual wakeups after every batch, because each attempt creates a file and logs a line.
     pub retries: AtomicBool,
 }
 

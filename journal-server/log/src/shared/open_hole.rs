@@ -1,8 +1,9 @@
 //! A hole in the log, and the proof that entries offered by peers are the ones that were lost.
 //!
-//! An id and a body checksum identify an entry; the chain checksum identifies a whole log up to an id. So offered
-//! entries are correct if their ids match the known ids of the lost entries, or if the chain checksum over them equals
-//! the value in the next readable frame. If both the ids and that value are known, both must match.
+//! An id and a body checksum identify an entry; the chain checksum identifies a whole log up to an id. So there are two
+//! proofs that offered entries are correct. First, their ids match the known ids of the lost entries. Second, the chain
+//! checksum over them equals the chain in the next readable frame. One proof is enough, but if both can be checked,
+//! both must hold.
 
 use std::collections::BTreeMap;
 
@@ -33,12 +34,13 @@ pub(crate) struct OpenHole {
 pub(crate) type Refusal = String;
 
 impl OpenHole {
-    /// A hole that lost whole frames.
+    /// A hole where whole frames are lost.
     pub(crate) fn frames(hole: Hole, start: Start, header_state: HeaderState) -> Self {
         OpenHole { hole, lost: Some((start, header_state)), offered: BTreeMap::new() }
     }
 
-    /// A hole in a frame in which only some bodies are damaged. It also covers the good entries between those bodies.
+    /// A hole in a readable frame that has some damaged bodies. The hole reaches from the first damaged body to the
+    /// last, so it may include good entries.
     pub(crate) fn bodies(frame: &EntriesFrame, bad: &[u64]) -> Self {
         let header = &frame.header;
         let (term, begin) = (header.first().term, header.first().position);
@@ -125,7 +127,7 @@ impl OpenHole {
         self.hole.first <= position && position <= self.hole.last
     }
 
-    /// Whether an id may belong here, judged without the other entries of the hole.
+    /// Whether an entry with this id may belong in the hole. Checks only this id, not the other offered entries.
     fn may_be(&self, id: LogId) -> bool {
         let identity = self.hole.identities.as_ref().and_then(|ids| ids.get((id.position - self.hole.first) as usize));
         let low = self.hole.before.map_or(0, |before| before.term);

@@ -1,5 +1,5 @@
-//! A cache of the newest entries in memory, for readers near the end of the log. Entries that are not synced are always
-//! in it, because they cannot be read from anywhere else yet.
+//! A cache of the newest entries in memory, for readers near the end of the log. The cache always holds all unsynced
+//! entries, because it is the only place where readers can find them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -12,8 +12,8 @@ use crate::disk::{File, Fs};
 use crate::format::file_name;
 
 const SPARE_TMP: &str = "spare.tmp";
-/// Number of pieces in which a spare segment is zeroed and synced. Small pieces keep each sync short, because the
-/// writer's own syncs wait for it.
+/// Number of pieces in which a spare segment is zeroed and synced. Small pieces keep each sync short, which matters
+/// because the writer's own syncs wait behind it.
 const PIECES: u64 = 64;
 /// Minimum size of a piece in bytes: one block, because a sync writes at least a block.
 const PIECE_BYTES_MIN: u64 = 4096;
@@ -25,7 +25,7 @@ pub(crate) struct Spare {
     pub file_bytes: u64,
 }
 
-/// A spare whose zeros are not all written yet.
+/// A spare segment that is only partly zeroed so far.
 #[derive(Debug)]
 pub(crate) struct PartialSpare {
     path: PathBuf,
@@ -70,7 +70,7 @@ impl SpareSegments {
         {
             return Ok(spare);
         }
-        // If the file exists, it is a spare whose name could not be synced.
+        // The file may exist already: the keeper has renamed a spare to this name, but failed to sync the directory.
         let path = self.dir.join(file_name(number));
         let file = self.create_or_open(&path)?;
         let file_bytes = file.len()?;
@@ -109,9 +109,9 @@ impl SpareSegments {
         self.spare_bytes.load(Ordering::Relaxed)
     }
 
-    /// Begins the next spare segment, under a temporary name that the next start deletes.
+    /// Begins the next spare segment, under a temporary name. Recovery deletes a file that still has this name.
     pub(crate) fn begin(&self) -> io::Result<PartialSpare> {
-        // An abandoned spare that could not be deleted is overwritten.
+        // If an earlier attempt failed and left its file behind, reuse that file.
         let path = self.dir.join(SPARE_TMP);
         Ok(PartialSpare { file: self.create_or_open(&path)?, path, zeroed: 0 })
     }

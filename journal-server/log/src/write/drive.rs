@@ -1,7 +1,8 @@
 //! Runs the writer: on a thread of its own in production, and as a task on simulated time in the simulator.
 //!
 //! All writes and syncs happen on the writer's thread, never on the caller's. The caller's thread belongs to the async
-//! runtime, which also sends heartbeats and serves all other journals, and a stalled disk must delay only its own log.
+//! runtime, which also sends heartbeats and serves all other journals. A stalled disk must delay only the log that
+//! waits for it.
 
 use std::future::Future;
 use std::io;

@@ -54,7 +54,7 @@ impl Keeper {
     }
 
     /// Deletes, oldest first, the segments that the *durable* purge mark has made obsolete. Each deletion must be
-    /// durable before the next one, because a log with a gap between its segments does not open.
+    /// durable before the next one begins, because a log opens only if its segment numbers are consecutive.
     fn remove_purged(&mut self) -> io::Result<()> {
         loop {
             // Wait for a running repair, because its rename would bring the segment back.

@@ -24,8 +24,8 @@ use crate::types::{
     Error, Ids, LogEntry, LogId, Options, Version, Vote, WriterTable, chain_next, chain_of_mark, next_position,
 };
 
-/// Largest body in bytes that is copied into the staging buffer, because a copy of this size is cheaper than one more
-/// slice in the write call.
+/// Largest body in bytes that is copied into the staging buffer, because copying so few bytes is cheaper than adding a
+/// slice to the write call.
 const COPY_BODY_MAX: usize = 2048;
 /// Number of the newest entries whose chain checksums are kept in memory, so that a truncation or a purge near the end
 /// of the log needs no read from disk.
@@ -68,8 +68,8 @@ pub(crate) struct Active {
     pub index: SealIndex,
     /// The next Entries frame must be in the index, even if the last indexed frame is close.
     pub place_due: bool,
-    /// End offset of the State frame that opened the segment. A segment without a later frame is never rotated for
-    /// size.
+    /// End offset of the State frame that opened the segment. A segment that holds only this frame never counts as
+    /// full, even if the next frame does not fit.
     pub opened_upto: u64,
 }
 
@@ -159,7 +159,7 @@ impl FrameLayout {
         }
     }
 
-    /// Begins the very first segment, or the one after `previous`, which is sealed.
+    /// Begins a segment: either the first segment of the log, or the successor of the sealed segment `previous`.
     pub(crate) fn open_segment(&mut self, ops: &mut DiskOps, number: u64, previous: PreviousSegment) -> io::Result<()> {
         let spare = self.spares.take(number)?;
         self.active = Active::new(number, spare.file.clone(), spare.file_bytes);
@@ -362,7 +362,7 @@ impl FrameLayout {
         self.rotate_if_full(ops, double_len(0))?;
         let before = self.before();
         if self.registers.outline.contains(upto) {
-            // Purge even if the chain cannot be read (a hole exactly at the mark), because a purge must not wait for a
+            // The chain is unreadable if the mark lies in a hole. Purge anyway, because a purge must not wait for a
             // repair.
             let chain = self.chain_at(upto.position).ok();
             self.registers.outline.purge(upto);
@@ -447,8 +447,8 @@ impl FrameLayout {
         Ok(())
     }
 
-    /// Pads the write with zeros to the end of its block; the file holds zeros there anyway. Otherwise the kernel would
-    /// first have to read the rest of the block from disk, if the block is not in the page cache.
+    /// Pads the write with zeros to the end of its block; the file holds zeros there anyway. Without the padding, the
+    /// kernel would first have to read the block from disk whenever it is missing from the page cache.
     fn fill_block(&self, ops: &mut DiskOps) {
         let end = align_up(self.active.offset, BLOCK);
         if ops.open.is_some() && end <= self.active.file_bytes {
@@ -594,8 +594,8 @@ impl FrameLayout {
         offset
     }
 
-    /// Copies a good frame from another file of the same segment. Does not update the state at the end of the log;
-    /// [`FrameLayout::continue_from`] sets it.
+    /// During a repair, copies a good frame from the old file of this segment. Does not update the state at the end of
+    /// the log; [`FrameLayout::continue_from`] sets it.
     pub(crate) fn copy(&mut self, ops: &mut DiskOps, header: &FrameHeader, payload: &[u8]) -> io::Result<()> {
         self.flush(ops)?;
         match header.kind {
@@ -613,7 +613,7 @@ impl FrameLayout {
         Ok(())
     }
 
-    /// The state at the end of the log, as a header states it.
+    /// The state at the end of the log, in the form that a frame header records.
     pub(crate) fn header_state(&self) -> HeaderState {
         HeaderState::of(&self.header(FrameKind::Mark, self.before()))
     }

@@ -28,8 +28,8 @@ use crate::write::ops::{DiskOps, apply_effect};
 /// Maximum number of bytes of staging memory that are kept from one batch to the next. A larger buffer is freed.
 const KEEP_STAGED_BYTES: usize = 1 << 20;
 
-/// Time without requests after which a journal writes a mark with two copies, and frees its memory so that idle
-/// journals use little. A shorter time would waste disk space, because such a mark uses up to a block.
+/// After this time without requests, the writer adds a Mark frame with two copies. It also frees its buffers, so that
+/// idle journals use little memory. A shorter time would waste disk space, because such a mark uses up to a block.
 const LONG_IDLE: Duration = Duration::from_secs(2);
 
 /// The writer's next step.
@@ -37,8 +37,8 @@ const LONG_IDLE: Duration = Duration::from_secs(2);
 pub enum Step {
     /// Perform this batch, then report with [`Writer::done`].
     Write(WriteBatch),
-    /// Nothing is queued. If `mark_due` is true, write the batch from [`Writer::mark`] when the queue stays empty for
-    /// [`crate::Options::idle_mark`].
+    /// Nothing is queued. If `mark_due` is true, wait for [`crate::Options::idle_mark`]. If the queue is then still
+    /// empty, write the batch that [`Writer::mark`] returns.
     Idle { mark_due: bool },
     /// The log was closed or has failed. Nothing will ever be written again.
     Closed,
@@ -47,11 +47,11 @@ pub enum Step {
 /// One write batch: its writes and one sync (two syncs if a segment ends in the batch).
 pub struct WriteBatch {
     ops: DiskOps,
-    /// Why the layout failed.
+    /// The error, if laying out the batch failed.
     error: Option<io::Error>,
     answers: Vec<Answer>,
     weight: usize,
-    /// The log's last id and purge mark once this is synced.
+    /// The log's last id and purge mark once this batch is synced.
     last: Option<LogId>,
     purged: Option<LogId>,
     closes: bool,
@@ -322,8 +322,8 @@ impl Writer {
     }
 
     /// True if a quarter of the segment is written and there is no spare segment. The writer then wakes the keeper
-    /// after every batch, which cuts the keeper's pauses short. False after a failed attempt, which the keeper retries
-    /// by itself.
+    /// after every batch, which cuts the keeper's pauses short. False if the keeper's last step failed, because the
+    /// keeper then retries on its own timer.
     fn spare_is_due(&self) -> bool {
         let Shared { options, spares, keeper, .. } = &*self.shared;
         options.preallocate

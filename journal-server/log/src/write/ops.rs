@@ -35,8 +35,8 @@ pub(crate) enum Effect {
     End { segment: u64, end: u64, file_bytes: u64 },
 }
 
-/// Writes and syncs to be performed in order. The batch stops at the first failure, because no operation may be
-/// skipped.
+/// A list of write and sync operations, to be performed in order. The batch stops at the first failure, because no
+/// operation may be skipped.
 #[derive(Debug, Default)]
 pub(crate) struct DiskOps {
     /// Headers, tables and small bodies, in the order in which they are written.

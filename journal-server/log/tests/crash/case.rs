@@ -1,6 +1,6 @@
-//! One random crash case: a log is opened several times on one disk. Each process ends at a random moment, perhaps
-//! while it opens the log, by a power cut, a kill, a disk error or a clean stop. After each opening the oracle checks
-//! the log.
+//! One random crash case: a log is opened several times on one disk. Each opening simulates one process. A power cut, a
+//! kill, a disk error or a clean stop ends the process at a random moment, perhaps while it is still opening the log.
+//! After each opening the oracle checks the log.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -44,8 +44,9 @@ pub fn run(seed: u64, wrap_fs: FsWrapper) -> Result<Counts, String> {
     Ok(counts)
 }
 
-/// Runs the process for this seed once for each of its disk steps, and stops it at that step. Then tries a kill and
-/// several kinds of power cut, and checks the log after each. Returns the number of such checks.
+/// Runs the process for this seed many times, and stops each run at a different disk step, until all steps are covered.
+/// After each stop, tries a kill and several kinds of power cut, and checks the log after each of them. Returns the
+/// number of such checks.
 pub fn end_at_every_step(seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
     let steps = run_process(seed, wrap_fs, |_| {})?.disk.steps();
     let mut endings = 0;
@@ -68,7 +69,7 @@ pub fn end_at_every_step(seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
     Ok(endings)
 }
 
-/// Runs the process for this seed, including its first opening, after `arm` has armed the disk's faults.
+/// Calls `arm` to set up the disk's faults. Then opens the log, and runs the process for this seed.
 fn run_process(seed: u64, wrap_fs: FsWrapper, arm: impl Fn(&FaultDisk)) -> Result<Machine, String> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut machine = Machine::new(&mut rng, wrap_fs);
@@ -88,7 +89,8 @@ fn run_process(seed: u64, wrap_fs: FsWrapper, arm: impl Fn(&FaultDisk)) -> Resul
     Ok(machine)
 }
 
-/// Fails each call of one kind in turn, in a separate run, and checks the log. Returns the number of failures.
+/// Runs the process once for each disk call of the kind `op`, makes that call fail, and checks the log. Returns the
+/// number of injected failures.
 pub fn fail_at_every(op: Op, errno: i32, seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
     let calls = run_process(seed, wrap_fs, |_| {})?.disk.count(op);
     let mut failures = 0;

@@ -1,5 +1,5 @@
 //! Interrupted repairs: a crash at any step of a repair, a cut or an accepted loss must leave the log in either its old
-//! or its new state, and never shorter than both.
+//! or its new state. The log must never end up shorter than it is in both of these states.
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
@@ -20,7 +20,7 @@ fn open(machine: &Machine) -> Opened {
     journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone()).unwrap()
 }
 
-/// Logs that one flipped bit has damaged, so that they wait for repair at startup.
+/// Logs with one flipped bit each. Returns only logs whose damage is found at startup, so that they wait for repair.
 fn damaged_logs(count: usize) -> impl Iterator<Item = (Machine, SmallRng)> {
     let found = (0..).filter_map(|seed| {
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -40,8 +40,8 @@ fn damaged(machine: &Machine) -> Damaged {
     }
 }
 
-/// Interrupts `repair` at each of its disk steps in turn, by a power cut or a kill. Passes the reopened log to
-/// `check_outcome`, and whether the repair had finished.
+/// Interrupts `repair` at each of its disk steps in turn, by a power cut or a kill. Then calls `check_outcome` with the
+/// reopened log, and with a flag that says whether the repair had finished.
 fn end_at_every_step(
     machine: &Machine,
     rng: &mut SmallRng,
@@ -113,7 +113,7 @@ fn open_with_hole(machine: &Machine) -> Option<(Log, Writer)> {
     Some((log, writer))
 }
 
-/// A repair writes to no existing file of the log, so on a full disk it can wait for free space.
+/// A repair writes only to a new file, so on a full disk the log is unchanged, and the repair can wait for free space.
 #[test]
 fn a_full_disk_delays_the_repair_of_a_running_log() {
     let mut repaired = 0;

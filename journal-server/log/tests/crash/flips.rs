@@ -1,6 +1,6 @@
-//! Bit rot: flips bits on the disk of a log after a clean stop or a power cut. Damage to frames that are proven to have
-//! been synced must be reported or repaired, and never cut. Frames without such a proof are cut and counted. Readers
-//! never get data that was not written.
+//! Bit rot: flips bits on the disk of a log after a clean stop or a power cut. If a damaged frame is proven to have
+//! been synced, the log must report or repair the damage, and must never cut the frame. Frames without such a proof are
+//! cut and counted. Readers never get data that was not written.
 
 use std::path::{Path, PathBuf};
 
@@ -72,8 +72,8 @@ fn an_unreadable_sector_loses_no_synced_entry_silently() {
     assert!(outcomes.repaired_at_start > 20 && outcomes.repaired > 20, "{outcomes:?}");
 }
 
-/// Opens, reads and repairs a log on a disk with unreadable sectors. Returns false if the log does not open, because no
-/// readable frame shows whether those sectors were synced.
+/// Opens, reads and repairs a log on a disk with unreadable sectors. Returns false if the log does not open. That
+/// happens when no readable frame shows whether those sectors were synced.
 fn open_and_repair(machine: &Machine, outcomes: &mut Outcomes) -> Result<bool, String> {
     let original = &machine.oracle.requested;
     let (log, mut writer) = match journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone())
@@ -130,7 +130,7 @@ fn flip_some(seed: u64, outcomes: &mut Outcomes) -> Result<(), String> {
     Ok(())
 }
 
-/// A random byte below the end of the written data of any segment.
+/// Picks a random segment, and a random byte in the written part of that segment.
 pub fn some_byte(disk: &FaultDisk, rng: &mut SmallRng) -> (PathBuf, u64) {
     let written: Vec<(PathBuf, u64)> = disk
         .files(Path::new(DIR))
@@ -145,7 +145,7 @@ pub fn some_byte(disk: &FaultDisk, rng: &mut SmallRng) -> (PathBuf, u64) {
     (path.clone(), rng.random_range(0..*end))
 }
 
-/// True if the byte belongs to the last write, and nothing after it proves that it was synced.
+/// True if the byte belongs to the last write batch, and no later frame or segment proves that this batch was synced.
 pub fn in_last_batch(before: &FaultDisk, after: &FaultDisk, path: &Path, offset: u64) -> bool {
     let newest = after
         .files(Path::new(DIR))
@@ -188,7 +188,7 @@ fn check_outcome(machine: &Machine, proven: usize, unproven: bool, outcomes: &mu
     }
 }
 
-/// Repairs the holes of a log that does not run, with the original entries, as peers would.
+/// Repairs a log that was found damaged at startup. Offers the original entries, as peers would.
 fn repair_at_start(mut damaged: Damaged, original: &LogState, outcomes: &mut Outcomes) -> Result<(), String> {
     for hole in damaged.holes() {
         check(hole.first <= hole.last, || format!("an empty hole: {hole:?}"))?;

@@ -38,8 +38,8 @@ fn version(at: LogId) -> Version {
     Version { at, bytes: body(100, at.position) }
 }
 
-/// Writes the log of the checked-in files with the current code. One segment is sealed and one is open. Together they
-/// have every kind of frame.
+/// Uses the current code to write the same log that the checked-in files hold. One segment is sealed and one is open.
+/// Together they have every kind of frame.
 fn written() -> Machine {
     let mut machine = Machine::new(&mut SmallRng::seed_from_u64(1), without_bug);
     let (segment_bytes, frame_bytes, index_step_bytes) = (32 << 10, 4096, 1024);
@@ -92,8 +92,8 @@ fn segments_of_format_1_stay_readable() {
     assert!(log.recovered_commit().is_some() && log.recovered_applied().is_some(), "the hints are gone");
 }
 
-/// A difference means that the format or the layout has changed. If that is intended, and the checked-in files belong
-/// to a release, keep them, and add the new files beside them. `KEPT_WRITE=1` writes the files.
+/// A difference means that the format or the layout has changed. If the change is intended and the checked-in files
+/// belong to a release, keep the old files, and add the new files beside them. `KEPT_WRITE=1` writes the files.
 #[test]
 fn written_segments_equal_the_format_1_files() {
     for (path, bytes) in segments(&written()) {

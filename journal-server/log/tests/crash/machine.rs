@@ -36,7 +36,7 @@ pub struct Machine {
     /// Number of requests that were answered before the last write. If any single frame is damaged, another frame
     /// proves that these requests were synced.
     pub proven: usize,
-    /// The disk before that write, if `keep_before` is set.
+    /// A copy of the disk from before the last write, if `keep_before` is set.
     pub before_last: Option<FaultDisk>,
     pub keep_before: bool,
 }
@@ -58,8 +58,8 @@ struct Answers {
     unanswered: BTreeSet<usize>,
     /// A request was answered with an error.
     failed: bool,
-    /// A request that was reported as durable after such an error. Not recorded while the log runs on threads, because
-    /// the answer may already have been in flight when another thread failed.
+    /// A request that was reported as durable after another request had failed. Not recorded while the log runs on
+    /// threads, because the answer may already have been in flight when another thread failed.
     late: Option<usize>,
     on_threads: bool,
 }
@@ -85,8 +85,8 @@ pub fn patch(log: &Log, writer: &mut Writer, entries: &[LogEntry]) -> Result<(),
     log.patch_blocking(entries)
 }
 
-/// The entry with this id on the machine with this salt. The result is deterministic, so it is the same after a
-/// truncation.
+/// Generates an entry from its id and the machine's salt. The result is deterministic, so an id that is appended again
+/// after a truncation gets the same entry.
 pub fn entry(salt: u64, id: LogId) -> LogEntry {
     let mut rng = SmallRng::seed_from_u64(salt ^ id.term << 32 ^ id.position);
     let kinds = [Kind::Blank, Kind::Entry, Kind::Urgent, Kind::Control, Kind::Membership];
@@ -156,7 +156,7 @@ impl Machine {
         }
     }
 
-    /// A copy of the disk and the expectations, without a process.
+    /// A copy of the disk and the oracle, without a running process.
     pub fn fork(&self) -> Machine {
         Machine {
             disk: self.disk.fork(),
@@ -381,7 +381,7 @@ impl Machine {
     }
 
     pub fn step_keeper(&mut self) {
-        // Ignore the error: the keeper retries after disk full, and any other error fails the log.
+        // Ignore the error: on a full disk the keeper retries, and any other error stops the log.
         let (_, keeper) = self.running().engine.as_mut().expect("`spawn` was not called");
         let _ = keeper.step();
     }

@@ -2,8 +2,8 @@
 //! after a list of requests to the log, and checks the state found after a crash.
 //!
 //! The requests to a log are totally ordered. So the state after a crash must be the state after some prefix of the
-//! requests, perhaps with only a part of its last append. The prefix must include the newest request that was answered.
-//! Any other state is wrong, whether it holds less, more, or a mixture.
+//! requests, where the last append of the prefix may be incomplete. The prefix must include every request that was
+//! answered. Any other state is wrong, whether it holds less, more, or a mixture.
 
 use std::fmt;
 
@@ -137,7 +137,7 @@ impl fmt::Debug for Request {
     }
 }
 
-/// All requests since the log was last checked, and what must remain of them.
+/// Records all requests since the log was last checked, and knows which of them must survive a crash.
 #[derive(Debug, Clone, Default)]
 pub struct Oracle {
     base: LogState,
@@ -147,7 +147,7 @@ pub struct Oracle {
     /// The expected state while nothing fails.
     pub requested: LogState,
     commit_hints: Vec<LogId>,
-    /// For each hint, the number of requests that a log with this hint must hold.
+    /// Each applied hint, with the number of requests that must have survived if recovery returns that hint.
     applied_hints: Vec<(LogId, usize)>,
     versions_upto: usize,
 }
@@ -317,7 +317,7 @@ pub fn read_state(log: &Log) -> Result<LogState, String> {
     Ok(state)
 }
 
-/// A stamp with one of a few writers: a very long name, several short names, or no writer.
+/// A stamp whose writer name depends on `number`: it is empty, one of three short names, or a very long name.
 pub fn stamp(number: u64) -> Stamp {
     let writer = match number % 5 {
         0 => String::new(),

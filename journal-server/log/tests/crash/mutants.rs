@@ -1,5 +1,5 @@
-//! Mutation tests of the crash tests: each planted bug is a disk that misbehaves as the bug would. If the crash tests
-//! miss one of them, their success proves nothing.
+//! Mutation tests of the crash tests: each test plants a bug of the log, simulated by a disk that misbehaves. The crash
+//! tests must find every such bug, because otherwise their success proves nothing.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};

@@ -62,7 +62,7 @@ fn frame_of(machine: &Machine, bytes: &[u8], position: u64) -> u64 {
 }
 
 /// One write batch may fill several segments. A crash in the middle leaves several empty files, which are not damage.
-/// Those files do not prove that the segment before them was synced, because a killed process may never have synced it.
+/// The segment before those files may be unsynced, because the process may have been killed before the sync.
 #[test]
 fn a_lost_batch_that_began_several_segments_is_not_damage() {
     let mut several_unbegun = 0;
@@ -91,8 +91,9 @@ fn a_lost_batch_that_began_several_segments_is_not_damage() {
     assert!(several_unbegun > 3, "the scenario occurred only {several_unbegun} times");
 }
 
-/// The footer of a sealed segment does not hold the versions and the chain at the purge mark, because the next segment
-/// opens with them. If a crash has torn that State frame, the sealed segment must be read frame by frame.
+/// Each segment begins with a State frame, which holds the versions and the chain at the purge mark. So the footer of
+/// the previous, sealed segment omits them. If a crash has torn the State frame, recovery must read the sealed segment
+/// frame by frame.
 #[test]
 fn a_torn_first_state_frame_loses_no_state() {
     let mut torn_off = 0;
@@ -150,7 +151,8 @@ fn an_unwritten_truncation_deletes_no_segment() {
     assert_eq!(machine.oracle.requested.entries.len(), 2);
 }
 
-/// One good copy of a doubled frame is enough, also for readers that skip it.
+/// A doubled frame is written twice, and one good copy is enough. That also holds for readers that only skip the frame
+/// on their way to later entries.
 #[test]
 fn readers_skip_a_doubled_frame_without_its_first_copy() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -170,7 +172,8 @@ fn readers_skip_a_doubled_frame_without_its_first_copy() {
     assert_eq!(machine.oracle.requested.versions.len(), 1);
 }
 
-/// An idle mark carries no data, so a damaged idle mark must block neither startup nor a reader.
+/// An idle mark is a frame that only proves that earlier frames were synced. It carries no data, so recovery and
+/// readers must skip a damaged idle mark.
 #[test]
 fn a_damaged_idle_mark_is_skipped() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -260,7 +263,7 @@ fn a_partly_purged_hole_needs_only_the_unpurged_entries() {
 }
 
 /// The frame at the purge mark is damaged, so its chain is unknown, and no node has the entries below the mark any
-/// more. The chain that other nodes report makes the repair possible.
+/// more. The repair is still possible, because other nodes report the chain at the mark.
 #[test]
 fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -290,7 +293,8 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// After the purge, the index must still direct readers to the rest of the second frame.
+/// The purge mark falls inside the second of two damaged frames. The index must still direct readers to the entries of
+/// that frame above the mark.
 #[test]
 fn a_purge_into_two_lost_frames_stays_repairable() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -371,9 +375,9 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     }
 }
 
-/// A crash in the write batch that ends a segment may tear a frame but leave the Seal after it intact. If the torn
-/// frame's header describes an earlier damaged frame, the log must continue in the next segment, and nothing may be
-/// cleared.
+/// A crash in the write batch that ends a segment may tear a frame but leave the Seal after it intact. Here the torn
+/// frame's header also describes an earlier damaged frame. So recovery must leave these bytes in place, and the log
+/// must continue in the next segment.
 #[test]
 fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     let (mut machine, mut rng) = machine();
@@ -400,8 +404,8 @@ fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     assert_eq!(machine.oracle.requested.entries.len(), 1);
 }
 
-/// Raft applies entries that are not durable yet. If their hint were written before them, a crash would lose the
-/// entries, their hint, and the earlier hints as well. openraft would then have to read the whole log again.
+/// Raft applies entries that are not durable yet. If the log wrote a hint before the entry that it names, a crash could
+/// lose the entry, and with it this hint and all earlier hints. openraft would then have to read the whole log again.
 #[test]
 fn a_crash_loses_only_the_hints_of_lost_entries() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -433,7 +437,7 @@ fn a_crash_loses_only_the_hints_of_lost_entries() {
     assert_eq!((log.recovered_commit(), log.recovered_applied()), (first, first));
 }
 
-/// The last free space is reserved for votes, so the keeper must not use it for a spare segment that does not fit.
+/// The last free space is reserved for votes, so the keeper must leave it free when a whole spare segment does not fit.
 #[test]
 fn a_vote_is_written_on_a_nearly_full_disk() {
     for tries in 0..12 {
@@ -450,8 +454,8 @@ fn a_vote_is_written_on_a_nearly_full_disk() {
     }
 }
 
-/// A repair rewrites the whole segment. Without a space check, on a nearly full disk it would use up the space that
-/// votes need, and do so again every second.
+/// A repair rewrites the whole segment. It must check the free space first. Otherwise, on a nearly full disk, it would
+/// use up the space that votes need, and do so again every second.
 #[test]
 fn a_repair_leaves_the_last_free_space_to_votes() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -476,8 +480,8 @@ fn a_repair_leaves_the_last_free_space_to_votes() {
     machine.read_all().unwrap();
 }
 
-/// An abandoned spare file may remain, because a full disk can even refuse to delete it. The next attempt must reuse
-/// it.
+/// An abandoned spare file may remain, because a full disk can even refuse to delete it. The keeper's next attempt to
+/// prepare a spare must reuse that file.
 #[test]
 fn an_unfinished_spare_is_reused() {
     let (mut machine, _) = machine();
@@ -539,7 +543,8 @@ fn a_spare_with_an_unsynced_name_is_used() {
     assert_eq!(machine.oracle.requested.entries.len(), 4);
 }
 
-/// If the layout of a write batch fails, the layout stops, and all requests of the batch are answered with the error.
+/// The writer may fail while it lays out a write batch in segments. It must then stop, and answer all requests of the
+/// batch with the error.
 #[test]
 fn a_batch_without_space_for_a_segment_fails_whole() {
     let (mut machine, mut rng) = machine();
@@ -556,7 +561,8 @@ fn a_batch_without_space_for_a_segment_fails_whole() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// openraft treats the callback of an append as covering all earlier appends, so more callbacks would only cost time.
+/// openraft treats the callback of an append as covering all earlier appends, so each sync calls only the callback of
+/// its newest append. More callbacks would only cost time.
 #[test]
 fn one_sync_answers_its_newest_append() {
     let mut rng = SmallRng::seed_from_u64(1);
@@ -577,7 +583,8 @@ fn one_sync_answers_its_newest_append() {
     assert_eq!(*answered.lock(), [(5, true), (10, true), (15, true)]);
 }
 
-/// A row of a frame's table has only one byte for its writer, so a frame must end after 255 distinct writers.
+/// A frame's table of entries has only one byte to identify the client that wrote an entry (its writer). So a frame
+/// must end after 255 distinct writers.
 #[test]
 fn a_frame_ends_at_the_limit_of_distinct_writers() {
     let (mut machine, mut rng) = machine_of(256 << 10);
@@ -595,7 +602,7 @@ fn a_frame_ends_at_the_limit_of_distinct_writers() {
 }
 
 /// Every frame repeats the names of the clients that wrote its entries. If the repaired entries took more frames than
-/// before, the segment would be longer than the next segment's header states.
+/// before, the segment would outgrow its length as recorded in the next segment's header.
 #[test]
 fn long_frames_are_repaired_within_their_space() {
     let (mut machine, mut rng) = machine_of(4 << 20);
@@ -629,8 +636,8 @@ fn long_frames_are_repaired_within_their_space() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// A lost block may hold the last entries and the idle mark that proves their sync. Only the running log still knows
-/// that they were synced; the next start would cut them as torn.
+/// A lost block may hold the last entries and the idle mark that proves that they were synced. Then only the running
+/// log still knows of the sync; the next start would cut the entries as torn.
 #[test]
 fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -660,8 +667,9 @@ fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     assert_eq!(machine.oracle.requested.entries.len(), 3);
 }
 
-/// The rest of the file is readable, so this is damage that peers can repair, and not a temporarily unavailable device.
-/// Treating it as a read error to retry would fail the replica now and at every later start.
+/// A large range of a file is unreadable, but the rest is readable. So the device is available, and the range is damage
+/// that peers can repair. If the log treated it as a temporary read error, the replica would fail now and at every
+/// later start.
 #[test]
 fn an_unreadable_range_larger_than_a_read_is_a_hole() {
     let (mut machine, mut rng) = machine_of(4 << 20);

@@ -6,8 +6,8 @@
 //! | bad frame, a later segment exists | damaged | hole, repaired from peers |
 //! | bad frame, a later frame whose `synced_upto` lies beyond it | damaged | hole, never cut |
 //! | bad frame, only frames of the same write batch after it | torn | cut there, without asking other nodes |
-//! | the same, but only the process was killed | synced at startup, then read: good or torn | as above |
-//! | bad frame, only a torn frame proves its sync | damaged; the torn end stays until the repair | hole, then cut |
+//! | the same, but the process was killed without a power cut | synced at startup, then read | kept if good, else cut |
+//! | bad frame, only a torn frame proves its sync | damaged | hole; the torn end is cut only after the repair |
 //! | bad last frame, nothing after it | torn | cut; its entries come back from peers |
 //! | bad last frame, an idle mark or a clean stop after it | damaged | hole |
 //! | the last block of entries is lost, after a long idle time or a clean stop | damaged | hole |
@@ -15,14 +15,14 @@
 //! | bad last write batch, but its purge mark has allowed the deletion of segments | damaged | skipped, or a hole |
 //! | a hint to an entry that is not in the log | lost in the crash | dropped, never clamped |
 //! | the log ends before the last acknowledged entry | lost data | the leader fences the node (`raft/network.rs`) |
-//! | one copy of a doubled frame is bad | good | read from the other copy |
-//! | both copies of a vote are bad, any frame after them | repeated by every later frame | skipped |
+//! | one copy of a doubled frame (a frame written twice) is bad | good | read from the other copy |
+//! | both copies of a vote are bad, a frame follows | harmless: every later frame repeats the vote | skipped |
 //! | both copies of a vote are bad, nothing after them | torn: never acknowledged | cut |
-//! | both copies of a segment's header are bad, synced frames in it | damaged beyond repair | refused |
+//! | both copies of a segment's header are bad, the segment has synced frames | damaged beyond repair | refused |
 //! | leftovers after a cut | from an older incarnation | zeroed, and never read again |
-//! | unreadable blocks after the end or in a spare segment | never used | zeroed, or replaced with the spare |
+//! | unreadable blocks after the end or in a spare segment | never used | zeroed, or the spare is replaced |
 //! | the last segment ends with its Seal, and no next one exists | lost | refused |
-//! | no segment was begun, in a log that was opened before | lost | refused |
+//! | the log was opened before, but no segment has been begun | lost | refused |
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
@@ -130,7 +130,8 @@ impl Case {
         }
     }
 
-    /// Requires that the log has exactly this hole, changes nothing before the repair, and is complete after it.
+    /// Requires that the log's only hole is `first..=last`, that its files stay unchanged until the repair, and that
+    /// the log is complete after the repair.
     fn must_wait_for(&self, first: u64, last: u64) {
         let recorder = PrometheusBuilder::new().build_recorder();
         let _installed = metrics::set_default_local_recorder(&recorder);
@@ -189,7 +190,7 @@ fn a_bad_frame_in_a_segment_that_another_follows_is_a_hole() {
     case.machine.write_queued().unwrap();
     assert!(case.machine.disk.files(Path::new(DIR)).len() > 2);
     case.power_cut();
-    // Damage the trailer, because with a footer the frames would not be read.
+    // Damage the trailer too, because otherwise recovery would read only the segment's footer and skip its frames.
     let trailer = case.machine.disk.durable_bytes(&place.0).unwrap().len() as u64 - 64;
     case.flip(&(place.0.clone(), trailer));
     case.flip(&place);
@@ -207,9 +208,9 @@ fn a_bad_frame_that_a_later_one_proves_is_a_hole() {
     case.must_wait_for(2, 2);
 }
 
-/// The last segment is rewritten only once all of its holes are complete. The entries from peers must be readable
-/// before that: if no peer can fill a later hole, the node looks up the voters in the entries below that hole before it
-/// cuts the log there.
+/// The last segment is rewritten only once all of its holes are filled, but entries from peers must be readable before
+/// that. If no peer can fill a later hole, the node cuts the log at that hole. Before the cut, it must look up the
+/// voters in the entries below the hole.
 #[test]
 fn entries_from_peers_are_readable_before_the_rewrite() {
     let mut case = default_case();
@@ -225,7 +226,8 @@ fn entries_from_peers_are_readable_before_the_rewrite() {
     assert!(entries.iter().eq(original.iter().filter(|entry| entry.id.position != 3)), "{entries:?}");
 }
 
-/// The frame that proves the damage belongs to a write batch that is torn itself, and would otherwise be cut.
+/// Only a frame of a torn write batch proves that the bad frame was synced. Recovery normally cuts a torn batch, but
+/// here it must keep the batch until the repair.
 #[test]
 fn damage_proven_by_a_torn_batch_stays_damage() {
     let mut case = default_case();
@@ -325,7 +327,7 @@ fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
 }
 
 /// Repairing the rest of the hole needs the chain checksum at the truncation point. Only the Truncate frame has that
-/// checksum, so recovery must not read its segment by the footer.
+/// checksum, so recovery must read the segment with that frame in full, instead of only its footer.
 #[test]
 fn a_hole_that_a_later_segment_truncates_is_repaired() {
     let mut case = case(32 << 10);
@@ -365,7 +367,8 @@ fn a_bad_frame_before_an_executed_purge_is_damaged() {
     case.power_cut();
     let files = case.machine.disk.files(Path::new(DIR));
     assert!(!files[0].ends_with("0000000000000001.seg") && files.contains(&place.0), "{files:?}");
-    // No later frame proves that this frame was synced, but the deleted segments do.
+    // No later frame proves that this frame was synced. The deleted segments prove it, because the keeper deletes
+    // segments only after the purge in this write batch is durable.
     case.flip(&place);
     let (log, report) = case.ready();
     assert_eq!((log.purged(), log.last()), (Some(mark), Some(LogId::new(1, mark.position + 1))));
@@ -479,8 +482,8 @@ fn cut_frames_never_reappear() {
 #[test]
 fn an_unreadable_unused_block_is_harmless() {
     const SEGMENT: u64 = 32 << 10;
-    // The unreadable block is the last one of a file: first while the file is the spare, then once it is the last
-    // segment.
+    // The last block of a file is unreadable. In the first round the file is still the spare segment, and in the second
+    // round the log already writes to it.
     for begun in [false, true] {
         let mut case = case(SEGMENT);
         let spare = Path::new(DIR).join("0000000000000002.seg");
@@ -534,13 +537,14 @@ fn a_known_log_without_a_begun_segment_does_not_open() {
     must_be_lost();
 }
 
-/// A crash may leave a sealed segment and a next one that was not begun. If a block of that file is unreadable,
-/// recovery replaces the file. Its name must exist at every step, because without it the log would count as lost.
+/// A crash may leave a sealed segment, followed by a spare segment that is still unused. If a block of the spare is
+/// unreadable, recovery replaces the spare. A file with the spare's name must exist at every step, because otherwise
+/// the log would count as lost.
 #[test]
 fn an_unreadable_spare_is_replaced_without_losing_its_name() {
     const SEGMENT: u64 = 16 << 10;
     let [first, spare] = ["0000000000000001.seg", "0000000000000002.seg"].map(|name| Path::new(DIR).join(name));
-    // A power cut after `steps` of the write batch that fills the first segment.
+    // Writes a batch that fills the first segment, and cuts the power after `steps` disk operations.
     let cut_after = |steps| {
         let mut case = case(SEGMENT);
         while !case.machine.disk.files(Path::new(DIR)).contains(&spare) {

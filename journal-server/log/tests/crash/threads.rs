@@ -86,8 +86,9 @@ fn run(seed: u64, counts: &Counts) -> Result<(), String> {
     machine.options.sync_watch = Some(Arc::new(SlowSyncs(Mutex::new(SmallRng::seed_from_u64(seed)))));
     let ring_bytes = machine.options.ring_bytes;
     for _ in 0..LIVES {
-        // Some lives have bit rot, and the others have a power failure under load. No life has both, because a bit may
-        // rot in an entry that nothing proves to be synced yet.
+        // Some lives have bit rot, and the others have a power failure under load. No life has both, because a bit
+        // could rot in a synced entry before the proof of its sync is on disk. Recovery would then cut the entry as
+        // torn.
         let rots = rng.random_bool(0.5);
         // With bit rot, disable the cache of recent entries (the ring), so that synced entries are read from disk.
         machine.options.ring_bytes = if rots { 0 } else { ring_bytes };
@@ -145,7 +146,7 @@ fn live(machine: &mut Machine, rots: bool, rng: &mut SmallRng, counts: &Counts) 
     Ok(())
 }
 
-/// Stops the threads of a life when it is dropped, even if the requesting thread panics.
+/// Dropping this guard stops the threads of a life, so they stop even if the requesting thread panics.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {

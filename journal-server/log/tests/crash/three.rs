@@ -72,7 +72,8 @@ fn replicas(rng: &mut SmallRng) -> Result<Vec<Replica>, String> {
     Ok([first, shorter, longer].into_iter().map(Replica::of).collect())
 }
 
-/// A node with the same requests, laid out differently on disk, and with `own` entries that no other node has.
+/// Builds a node that executes `requests` with its own layout on disk. It then appends `own` more entries, which no
+/// other node has.
 fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machine, String> {
     let mut machine = Machine::new(rng, without_bug);
     machine.options = options(rng);
@@ -146,7 +147,8 @@ fn node(opened: Opened) -> Node {
     }
 }
 
-/// Offers one node the entries that the others can read. Returns true if this repaired a log that could not run before.
+/// Offers one node the entries that the others can read. Returns true if the node was waiting with a damaged log, and
+/// the offer completed the repair.
 fn offer_repair(nodes: &mut [Node], number: usize) -> Result<bool, String> {
     let holes = match &nodes[number] {
         Node::Waits(damaged) => damaged.holes().to_vec(),

@@ -1,9 +1,9 @@
 //! `journal append`: appends entries from arguments, lines or a file, in order.
 //!
-//! A rejected entry and all after it are certainly not in the journal. If the reason may be temporary, they are sent
-//! again until the retry time is over. An unknown outcome ends the command at once, because only the user knows whether
-//! a duplicate is worse than a missing entry. With `--resend`, the user accepts duplicates, so such entries are sent
-//! again.
+//! If an entry is rejected, it is certain that neither this entry nor any later one is in the journal. If the reason
+//! may be temporary, these entries are sent again until the retry time is over. An unknown outcome ends the command at
+//! once, because only the user knows whether a duplicate is worse than a missing entry. With `--resend`, the user
+//! accepts duplicates, so entries with an unknown outcome are sent again, too.
 
 use std::io::{BufRead, BufReader, StdinLock, Write};
 use std::path::PathBuf;
@@ -152,7 +152,7 @@ fn next_line(lines: &mut Lines, wait: bool) -> anyhow::Result<Option<Bytes>> {
     Ok(Some(line.into()))
 }
 
-/// Appends entries over one stream after another.
+/// Appends entries over a stream, and opens a new stream after each failure.
 struct Sender {
     journal: RemoteJournal,
     /// `None` means to retry for ever.
@@ -210,8 +210,8 @@ impl Sender {
         let appended = answers.iter().take_while(|answer| answer.is_ok()).count();
         let positions = answers[..appended].iter().flatten().copied().collect();
         let rest = &answers[appended..];
-        // Entries must not be sent again if one of them has an unknown outcome, or if one after a rejected one
-        // was appended.
+        // Resending the rest could create duplicates in two cases: an entry has an unknown outcome, or an entry was
+        // appended after an earlier entry was rejected. Report both cases as unknown.
         let unknown = rest.iter().find_map(|answer| match answer {
             Err(error @ AppendError::Unknown(_)) => Some(error.clone()),
             _ => None,

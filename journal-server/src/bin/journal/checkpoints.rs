@@ -5,7 +5,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::format::{Table, age, bytes, count};
 use journal_server::view::Journal;
 
-/// The checkpoints of all journals, and what their trims wait for. Empty if there are none.
+/// A table of the checkpoints of all journals, followed by what each journal's next trim waits for. Empty if there are
+/// no checkpoints.
 pub fn lines(journals: &[Journal]) -> Vec<String> {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     lines_at(journals, now_ms)

@@ -75,8 +75,8 @@ impl Connection {
         journal.with_context(|| format!("cannot open the journal {name}"))
     }
 
-    /// A possible reason why no node answers. Nodes that require a client certificate close the connection,
-    /// and with TLS 1.3 the client does not always see the reason.
+    /// A possible reason why no node answers. A node that requires a client certificate closes a connection without
+    /// one, and with TLS 1.3 the client does not always see the reason.
     pub fn hint(&self) -> Option<&'static str> {
         match (&self.tls_ca, &self.tls_cert) {
             (Some(_), None) => Some(

@@ -99,8 +99,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    // Reading a data directory opens all its segments at once. If the limit cannot be raised, opening a file
-    // reports it.
+    // Reading a data directory opens all its segments at once. So raise the limit on open files. Ignore a failure,
+    // because opening a file reports an error if the limit is too low.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
     let hint = cli.connection.hint();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

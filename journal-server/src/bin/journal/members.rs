@@ -163,7 +163,7 @@ pub async fn find(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
     if let Some(id) = view.node(query).and_then(|node| node.node_id()) {
         return Ok(id);
     }
-    // A complete id may belong to a node that no other node knows any more.
+    // Accept a complete id even if the view lacks it, because the other nodes may have forgotten that node.
     if query.len() == 16
         && let Ok(id) = query.parse()
     {

@@ -1,11 +1,11 @@
 //! `journal restore`: copies the journals of one remaining node of a lost cluster into a new cluster.
 //!
 //! Every entry keeps its position, because other programs have stored positions: readers store their progress, and
-//! adapters store which entries are theirs. So the new journal begins shortly before the first entry. Where the old
-//! journal holds no entry, the new one gets an empty entry. The only change to the old directory is the log recovery
-//! that a start of its node would also perform.
+//! adapters store which entries are theirs. So the new journal begins shortly before the old journal's first entry. At
+//! each position where the old journal holds no entry, the new journal gets an empty entry. The only change to the old
+//! directory is the log recovery that a start of its node would also perform.
 //!
-//! A journal that was trimmed up to its checkpoints is of no use without them, so they are copied, too. A
+//! A journal that was trimmed up to its checkpoints is of no use without them, so the checkpoints are copied, too. A
 //! checkpoint beyond the end of the log is skipped (ADR 17).
 
 use std::collections::BTreeMap;
@@ -44,8 +44,8 @@ pub struct Args {
 
 /// Limit on bytes that are read in one step.
 const WINDOW_BYTES: usize = 1 << 20;
-/// Positions between the new journal's beginning and its first entry. Each newly elected leader uses one position
-/// before any entry is appended; the remaining positions get empty entries.
+/// How many positions before the first copied entry the new journal begins. This leaves room for elections before the
+/// copy starts, because each newly elected leader uses one position. The remaining positions get empty entries.
 const LEADERS_MAX: u64 = 64;
 
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
@@ -74,8 +74,8 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
             let outcome = async {
                 let (new, last) = restore(&cluster, &name, record, parent, &open(group)?).await?;
                 let copied = restore_checkpoints(&cluster.journal_with_id(new), &catalogue, *id, last, &groups).await?;
-                // Only a `checkpointed` journal needs a checkpoint to begin above position 1. A `free` journal begins
-                // there if it was trimmed and then restored.
+                // If a `checkpointed` journal begins above position 1, it began with a checkpoint. A `free` journal can
+                // begin above position 1 without a checkpoint, if it was trimmed and then restored.
                 let began_with_checkpoint = record.first > 1 && record.policy == state::TrimPolicy::Checkpointed;
                 ensure!(
                     copied > 0 || (record.covered == 0 && !began_with_checkpoint),
@@ -196,8 +196,8 @@ async fn fill(journal: &RemoteJournal, log: &Log, start: u64) -> anyhow::Result<
     Ok(())
 }
 
-/// Copies the registered checkpoints that the node holds completely, oldest first, up to the journal's `last` position.
-/// Returns their number.
+/// Copies the registered checkpoints of the journal `old`, oldest first, and returns how many it copied. Skips a
+/// checkpoint that is incomplete on this node, or that lies beyond the journal's `last` position.
 async fn restore_checkpoints(
     journal: &RemoteJournal,
     catalogue: &Catalogue,
@@ -208,7 +208,7 @@ async fn restore_checkpoints(
     let mut copied = 0;
     for (id, checkpoint) in catalogue.checkpoints(old) {
         let Some(registered) = checkpoint.registered else { continue };
-        // The new cluster would refuse it, because it covers entries that the journal does not have.
+        // The new cluster would refuse this checkpoint, because it covers entries that the journal does not have.
         if registered.position > last {
             let position = registered.position;
             eprintln!("checkpoint {id} is not restored: it is at position {position}, and the log ends at {last}");
@@ -242,7 +242,8 @@ async fn restore_checkpoints(
     Ok(copied)
 }
 
-/// Appends the entries of the log below `old_end`. Returns the position after the last one.
+/// Appends the entries of `log` below `old_end` to `pieces`. Returns the position in `pieces` after the last appended
+/// entry.
 async fn copy_pieces(pieces: &dyn Journal, log: &Log, old_end: u64) -> anyhow::Result<Position> {
     let stream = pieces.appender().await?;
     let (mut at, mut end) = (log.first_position(), Position::NONE);

@@ -88,7 +88,7 @@ mod sys {
     /// Delivers keys one by one and without echo; Ctrl-C still interrupts. Returns the previous settings.
     pub fn keys_without_enter() -> io::Result<libc::termios> {
         let mut before = MaybeUninit::<libc::termios>::uninit();
-        // SAFETY: tcgetattr fills the structure or fails; it is read only if it did not fail.
+        // SAFETY: the structure is read only if tcgetattr succeeded, and then tcgetattr has filled it.
         let before = unsafe {
             if libc::tcgetattr(libc::STDIN_FILENO, before.as_mut_ptr()) != 0 {
                 return Err(io::Error::last_os_error());
@@ -110,7 +110,7 @@ mod sys {
 
     pub fn size() -> Option<(usize, usize)> {
         let mut size = MaybeUninit::<libc::winsize>::zeroed();
-        // SAFETY: the request writes a winsize, which is plain numbers and zeroed before.
+        // SAFETY: the ioctl writes a winsize. That structure holds only integers, and was zeroed above.
         let size = unsafe {
             if libc::ioctl(libc::STDOUT_FILENO, libc::TIOCGWINSZ, size.as_mut_ptr()) != 0 {
                 return None;

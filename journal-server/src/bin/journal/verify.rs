@@ -69,13 +69,13 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// Advice that is printed with unreadable entries. It is conditional, because this command works offline and does not
-/// ask the other nodes what they have.
+/// Advice that is printed with unreadable entries. It begins with "if", because this command works offline and does not
+/// know what the other nodes have.
 pub const START_IS_ENOUGH: &str =
     "if another node has these entries, starting this node is enough: it fetches them from there";
 
-/// Checks one log. A log also counts as damaged if the node file lists it and it is missing, or if it cannot be read at
-/// all.
+/// Checks one log. Two more cases count as damage: a log is missing although the node file lists it, or a log cannot be
+/// read at all.
 pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verification> {
     let done = progress.done.clone();
     let display = progress.clone();
@@ -93,7 +93,7 @@ pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verificati
     let verified = verify::verify(&RealFs, &group.dir, group.ids, Arc::new(on_read));
     let mut verdict = verified.with_context(|| format!("cannot check {}", group.dir.display()))?;
     if verdict.segments == 0 && !group.listed {
-        // Created but never used, or being deleted.
+        // This is not damage: the log was created but never used, or was being deleted.
         verdict.invalid = None;
     }
     Ok(verdict)

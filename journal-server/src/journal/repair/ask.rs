@@ -29,8 +29,8 @@ pub struct PeerAnswer {
     pub state: Result<Answer, String>,
 }
 
-/// The members to ask, from the node file: the last known members of the group and of `system`, and the members that
-/// the cluster had when this node formed or joined it.
+/// The members to ask. They come from three lists in the node file: the last known members of this group, those of
+/// `system` (the catalogue's group), and the members that the cluster had when this node formed or joined it.
 pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
     let file = shared.identity.file();
     let of_group = file.groups.get(&JournalId(group)).into_iter().flatten();
@@ -45,8 +45,8 @@ pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
     sources.into_values().collect()
 }
 
-/// Moves the members that did not answer to the end, because each of them may take seconds, and the next hole may be
-/// filled without them.
+/// Moves the members that did not answer to the end of `sources`. Asking such a member may take seconds, and the other
+/// members may be enough to fill the next hole.
 pub fn move_silent_last(sources: &mut [Source], answers: &[PeerAnswer]) {
     sources.sort_by_key(|source| answers.iter().any(|answer| answer.source == *source && answer.state.is_err()));
 }
@@ -122,7 +122,8 @@ pub fn describe_all(answers: &[PeerAnswer], hole: &Hole) -> String {
         return format!("{hole} (no other members are known)");
     }
     if is_trimmed_everywhere(answers, hole) {
-        // Waiting cannot help any more. The hole is not cut, because this node acknowledged the entries after it.
+        // Waiting cannot help any more. Truncating the log at the hole is not allowed either, because this node
+        // acknowledged the entries after the hole.
         return format!(
             "{hole} (every other member has trimmed it, so it can never be filled: this node must be \
              replaced, with `journal members replace`)"
@@ -144,8 +145,8 @@ fn is_trimmed_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
     answers.iter().all(|answer| answer.state.as_ref().is_ok_and(|state| state.first > hole.last))
 }
 
-/// Whether all other members have answered, and hold other entries at all these positions. Waiting does not help then,
-/// because entries that only this node held cannot reach another node while this node does not run.
+/// Whether all other members have answered, and hold different entries at all positions of the hole. Waiting does not
+/// help then: only this node held the lost entries, and no other node can receive them while the group is stopped here.
 fn conflicts_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
     let holds_all = |state: &Answer| {
         state.first <= hole.first

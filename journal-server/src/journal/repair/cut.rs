@@ -9,9 +9,10 @@
 //!
 //! `b` is the newest term in which this node may have acknowledged E. It is the higher of two terms:
 //!
-//! - The term of the last entry of the hole that begins with E. The term of E is not above it.
-//! - The term of this node's durable vote, if that vote is for an established leader (`committed`). If it is only a
-//!   promise to a candidate, the term before it, because a node acknowledges entries only to an established leader.
+//! - The term of the last entry in the hole. E is the hole's first entry, so E has this term or an earlier one.
+//! - The term of this node's durable vote, if that vote is for an established leader (`committed`). If the vote is only
+//!   a promise to a candidate, take the vote's term minus one, because a node acknowledges entries only to an
+//!   established leader.
 //!
 //! A voter *rules E out* if its durable vote has a term above `b`, and its log lacks E: the log ends before the
 //! position of E, or has another entry there. A log that is trimmed or damaged there proves nothing.
@@ -30,8 +31,8 @@
 //!   again. So the leader did not count the damaged copy.
 //! - Case `t` <= `b`.
 //!   1. A majority of at least one voter set has acknowledged E in term `t`. (If E itself ends a change of voters, the
-//!      new set decides alone, but it is one of the two voter sets. Any other set takes over only through a joint
-//!      membership, whose entry also needs a majority of the older set.)
+//!      new set decides alone, but the new set is one of the two voter sets. Any other set takes over only through a
+//!      joint membership, whose entry also needs a majority of the older set.)
 //!   2. By the rule, this majority contains a voter V that rules E out.
 //!   3. V has voted in a term above `b`, and so above `t`. After that vote V can never acknowledge anything in term
 //!      `t`. So V acknowledged E before that vote.
@@ -40,13 +41,14 @@
 //!
 //! Only the *durable* vote and log of V count, because both must survive a crash of V.
 //!
-//! The vote that this node stores keeps it from acknowledging anything more to a leader of a term up to `b`. Such a
-//! leader might believe that this node still has E.
+//! By storing the newer vote before the cut, this node stops acknowledging entries to any leader of a term up to `b`.
+//! Such a leader might believe that this node still has E.
 //!
-//! It is not enough that the term of V is above the term of E. A later leader, which still leads, may have sent E
-//! again. That leader may have this node's acknowledgement already, and wait only for the acknowledgement of V.
+//! The rule compares the term of V with `b`, because comparing it with the term of E would be unsafe. The leader of a
+//! later term may have sent E again, and may still lead. That leader may have this node's acknowledgement already, and
+//! wait only for the acknowledgement of V.
 //!
-//! In a hole of several positions, E is the first one. The others cannot be committed without it.
+//! In a hole of several positions, E is the first entry. The later entries can be committed only if E is.
 
 use std::collections::BTreeSet;
 
@@ -83,8 +85,8 @@ impl HoleFacts {
         HoleFacts { first: hole.first, identity, after: hole.after, vote, voters }
     }
 
-    /// Whether at least one member rules the entry out. If none does, the entry cannot be cut, and the caller need not
-    /// look up the voter sets.
+    /// Whether at least one member rules the entry out. A cut needs such a member, so the caller looks up the voter
+    /// sets only if this returns true.
     pub fn is_ruled_out_by_any(&self, answers: &[PeerAnswer]) -> bool {
         self.ruled_out_by(answers).next().is_some()
     }

@@ -76,7 +76,7 @@ impl HoleFiller {
         self.shared.recheck_groups.notify_one();
     }
 
-    /// Fills holes until there are none. Returns true if the group stopped meanwhile, because that took too long.
+    /// Fills holes until there are none. Returns true if the repair took so long that the group stopped meanwhile.
     async fn fill_all(&self) -> bool {
         let journal = self.log.name();
         let check = self.shared.health.check(format!("entries of {journal}"));
@@ -128,9 +128,9 @@ impl HoleFiller {
     }
 
     /// Whether the entries of a hole may still be read. Entries below the journal's start are normally not needed. The
-    /// other members have purged them, and the next trim with an undamaged trim point removes the hole. But a leader
-    /// may have to send even trimmed entries to a follower that is far behind, and a failed read would stop its replica
-    /// without an explanation.
+    /// other members have purged them, and the next trim removes the hole, provided that the log is undamaged at that
+    /// trim's position. But a leader may have to send even trimmed entries to a follower that is far behind, and a
+    /// failed read would stop its replica without an explanation.
     fn is_needed(&self) -> bool {
         let start = self.progress.get().start;
         let follows = self.replica.get().is_some_and(|replica| replica.status().role != Role::Leader);
@@ -139,8 +139,8 @@ impl HoleFiller {
 
     /// Asks all members once for all missing entries. Returns which holes are still open, and why.
     async fn round(&self) -> String {
-        // Wait for the writer, because a hole in the newest segment can be repaired only once the writer has moved to
-        // the next segment. The result does not matter: if the writer has failed, the node exits.
+        // Wait for the writer, because a hole in the newest segment can be repaired only after the writer has moved on
+        // to a new segment. The result does not matter: if the writer has failed, the node exits.
         let (done, written) = oneshot::channel();
         self.log.barrier(Box::new(move |result| drop(done.send(result))));
         let _ = written.await;
@@ -198,7 +198,8 @@ impl HoleFiller {
         (!filled).then(|| ask::describe_all(&answers, hole))
     }
 
-    /// The members to ask: the group's current members or, before Raft has started, the members in the node file.
+    /// The members to ask. Once Raft has started, these are the group's current members. Before that, they are the
+    /// members in the node file.
     fn sources(&self) -> Vec<Source> {
         let nodes = self.replica.get().map(|replica| replica.status().nodes).unwrap_or_default();
         let own = self.shared.node();

@@ -5,9 +5,9 @@
 //! the scrubber finds later is filled while the log is in use (`fill`, `scrub`); if no peer can fill it within ten
 //! seconds, the group stops on this node.
 //!
-//! Nothing is guessed: `journal-log` accepts only entries that provably were in the log. Entries that no node has are
-//! discarded only if they cannot have been committed (`cut`). Otherwise the node waits, for ever if need be, and
-//! reports what it waits for.
+//! Nothing is guessed: `journal-log` accepts only entries that provably were in the log. If no node has the lost
+//! entries, they are discarded only with a proof that they were never committed (`cut`). Otherwise the node waits, for
+//! ever if need be, and reports what it waits for.
 
 mod ask;
 mod cut;

@@ -1,5 +1,5 @@
-//! Repairs a log before its group runs: holes that were found when the log was opened are filled from peers, or cut
-//! where that is safe, however long it takes.
+//! Repairs a log before its group runs, however long that takes. Each hole that was found when the log was opened is
+//! filled from peers. If no peer can fill a hole and it is safe to do so, the log is cut (truncated) at the hole.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -60,8 +60,8 @@ enum Round {
     Waits(String),
 }
 
-/// The voters in force below a position. Kept between rounds, because finding them may take reading the whole log, and
-/// the log does not change below that position.
+/// A position, and the voter sets of the last membership below it. Cached between rounds, because the lookup may have
+/// to read the whole log, and the log does not change below that position.
 type Voters = Option<(u64, Vec<BTreeSet<u64>>)>;
 
 /// Asks all members once for all missing entries.
@@ -136,7 +136,7 @@ async fn cut(
     }
     if voters.as_ref().is_none_or(|(below, _)| *below != hole.first) {
         let (log, below) = (log.clone(), hole.first);
-        // If the voters are not known, nothing is cut, because waiting is better than failing.
+        // If the lookup fails, leave the log as it is and keep waiting, because that is better than failing the repair.
         let look_up = move || {
             let versions = log.with(|damaged| damaged.versions().to_vec());
             // Read in steps, because answers to peers need the lock, too.

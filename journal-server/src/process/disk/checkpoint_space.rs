@@ -10,8 +10,8 @@
 //!
 //! - A journal without a registered checkpoint reserves no space. Its first checkpoint may never fit, and
 //!   reserving space for it would only stop writes earlier.
-//! - No more than half of the disk is kept free, so that journals without checkpoints can be used beside one whose
-//!   checkpoints are too large for this disk.
+//! - No more than half of the disk is kept free, because one journal's checkpoints may be too large for this disk, and
+//!   journals without checkpoints must stay usable then.
 
 /// The disk space that the checkpoints of one journal use, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -22,7 +22,8 @@ pub struct CheckpointSizes {
     pub next: u64,
 }
 
-/// The bytes that ordinary entries leave free, on a disk that offers `usable_bytes` to them when it is empty.
+/// The bytes that ordinary entries must leave free. `usable_bytes` is the space that ordinary entries could use on the
+/// empty disk.
 pub fn kept_free(journals: impl IntoIterator<Item = CheckpointSizes>, usable_bytes: u64) -> u64 {
     let missing = journals.into_iter().map(|sizes| sizes.newest.saturating_sub(sizes.next));
     missing.fold(0u64, u64::saturating_add).min(usable_bytes / 2)

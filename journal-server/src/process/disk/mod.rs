@@ -1,9 +1,9 @@
-//! The disk under a node: its free space, and its health by the latency of its syncs.
+//! The disk under a node: its free space, and its health, which is judged by the latency of its syncs.
 //!
-//! [`Disk`] is the one handle for both. The leader asks it before it admits an entry, the follower before it accepts
-//! one, and the writers report every sync. The decision logic is in `space_level` and `slow`. This file takes the
-//! samples, publishes the results and updates the metrics. A slow disk is only reported here: the task that watches
-//! [`Disk::transfers`] moves the leaderships.
+//! [`Disk`] is the one handle for both. A leader consults it before admitting an entry, and a follower before accepting
+//! an entry. The logs' writers report every sync to it. The decision logic is in `space_level` and `slow`. This file
+//! takes the samples, publishes the results and updates the metrics. A slow disk is only reported here: the task that
+//! watches [`Disk::transfers`] moves the leaderships.
 
 mod checkpoint_space;
 pub mod mounts;
@@ -36,8 +36,8 @@ pub use space_level::{SpaceLevel, SpaceThresholds, available};
 pub use urgent_rate_limit::UrgentRateLimit;
 
 /// Bounds of the interval between two samples of the free space. Within these bounds, the interval is the time that a
-/// fast disk needs to fill the space left above the first threshold. At 500 MB/s, the shortest interval allows 100 MB
-/// of writes, which is less than the distance between two thresholds.
+/// fast disk needs to use up the free space down to the `low` threshold. At 500 MB/s, the shortest interval allows 100
+/// MB of writes, which is less than the distance between two thresholds.
 const SAMPLE_MIN: Duration = Duration::from_millis(200);
 const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const FAST_DISK_BYTES_PER_SECOND: u64 = 2_000_000_000;
@@ -70,7 +70,8 @@ struct Inner {
     total_bytes: AtomicU64,
     free_bytes: AtomicU64,
     journal_bytes: AtomicU64,
-    /// Space that ordinary entries must leave free for checkpoints: the amount in force, and the amount computed last.
+    /// Space that ordinary entries must leave free for checkpoints. `kept_free` is the amount in force, and
+    /// `kept_free_next` is the amount that was computed last.
     kept_free: AtomicU64,
     kept_free_next: AtomicU64,
     health: AtomicU8,
@@ -201,8 +202,8 @@ impl Disk {
         self.0.syncs.lock().recent.get(Instant::now())
     }
 
-    /// Samples the free space, and reports every change of the space level, for ever. A node may be started short of
-    /// space, so the level that [`Disk::open`] found is reported first.
+    /// Samples the free space, and reports every change of the space level, for ever. A node may be short of space when
+    /// it starts, so the level that [`Disk::open`] found is reported first.
     pub async fn watch_space(self, env: Env, check: Check) {
         let gauges = Gauges::new();
         let mut reported = SpaceLevel::Ok;

@@ -1,8 +1,8 @@
 //! Warns about file systems that do not suit a data directory.
 //!
 //! Segments are preallocated, so that a sync changes no metadata. A copy-on-write file system allocates new blocks at
-//! every write, which defeats the preallocation. Some file systems lose everything at a power cut. Neither is refused,
-//! but the operator gets a warning.
+//! every write, which defeats the preallocation. Some file systems lose everything at a power cut. The node runs on
+//! both kinds, but warns the operator.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +30,7 @@ fn trouble(kind: &str) -> Option<&'static str> {
     }
 }
 
-/// The type of the file system that holds `dir`, by the longest mount point above it.
+/// The type of the file system that holds `dir`. The longest mount point that is a prefix of `dir` decides.
 ///
 /// A line of the table: `36 35 98:0 /root /mount/point rw,noatime shared:1 - ext4 /dev/root rw`, with
 /// any number of fields before the dash.

@@ -10,7 +10,7 @@
 //! with the peers transfers the leaderships.
 //!
 //! The inputs are the latency of each sync, the age of the oldest sync under way, and the disk health that the peers
-//! report. Shared storage slows every node at once, so a node exits only while a majority without it is healthy.
+//! report. Shared storage slows every node at once, so a node exits only while the other nodes form a healthy majority.
 
 use std::fmt;
 use std::time::Duration;
@@ -70,7 +70,7 @@ pub const TRANSFER_PAUSE: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct LatencyMonitor {
     limits: SlowDisk,
-    /// When a sync last took at least `degraded`, and at least `slow`.
+    /// The last time that a sync reached the `degraded` limit, and the last time that one reached the `slow` limit.
     last_degraded: Option<Instant>,
     last_slow: Option<Instant>,
     last_transfer: Option<Instant>,

@@ -19,8 +19,8 @@ pub enum SpaceLevel {
     Low = 1,
     /// Below `urgent`: a leader refuses urgent entries too.
     Urgent = 2,
-    /// Below `reserve`: a follower accepts only entries that free space, and a limited amount of ordinary entries (see
-    /// [`ReserveUse`]).
+    /// Below `reserve`: a follower accepts only those entries that release disk space (such as trims), and a limited
+    /// amount of ordinary entries (see [`ReserveUse`]).
     Reserve = 3,
     /// Below `floor`: the node writes only the data that it needs to vote.
     Floor = 4,
@@ -51,7 +51,7 @@ impl fmt::Display for SpaceLevel {
 ///
 /// Raft replicates entries in order, so a follower receives an entry that frees space (a trim) only after it has
 /// accepted the ordinary entries before it. The follower therefore accepts a limited amount of ordinary entries.
-/// Without the limit, they would use up the reserve down to `floor`, where nothing is accepted.
+/// Without the limit, ordinary entries would use up the reserve down to `floor`, where nothing is accepted.
 #[derive(Debug, Default)]
 pub struct ReserveUse {
     taken_bytes: u64,
@@ -121,7 +121,7 @@ impl SpaceThresholds {
     }
 
     /// The new level, given the free space and the previous level `before`. `kept_free`, the space for checkpoints, is
-    /// added to the `low` threshold only, because only ordinary entries must leave it free.
+    /// added to the `low` threshold only, because only ordinary entries must leave that space free.
     pub fn evaluate(&self, free_bytes: u64, kept_free: u64, before: SpaceLevel) -> SpaceLevel {
         let mut thresholds = *self;
         thresholds.bytes[0] = thresholds.bytes[0].saturating_add(kept_free);

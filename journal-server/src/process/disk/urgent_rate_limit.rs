@@ -1,10 +1,10 @@
 //! Rate limit for urgent entries while ordinary entries are refused for lack of disk space (a token bucket).
 //!
 //! This module does no I/O. Urgent entries are those needed to recover from a full disk: deletes, compactions,
-//! checkpoints, and the status reports of the adapters that propose them. They are few and small. A client that marks
-//! everything as urgent must not fill the reserve, so the size of each urgent entry is deducted from an allowance that
-//! is refilled at a fixed rate. The limit does not apply while ordinary entries are admitted, because urgency then has
-//! no effect.
+//! checkpoints, and the status reports of the adapters that propose these commands. Urgent entries are few and small. A
+//! client that marks everything as urgent must not fill the reserve, so the size of each urgent entry is deducted from
+//! an allowance that is refilled at a fixed rate. The limit does not apply while ordinary entries are admitted, because
+//! urgency then has no effect.
 
 use std::time::Duration;
 

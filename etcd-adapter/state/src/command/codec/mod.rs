@@ -10,8 +10,8 @@
 //! Numbers are varints (signed ones are zig-zag encoded). Strings and lists are prefixed with their length.
 //!
 //! Tags from 64 to 127 are notes: messages between adapters that do not change the state. A note begins with its
-//! length, so that an adapter that does not know a note can skip it. A known note may also grow: an older program
-//! ignores what follows the fields that it knows.
+//! length, so that an adapter can skip an unknown note. A later release may also append fields to a note, because an
+//! older program ignores the bytes after the fields that it knows.
 //!
 //! Commands of clients have a caller ([`Caller`]). Commands that an adapter proposes by itself have none.
 //!
@@ -54,7 +54,7 @@ pub enum DecodeError {
     Malformed(#[from] Malformed),
 }
 
-/// Encodes an entry. The caller must have validated its content.
+/// Encodes an entry. The entry's content must already be validated.
 pub fn encode(body: &EntryBody) -> Bytes {
     let mut out = Vec::with_capacity(64 + body.commands.iter().map(size_hint).sum::<usize>());
     out.push(FORMAT);

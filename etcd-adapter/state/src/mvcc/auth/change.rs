@@ -168,9 +168,10 @@ fn is_valid_range(Permission { key, range_end, .. }: &Permission) -> bool {
 
 /// Adds a permission, in place of an earlier one for the same range.
 ///
-/// etcd misses the earlier permission if the role has another one with the same first key, and then keeps both. This
-/// function grants less in that case than etcd does: when an operator replaces a write permission by a read permission,
-/// the write permission is gone.
+/// This differs from etcd if the role also has a permission with the same first key but another end. etcd then
+/// overlooks the earlier permission, and keeps both the earlier and the new one. This function always replaces, so it
+/// may grant less than etcd: when an operator replaces a write permission by a read permission, the write permission is
+/// gone.
 fn with_permission(mut permissions: Vec<Permission>, new: &Permission) -> Vec<Permission> {
     if let Some(old) = permissions.iter_mut().find(|old| old.key == new.key && old.range_end == new.range_end) {
         old.access = new.access;

@@ -90,8 +90,8 @@ impl Auth {
 
 impl State {
     /// Runs the checks that do not depend on the command's result: raised alarms, and the permissions of its caller.
-    /// The state machine calls this for each command. The proposing adapter also calls it beforehand, so that a client
-    /// without permission cannot fill the journal.
+    /// The state machine calls this for each command. The proposing adapter also calls it beforehand, to keep
+    /// unauthorized clients from filling the journal.
     pub fn check_command(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Refusal> {
         alarms::check(&self.alarms, command)?;
         match caller {
@@ -114,8 +114,8 @@ impl State {
         }
     }
 
-    /// Checks all operations of a Txn, in both branches and in nested Txns, because the choice of branch must not
-    /// reveal anything about keys that the caller may not read.
+    /// Checks all operations of a Txn, in both branches and in nested Txns, because otherwise the choice of branch
+    /// could reveal something about keys that are hidden from the caller.
     pub fn check_txn(&self, caller: &Caller, txn: &Txn) -> Result<(), AuthRefusal> {
         txn.compare.iter().try_for_each(|one| self.auth.check_read(caller, &one.key, &one.range_end))?;
         txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {

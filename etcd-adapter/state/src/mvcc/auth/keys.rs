@@ -15,7 +15,7 @@ use crate::mvcc::Key;
 /// The first key after a range. `None` if the range never ends.
 type End = Option<Bytes>;
 
-/// Ranges of keys, each with its first key and its end, in their order. No two overlap or touch.
+/// Sorted ranges of keys, each as its first key and its end. No two overlap or touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySet(Vec<(Bytes, End)>);
 

@@ -27,8 +27,8 @@ use keys::KeySet;
 pub use tokens::Token;
 use tokens::Tokens;
 
-/// The name of the root user, which must exist before authentication is enabled, and of the role that permits
-/// everything.
+/// The name of both the root user and the root role. The user must exist before authentication is enabled. The role
+/// permits everything.
 const ROOT: &str = "root";
 
 #[derive(Clone, Debug, PartialEq, Eq)]

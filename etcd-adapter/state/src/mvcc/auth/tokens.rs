@@ -1,9 +1,9 @@
 //! Logins by name and password. Every adapter knows all logins, so a client may switch to another adapter at any time.
 //!
 //! The state machine has no clock, so all times come from entries, and thus from the adapters' clocks. A clock that is
-//! wrong by more than the TTL makes clients log in again. A login from a clock that was far ahead must not stay valid
-//! until the other clocks catch up. So adapters refuse its token, and the next login removes it from the state. See
-//! [`Token::is_from_the_future`].
+//! wrong by more than the TTL makes clients log in again. If an adapter's clock is far ahead, its logins would stay
+//! valid until the other clocks catch up. To prevent that, adapters refuse the token of such a login, and the next new
+//! login removes such logins from the state. See [`Token::is_from_the_future`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,9 @@ const TOKENS_MAX: usize = 100_000;
 /// Maximum number of expired logins that a new login removes. The limit is above one, so that expired logins do not
 /// accumulate.
 const REMOVED_MAX: usize = 100;
-/// How much later than a fresh login another login may expire, in milliseconds. The value is far above the skew between
-/// synchronised clocks, and below the error of a clock that was set in the wrong time zone.
+/// A login counts as from the future if it expires more than this many milliseconds after a login that is made now. The
+/// value is far above the skew between synchronised clocks, and below the error of a clock that was set in the wrong
+/// time zone.
 const AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +57,8 @@ impl Tokens {
         old
     }
 
-    /// The logins to remove when a new login is added that lasts from `now` to `until`.
+    /// The logins to remove when a new login is added: those that have expired, exceed [`TOKENS_MAX`], or are from the
+    /// future. The new login lasts from `now` to `until`.
     pub fn ended(&self, now: u64, until: u64) -> BTreeSet<u128> {
         let too_many = (self.tokens.len() + 1).saturating_sub(TOKENS_MAX);
         let first = self.ends.iter().take(REMOVED_MAX).enumerate();

@@ -4,8 +4,8 @@
 //!
 //! A [`FaultDisk`] is the hardware; [`FaultDisk::mount`] returns the file system as one process sees it. A process ends
 //! by [`FaultDisk::kill`] (the page cache survives) or by [`FaultDisk::crash`] (a power cut: any part of the unsynced
-//! data is kept, lost or torn). Every later call on a mount or file of an ended process returns an error and changes
-//! nothing.
+//! data is kept, lost or torn). After a process has ended, every call on its mounts or files returns an error and
+//! changes nothing.
 //!
 //! The disk gives the guarantees of a journaled file system on a device that honours syncs: synced data survives, bytes
 //! next to a torn write keep their value, and a rename is atomic. It guarantees nothing more: unsynced sectors reach
@@ -56,7 +56,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// True if the operation may change what a crash leaves. Such an operation is called a step, and
+    /// True if the operation may change what is on the disk after a crash. Such an operation is called a step, and
     /// [`FaultDisk::stop_after`] counts steps.
     pub fn is_step(self) -> bool {
         !matches!(self, Op::Open | Op::List | Op::Space | Op::Read | Op::DropCache)
@@ -86,7 +86,7 @@ impl Fault {
 pub struct Loss {
     /// Probability that a sector, a file length or a change of a name is kept.
     kept: f64,
-    /// Probability that a sector that is not kept is torn.
+    /// Probability that a lost sector is torn instead of keeping its old content.
     torn: f64,
     /// The device wrote in order: after the first lost item nothing is kept.
     ordered: bool,
@@ -255,7 +255,8 @@ impl FaultDisk {
         self.state.lock().stopped
     }
 
-    /// Arms a fault. Several can be armed; among those of one kind, the first that is due applies.
+    /// Arms a fault. Several faults can be armed at once. If more than one is due for a call, the fault that was armed
+    /// first applies.
     pub fn fail(&self, fault: Fault) {
         self.state.lock().faults.push(fault);
     }
@@ -282,8 +283,8 @@ impl FaultDisk {
         state.inode_mut(path).is_some_and(|inode| inode.pages.flip(offset, mask))
     }
 
-    /// Makes the pages of a range unreadable, each until it is overwritten as a whole. A write that covers only a part
-    /// of such a page fails, because the kernel would have to read the rest of it first.
+    /// Makes the pages of a range unreadable. A page becomes readable again when a write covers the whole page. A write
+    /// that covers only a part of such a page fails, because the kernel would have to read the rest of it first.
     pub fn make_unreadable(&self, path: &Path, range: Range<u64>) {
         let mut state = self.state.lock();
         if let Some(inode) = state.inode_mut(path) {
@@ -308,7 +309,8 @@ impl FaultDisk {
             || state.files.values().any(|inode| inode.pages.has_unsynced())
     }
 
-    /// Returns another disk with the same content, cached and durable. It has no armed faults and no process.
+    /// Returns a copy of the disk, with both its durable content and its page cache. The copy has no armed faults, and
+    /// no process uses it yet.
     pub fn fork(&self) -> FaultDisk {
         let state = self.state.lock();
         let mut copy = State {
@@ -630,7 +632,7 @@ impl State {
         found.ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// The directory of a path, and the last name in the path.
+    /// Splits a path. Returns the names in its parent directory, and its file name.
     fn place(&mut self, path: &Path) -> io::Result<(&mut Names, OsString)> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(ErrorKind::InvalidInput.into());

@@ -16,8 +16,8 @@ pub(super) struct Names {
     live: BTreeMap<OsString, FileNumber>,
     durable: BTreeMap<OsString, FileNumber>,
     pending: Vec<Change>,
-    /// A sync of the directory failed. Its unsynced changes disappear when the process ends, because the file system
-    /// must then be mounted again.
+    /// A sync of the directory failed. The directory's unsynced changes disappear when the process ends, because the
+    /// file system must then be mounted again.
     failed: bool,
 }
 

@@ -2,7 +2,7 @@
 //! sectors that are not written yet. File names and processes are handled elsewhere.
 //!
 //! A sector (512 bytes) is the unit that the device writes or loses. Bytes that no unsynced write touched always keep
-//! their value, because a write never harms its neighbours in a sector.
+//! their value, because a write never harms the other bytes of a sector.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,7 +39,7 @@ struct Cached {
     dirty: u8,
     /// Sectors that a failed sync dropped: cached and clean, but not on the device.
     stale: u8,
-    /// The bytes of each sector that unsynced writes touched.
+    /// For each sector, the byte range that unsynced writes touched.
     touched: [(u16, u16); SECTORS],
     /// Earlier contents of sectors that were overwritten while dirty. The kernel may already have written them back.
     older: Vec<(usize, [u8; SECTOR])>,
@@ -101,7 +101,8 @@ impl Pages {
     pub(super) fn sync(&mut self) {
         let (device, cache) = (&mut self.device, &mut self.cache);
         for (page, cached) in cache.iter_mut().filter(|(_, it)| it.dirty != 0) {
-            // The kernel writes whole pages, so sectors that an earlier sync dropped are written with their neighbours.
+            // The kernel writes whole pages, so this also writes the page's sectors that an earlier failed sync
+            // dropped.
             *block_mut(device, *page) = cached.block.clone();
         }
         cache.retain(|_, it| it.dirty == 0);
@@ -130,8 +131,8 @@ impl Pages {
         cache.retain(|_, it| it.stale != 0);
     }
 
-    /// Evicts clean pages from the cache. Reads of sectors that a failed sync dropped then return the old content of
-    /// the device.
+    /// Evicts clean pages from the cache. If a failed sync dropped a sector, reading that sector now returns the old
+    /// content of the device.
     pub(super) fn drop_cache(&mut self) {
         self.cache.retain(|_, it| it.dirty != 0);
     }
@@ -179,7 +180,7 @@ impl Pages {
         self.unreadable.extend(pages_of(range.start, range.end));
     }
 
-    /// The bytes after a power cut that loses everything unsynced.
+    /// The bytes that the file would hold after a power cut in which all unsynced data is lost.
     pub(super) fn durable_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.device_len as usize);
         for page in 0..self.device_len.div_ceil(PAGE) as usize {
@@ -212,7 +213,7 @@ impl Pages {
 
 impl Cached {
     fn write(&mut self, bytes: &[u8], within: Range<usize>) {
-        // Now the whole page is dirty, including the sectors that an earlier sync dropped.
+        // Now the whole page is dirty, including the sectors that an earlier failed sync dropped.
         self.dirty |= self.stale;
         self.stale = 0;
         for sector in within.start / SECTOR..within.end.div_ceil(SECTOR) {

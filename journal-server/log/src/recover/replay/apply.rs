@@ -143,7 +143,8 @@ impl Replay {
         self.cut(tail, first_removed, before);
     }
 
-    /// Drops holes in the removed part, and shortens a hole that reaches into it.
+    /// Applies a truncation to the holes: drops holes that begin at or after `first_removed`, and shortens a hole that
+    /// contains that position.
     pub(super) fn cut_holes(&mut self, first_removed: u64, before: Option<LogId>, chain: Option<u64>) {
         self.open_holes.retain(|open_hole| open_hole.hole.first < first_removed);
         let Some(position) = first_removed.checked_sub(1) else { return };

@@ -43,7 +43,7 @@ impl Replay {
         }
         let opens = at == DATA_START && self.report.segments == 1;
         match header.as_ref().map(|header| header.kind) {
-            // Votes, marks and seals lose nothing with their payload, because their header has all that replay needs.
+            // A bad payload is harmless in a Vote, Mark or Seal frame, because the header has all that replay needs.
             Some(FrameKind::Seal) => {
                 (tail.sealed, tail.has_seal) = (true, true);
                 return;
@@ -91,8 +91,8 @@ impl Replay {
         }
     }
 
-    /// Records that the first State frame of the oldest segment is lost, together with the versions in it. Does nothing
-    /// unless `opens` is true, which means that the scan is at the start of the oldest segment.
+    /// Records that the first State frame of the oldest segment is lost, together with the versions in it. Acts only if
+    /// `opens` is true, which means that the scan is at the start of the oldest segment.
     pub(super) fn lose_first_state(&mut self, opens: bool) {
         if opens {
             self.intact_versions = Some(0);
@@ -169,7 +169,7 @@ impl Replay {
             },
             header: None,
         });
-        // The next entries need their own index entry, because a reader cannot scan across the gap.
+        // The next Entries frame must be added to the index, because a reader cannot scan across the gap.
         tail.place_due = true;
         let (last, chain) = (self.registers.outline.last(), self.registers.chain);
         if after.last == last && after.chain == chain {
@@ -231,8 +231,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Closes a gap at the very end of the synced frames. No header follows it, so only the damaged frame's own header
-    /// shows what the gap held.
+    /// Closes a gap at the very end of the synced frames. No header follows the gap, so only the damaged frame's own
+    /// header shows what the gap held.
     pub(super) fn close_final_gap(&mut self, tail: &mut Tail, gap: Gap) {
         let Some(header) = gap.header else {
             self.ends_unread = true;

@@ -4,8 +4,7 @@
 //! The frames around a hole describe it. Every frame header records the state before its frame: the last id, the chain,
 //! the vote, the purge mark, and how many truncations and versions its segment had. So the first readable header after
 //! a gap (a run of unreadable frames) shows everything that the gap changed, except the entries and the versions in it.
-//! If a gap held no entries and no versions, it is not a hole, and replay skips it because the log is the same without
-//! it.
+//! A gap that held neither entries nor versions is harmless: replay skips it, and reports no hole.
 //!
 //! Lost versions can be computed again by applying entries, as long as the version at the purge mark survives. Replay
 //! drops the first lost version, all later versions, and the applied hint.
@@ -47,9 +46,9 @@ pub(crate) struct BegunSegment {
 /// What replay reports about a segment, besides holes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
-    /// A torn write: an unreadable end of the log, with no proof that it was ever synced.
+    /// A torn write: the end of the log is unreadable, and nothing proves that these bytes were ever synced.
     Torn { segment: u64, offset: u64, bytes: u64 },
-    /// An unreadable range: synced bytes that cannot be read, and hold nothing that the log needs.
+    /// An unreadable range: synced bytes that cannot be read. Their loss is harmless to the log.
     UnreadableRange { segment: u64, offset: u64, end: u64 },
     /// Unreadable entries that were trimmed.
     Trimmed { segment: u64, offset: u64, first: u64, last: u64 },
@@ -69,15 +68,14 @@ pub(crate) struct Tail {
     pub offset: u64,
     /// The writer must not append to this segment.
     pub sealed: bool,
-    /// Its Seal frame was found.
+    /// Replay has found the Seal frame of this segment.
     pub has_seal: bool,
     pub truncations: u32,
     pub truncated_low: u64,
     pub versions: u32,
     pub places: SealIndex,
     pub opened_upto: u64,
-    /// The next Entries frame must be added to the index, so that readers find it without scanning the frames before
-    /// it.
+    /// The next Entries frame must be added to the index, so that readers can start their scan at that frame.
     place_due: bool,
 }
 
@@ -98,7 +96,7 @@ pub(crate) struct Replay {
     pub open_holes: Vec<OpenHole>,
     pub findings: Vec<Finding>,
     gap: Option<Gap>,
-    /// Number of versions before the first lost one.
+    /// Number of versions before the first lost version. `None` if no version is lost.
     intact_versions: Option<usize>,
     /// True if a readable frame records which version is in force at the purge mark.
     base_known: bool,
@@ -153,8 +151,8 @@ impl Replay {
         self.by_frames(begun, end)
     }
 
-    /// Reads one segment. The footer suffices if the next segment opens with a State frame, because that frame holds
-    /// the state that a footer lacks (versions, the chain at the purge mark). Otherwise reads frame by frame.
+    /// Reads one segment. A footer lacks the versions and the chain at the purge mark. So the footer suffices only if
+    /// the next segment opens with a State frame, which holds both. Otherwise the segment is read frame by frame.
     pub(crate) fn segment(&mut self, begun: &BegunSegment, next: Option<&BegunSegment>) -> Result<(), Error> {
         self.open_oldest(begun);
         if let Some(next) = next
@@ -192,7 +190,7 @@ impl Replay {
     }
 
     /// Finishes the replay; call it once, after the last segment. Drops the holes below the purge mark. Also drops
-    /// hints and versions whose exact id is not in the log; it never clamps them to the last id.
+    /// hints and versions whose exact id is not in the log. Such a hint or version is never moved back to the last id.
     pub(crate) fn settle(&mut self, dir: &std::path::Path) -> Result<(), Error> {
         let outline = &self.registers.outline;
         if !outline.is_complete() {
@@ -250,8 +248,8 @@ impl Replay {
             self.findings.push(Finding::Footer { segment: begun.number });
             return Ok(false);
         };
-        // Ignore a footer that lies beyond the end that the next segment's header records for this segment, because
-        // such a footer may be a leftover of a torn write batch.
+        // The next segment's header records where this segment ends. Ignore a footer beyond that end, because it may be
+        // a leftover of a torn write batch.
         if seal.offset > next.previous_end {
             return Ok(false);
         }
@@ -268,7 +266,8 @@ impl Replay {
         self.state(&state, versions);
         let outline = &mut self.registers.outline;
         if seal.truncations > 0 {
-            // The entries after the cut are added below: from the term starts of the footer, or as the last id.
+            // The code below adds the entries that were appended after the truncation. It takes their ids from the
+            // footer's term starts, or from the footer's last id.
             outline.cut_after(seal.truncated_low, None);
             self.index.cut(seal.truncated_low);
         }
@@ -292,7 +291,8 @@ impl Replay {
         Ok(true)
     }
 
-    /// The State frame that opens a segment and the versions in it, if its first copy is whole.
+    /// Returns the State frame that opens a segment, and the versions in that frame. `None` if the frame's first copy
+    /// is missing or damaged.
     fn first_state(&self, begun: &BegunSegment) -> Result<Option<(FrameHeader, Vec<Version>)>, Error> {
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 64 << 10);
         let at_start = read_frame(&mut window, &self.ids, begun.number, DATA_START, 0)
@@ -328,8 +328,8 @@ impl Replay {
             FramesEnd::Open => None,
         };
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 1 << 20);
-        // The incarnation never decreases within a segment, but a segment may continue the previous segment's
-        // incarnation.
+        // The lowest incarnation that the next frame may have. The incarnation never decreases within a segment. A new
+        // segment need not raise it, because one incarnation may write several segments.
         let mut incarnation = 0;
         while tail.offset < known_end.unwrap_or(begun.file_bytes) && !tail.sealed {
             let at = tail.offset;
@@ -363,16 +363,16 @@ impl Replay {
             }
             let (mut verdict, next) =
                 self.classify_at(&mut window, begun, at, incarnation, known_end).map_err(reading)?;
-            // An incomplete outline means that segments with entries above the replayed purge mark were deleted.
-            // Segments are deleted only after the purge mark that allows it is synced. So a synced frame with a newer
-            // mark must lie after this frame, which proves that this frame was synced too.
+            // An incomplete outline means that segments with entries above the replayed purge mark were deleted. A
+            // segment is deleted only after a purge mark that covers it is synced. So a synced frame with a newer mark
+            // must lie after this frame, and therefore this frame was synced too.
             if !self.registers.outline.is_complete() {
                 verdict = BadFrame::Damaged;
             }
             if verdict == BadFrame::Torn {
-                // The readable header of a torn frame still holds the vote, and shows what the gap before it changed.
-                // Until that state is written again, the header is its only copy and must not be overwritten. The log
-                // therefore continues in a new segment.
+                // If a torn frame follows a gap, its header may still be readable. That header holds the vote, and
+                // shows what the gap changed. It is the only copy of this state, so it must stay on disk until the
+                // state is written again. The log therefore continues in a new segment.
                 if self.gap.is_some()
                     && let Some(header) =
                         header_at(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
@@ -406,7 +406,7 @@ impl Replay {
             }
         }
         // The unreadable last frame may have been a vote. The header after it (a Seal, or a leftover of a torn write
-        // batch) repeats the vote. Read it from there, in case the next segment has nothing but its header.
+        // batch) repeats the vote. Read the vote from that header, in case the next segment has nothing but its header.
         if self.gap.is_some()
             && known_end == Some(tail.offset)
             && let Some(header) =
@@ -470,9 +470,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Refuses entries that begin at or below the last position, because only a Truncate frame may remove entries. Such
-    /// a frame has valid checksums, so it is not damaged: the program that wrote it had a bug, and the log cannot be
-    /// trusted.
+    /// Refuses entries that begin at or below the last position, because only a Truncate frame may remove entries. The
+    /// Entries frame has valid checksums, so the cause is a bug in the program that wrote it, and not damage. Such a
+    /// log cannot be trusted.
     fn check_continues(&self, tail: &Tail, first: LogId) -> Result<(), Error> {
         let last = self.registers.outline.last();
         if first.position >= next_position(last) {
@@ -518,8 +518,8 @@ impl Replay {
         Ok((classify(at, synced_offsets, known_end.is_some()), next))
     }
 
-    /// Cuts a torn end, which was never acknowledged. Zeroes it on disk if the writer continues in this segment
-    /// (`writer_continues`), because only zeros may follow the writer's new frames.
+    /// Cuts a torn end, which was never acknowledged. Zeroes the torn bytes on disk if the writer continues in this
+    /// segment (`writer_continues`), because only zeros may follow the writer's new frames.
     fn cut_torn(
         &mut self,
         window: &mut Window,
@@ -539,7 +539,7 @@ impl Replay {
             self.findings.push(Finding::Torn { segment: begun.number, offset: at, bytes: upto - at });
         }
         // While there is a hole, keep the torn bytes: they may hold the only proof that the damaged frame before them
-        // was synced. They are cleared when the log is opened after the repair.
+        // was synced. The first opening after the repair clears the torn bytes.
         if self.clears_torn_bytes && writer_continues && self.gap.is_none() && self.open_holes.is_empty() {
             tracing::info!(
                 journal = self.ids.group,
@@ -559,7 +559,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Verification only: checks that the second copy of a frame is good as well.
+    /// If `reads_all` is set, checks that the second copy of a frame is good as well.
     fn check_copy(&mut self, window: &mut Window, header: &FrameHeader) -> std::io::Result<()> {
         if self.reads_all
             && let Some(twin) = header.twin_offset()
@@ -571,10 +571,10 @@ impl Replay {
     }
 }
 
-/// Returns the unreadable blocks after the end of the log. They may be cleared only if the place of the next frame
-/// header is readable and all zeros. Frames are written in order, so nothing after those zeros was ever acknowledged.
-/// In any other case this returns an error, because the blocks may hold synced frames that a failing device cannot
-/// read.
+/// Returns the unreadable blocks after the end of the log. The caller may clear them only if the bytes at `end`, where
+/// the next frame header would be, are readable and all zeros. Frames are written in order, so nothing after those
+/// zeros was ever acknowledged. In any other case this returns an error, because the blocks may hold synced frames that
+/// a failing device cannot read.
 fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> {
     let unreadable: Vec<u64> = window.unreadable_from(end).collect();
     let header = window.get(end, FRAME_HEADER_BYTES as u64)?;
@@ -602,7 +602,7 @@ impl GoodFrame {
 
 /// Where the frames of a segment end, as far as recovery knows.
 enum FramesEnd {
-    /// The next segment's header states it.
+    /// The next segment's header records the end.
     Stated(SegmentHeader),
     /// The frames end at or below this offset, and all bytes up to it are synced.
     Synced(u64),
@@ -610,7 +610,7 @@ enum FramesEnd {
     Open,
 }
 
-/// Reads the Seal frame of a segment and its index, which the trailer points to.
+/// Follows the trailer of a segment to its Seal frame. Returns the header of that frame, and the index in its payload.
 pub(crate) fn read_footer(
     window: &mut Window,
     ids: &Ids,

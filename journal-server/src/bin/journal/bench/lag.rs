@@ -19,8 +19,8 @@ pub struct Lag(Mutex<Pairs>);
 
 #[derive(Default)]
 struct Pairs {
-    /// Positions for which only the acknowledgement or only the arrival was seen so far: the time of that event, and
-    /// whether it was the acknowledgement.
+    /// Positions for which only one of the two events, acknowledgement or arrival, was seen so far. The value is the
+    /// time of that event, and whether it was the acknowledgement.
     unmatched: HashMap<Position, (Instant, bool)>,
     latencies: Option<Latencies>,
 }
@@ -34,7 +34,7 @@ impl Lag {
         self.pair(position, at, false);
     }
 
-    /// The latencies since the last call, over a window of this length.
+    /// Summarises the latencies since the last call. `window` is the time over which they were collected.
     pub fn take(&self, window: Duration) -> Latency {
         let mut pairs = self.0.lock();
         pairs.unmatched.clear();

@@ -47,9 +47,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on entries in flight in an open loop. Above the limit, entries wait in the generator, and their latency still
 /// counts from when they were due.
 const IN_FLIGHT_MAX: usize = 100_000;
-/// The shortest sleep of the pacer. Entries that become due meanwhile are sent together, and their latency counts from
-/// when they were due. Waking up for each of tens of thousands of entries per second would take a good part of a core
-/// from the system under test.
+/// The shortest sleep of the pacer, the thread that announces which entries are due. Entries that become due meanwhile
+/// are sent together, and their latency counts from when they were due. Waking up for each of tens of thousands of
+/// entries per second would take a good part of a core from the system under test.
 const PACER_SLEEP_MIN: Duration = Duration::from_micros(200);
 /// How long an appender waits after a failure, because a target can refuse quickly and the loop would spin.
 const AFTER_FAILURE: Duration = Duration::from_millis(5);

@@ -111,7 +111,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     if args.json {
         println!("{}", serde_json::to_string_pretty(&printer.report)?);
     }
-    // Last, so that the measurements are printed even if this fails.
+    // Delete the journal last, so that the measurements are printed even if the deletion fails.
     match temporary {
         Some(journal) => journal.delete().await,
         None => Ok(()),

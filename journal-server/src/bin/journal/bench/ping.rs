@@ -69,7 +69,7 @@ pub async fn serve() -> anyhow::Result<()> {
     }
 }
 
-/// The echo server's process. It ends when its standard input closes, so at the latest with this process.
+/// The echo server's process. It ends when its standard input closes, so it never outlives the benchmark's process.
 struct Echo {
     child: Child,
     address: String,

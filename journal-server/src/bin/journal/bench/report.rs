@@ -22,7 +22,7 @@ impl Latencies {
         self.0.add(&other.0).expect("all histograms have the same bounds");
     }
 
-    /// The figures for a window of this length.
+    /// Summarises the histogram. `window` is the time over which the latencies were recorded, and determines the rate.
     pub fn over(&self, window: Duration) -> Latency {
         let micros = |nanos: u64| (nanos as f64 / 100.0).round() / 10.0;
         let at = |quantile| if self.0.is_empty() { 0.0 } else { micros(self.0.value_at_quantile(quantile)) };
@@ -60,10 +60,11 @@ pub struct Load {
     pub latency: Latency,
     pub rejected: u64,
     pub unknown: u64,
-    /// CPU microseconds per answer, of this process and of the servers, if their processes are known.
+    /// CPU microseconds per answer: of this process, and (next field) of the servers. The servers' value is `None` if
+    /// their processes are unknown.
     pub client_cpu_us: f64,
     pub server_cpu_us: Option<f64>,
-    /// Time between acknowledgement and arrival at a tail reader, if there was one.
+    /// Time between acknowledgement and arrival at a tail reader, if the load had such a reader.
     pub tail_lag: Option<Latency>,
     /// The message of the first failure.
     pub first_failure: Option<String>,

@@ -16,7 +16,8 @@ pub fn at(addresses: impl IntoIterator<Item = String>) -> Result<Vec<u32>, Strin
     Ok(pids.into_iter().collect())
 }
 
-/// The port, if the address belongs to this machine, which is tested by binding a socket to the address.
+/// Returns the port if the address belongs to this machine. The test is whether a socket can be bound to the IP
+/// address.
 fn port_here(address: &str) -> Option<u16> {
     let mut resolved = address.to_socket_addrs().ok()?;
     resolved.find(|address| UdpSocket::bind((address.ip(), 0)).is_ok()).map(|address| address.port())
