@@ -246,3 +246,16 @@ async fn a_free_journal_needs_no_checkpoint_to_be_restored() {
     let journal = node.journal("audit", TrimPolicy::Free).await;
     assert_eq!(journal.check_tail().await.unwrap().start, audit.first);
 }
+
+#[tokio::test]
+async fn a_repeated_restore_does_not_advise_to_delete_the_journal() {
+    let mut lost = Node::start().await;
+    lost.journal("audit", TrimPolicy::Free).await.append(Entry::new(vec![1])).await.unwrap();
+    lost.stop();
+    let (node, _) = lost.restore("audit").await;
+
+    let mut again = Command::new(env!("CARGO_BIN_EXE_journal"));
+    let output = again.env("JOURNAL_ENDPOINTS", &node.address).args(["restore", lost.data_dir()]).output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(error.contains("already has a journal audit") && !error.contains("delete"), "{error}");
+}

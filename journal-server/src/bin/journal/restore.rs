@@ -71,8 +71,11 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
                 record.parent == 0 || parent.is_some(),
                 "{name} belongs to another journal: restore that one too, in the same call"
             );
+            let log = open(group)?;
+            let (new, start) = create(&cluster, &name, record, parent, &log).await?;
+            let last = end_of(&log).saturating_sub(1);
             let outcome = async {
-                let (new, last) = restore(&cluster, &name, record, parent, &open(group)?).await?;
+                copy(&cluster, &name, record, &log, start).await?;
                 let copied = restore_checkpoints(&cluster.journal_with_id(new), &catalogue, *id, last, &groups).await?;
                 // If a `checkpointed` journal begins above position 1, it began with a checkpoint. A `free` journal can
                 // begin above position 1 without a checkpoint, if it was trimmed and then restored.
@@ -81,9 +84,9 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
                     copied > 0 || (record.covered == 0 && !began_with_checkpoint),
                     "no checkpoint is restored, and the entries before them are trimmed: use another node or a backup"
                 );
-                anyhow::Ok((new, last))
+                anyhow::Ok(())
             };
-            let (new, last) = outcome.await.with_context(|| {
+            outcome.await.with_context(|| {
                 format!("{name} is incomplete in the new cluster: delete it there before you try again")
             })?;
             restored.insert(*id, new);
@@ -127,8 +130,8 @@ fn end_of(log: &Log) -> u64 {
     log.last().map_or(0, |last| last.position + 1)
 }
 
-/// Creates the journal in the new cluster and copies it. Returns its new id and its last position.
-async fn restore(
+/// Creates the journal in the new cluster. Returns its new id, and the first position to copy.
+async fn create(
     cluster: &Cluster,
     name: &JournalName,
     record: &JournalRecord,
@@ -143,7 +146,6 @@ async fn restore(
         state::TrimPolicy::Free => TrimPolicy::Free,
         state::TrimPolicy::Checkpointed => TrimPolicy::Checkpointed,
     };
-    let admin = cluster.admin();
     let continues = NewJournal {
         lineage: Some(Lineage(record.lineage)),
         generation: record.generation.saturating_add(1),
@@ -151,21 +153,32 @@ async fn restore(
         parent,
         ..NewJournal::new(name.clone(), policy)
     };
-    let (created, new) = admin.create_as(&continues).await?;
-    ensure!(new, "the cluster already has a journal of that name");
+    let (created, new) = cluster.admin().create_as(&continues).await?;
+    ensure!(new, "the new cluster already has a journal {name}, which was left unchanged");
+    Ok((created.id, start))
+}
+
+/// Copies the entries from `start` on into the new journal, and then its trim position and its quota.
+async fn copy(
+    cluster: &Cluster,
+    name: &JournalName,
+    record: &JournalRecord,
+    log: &Log,
+    start: u64,
+) -> anyhow::Result<()> {
     let journal = cluster.journal(name).await?;
     fill(&journal, log, start).await?;
     // Only a journal with the policy `free` can be trimmed here. In other journals, the positions below `start` keep
     // their empty entries.
-    if policy == TrimPolicy::Free && start > journal.describe().await?.start.0 {
+    if record.policy == state::TrimPolicy::Free && start > journal.describe().await?.start.0 {
         journal.trim(Position(start)).await?;
     }
     if record.quota_bytes > 0
-        && let Err(error) = admin.set_quota(name, record.quota_bytes).await
+        && let Err(error) = cluster.admin().set_quota(name, record.quota_bytes).await
     {
         eprintln!("cannot set the quota of {name} to {} bytes: {error}", record.quota_bytes);
     }
-    Ok((created.id, end_of(log).saturating_sub(1)))
+    Ok(())
 }
 
 /// Appends an entry for every position, so that each original entry gets its old position.
