@@ -32,7 +32,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         drop_page_cache(&node.dir())?;
         let begun = Instant::now();
         node.start()?;
-        while node.ready().await.is_err() {
+        while let Err(why) = node.ready().await {
+            anyhow::ensure!(begun.elapsed() < Duration::from_secs(120), "the node does not become ready: {why}");
             sleep(Duration::from_millis(2)).await;
         }
         one.push(begun.elapsed().as_secs_f64());

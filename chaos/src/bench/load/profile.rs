@@ -246,7 +246,7 @@ impl Work {
             Some(Kind::NextPage) => client.page += 1,
             _ => {}
         }
-        if client.page * PAGE >= self.keys {
+        if profile != Profile::OldPage && client.page * PAGE >= self.keys {
             (client.list, client.page) = (0, 0);
         }
         Ok(())

@@ -45,8 +45,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         let stop = Arc::new(AtomicBool::new(false));
         let during = load::LoadPlan { warm_up: Duration::ZERO, length: TIMEOUT, stop: Some(stop.clone()), ..half };
         let compacting = async {
-            let compacted = compact(&scene.endpoints()[0]).await?;
-            let took = until_dropped(&scene, compacted).await;
+            let took = async { until_dropped(&scene, compact(&scene.endpoints()[0]).await?).await }.await;
             stop.store(true, Ordering::Relaxed);
             took
         };

@@ -25,7 +25,7 @@ struct Used {
 }
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let Some(program) = etcd::program(&plan.repository)? else { return Ok(()) };
+    let Some(program) = etcd::program(&plan.repository)? else { anyhow::bail!("etcd cannot be built here") };
     let into = |side: String| print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes into {side}"));
     into(side(0));
     let theirs = used(plan, Scene::etcd(plan, &program).await?).await?;

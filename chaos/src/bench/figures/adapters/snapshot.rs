@@ -17,7 +17,7 @@ const OBJECT_BYTES: usize = 1024;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let (Some(member), Some(etcdctl)) = (etcd::program(&plan.repository)?, etcd::etcdctl(&plan.repository)?) else {
-        return Ok(());
+        anyhow::bail!("etcd cannot be built here");
     };
     print_step(format!("`etcdctl snapshot save` of {OBJECTS} objects of {OBJECT_BYTES} bytes"));
     let theirs = saved(plan, Scene::etcd(plan, &member).await?, &etcdctl).await?;
