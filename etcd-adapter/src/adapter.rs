@@ -198,7 +198,7 @@ impl Adapter {
         }
         let services = Services::new(shared.clone());
         let not_accepting = Drain::within(&closing);
-        not_accepting.end();
+        not_accepting.begin();
         let drain = Arc::new(Mutex::new(not_accepting));
         for listener in peer_listeners {
             let front = Front {
@@ -260,7 +260,7 @@ impl Adapter {
     pub fn begin_failover(&self) {
         // The drain begins first, because a client must already know that it has to reconnect when its request is
         // refused.
-        self.drain.lock().end();
+        self.drain.lock().begin();
         self.shared.proposer.set_failed_over(true);
         self.shared.reads.set_failed_over(true);
     }

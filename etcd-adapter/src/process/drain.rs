@@ -38,7 +38,7 @@ impl Drain {
     }
 
     /// Begins the drain, which asks the clients to reconnect.
-    pub fn end(&self) {
+    pub fn begin(&self) {
         self.leaving.cancel();
     }
 
@@ -75,7 +75,7 @@ mod tests {
         let over = CancellationToken::new();
         let drain = Drain::within(&over);
         let one = drain.for_one_connection();
-        one.end();
+        one.begin();
         assert!(!drain.leaving().is_cancelled(), "draining one connection does not drain the others");
         let begun = Instant::now();
         let ends = |count| {
@@ -84,7 +84,7 @@ mod tests {
                 begun.elapsed().as_millis()
             }))
         };
-        drain.end();
+        drain.begin();
         let mut ended = ends(100).await;
         ended.sort();
         let widest = ended.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();

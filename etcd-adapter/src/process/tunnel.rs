@@ -265,7 +265,7 @@ impl<I: AsyncRead + Unpin, H: Unpin> AsyncRead for ForwardedConnection<I, H> {
                 this.known = 0;
                 this.left = u32::from_be_bytes(this.length) as usize;
                 if this.left == 0 {
-                    this.drain.end();
+                    this.drain.begin();
                 }
             }
         }
