@@ -2,7 +2,8 @@
 //!
 //! A client is identified again for each request, at the current auth revision. Writes are checked when they are
 //! applied. They are checked here, too, so that a client without permission cannot fill the journal. Reads are checked
-//! only here: once before the read, and again after it by [`Shared::check_unchanged`].
+//! only here: once before the read, and again after it by [`Shared::check_unchanged`]. A watch is checked only when it
+//! is created.
 
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{Refusal, State};

@@ -3,7 +3,8 @@
 //! A thread that runs a loop is alive if the loop keeps iterating, or if a long computation on the thread reports
 //! progress ([`advanced`]). Apply is alive as long as it keeps processing the keys of its current entry ([`Work`]). An
 //! entry has no time limit, because a restart would not help: the new process would have to apply the same entry again.
-//! A journal outage affects none of these signals.
+//! But a single step that makes no progress for 300 s counts as stuck (`HUNG` in `api/readiness.rs`). A journal outage
+//! affects none of these signals.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -8,6 +8,9 @@
 //! holder has applied an entry written after the waiting process started. Delayed entries of a dead process cannot show
 //! that. Silence frees the name only if the journal kept its leader meanwhile, because a failover of the journal
 //! silences every adapter.
+//!
+//! A process exits if it finds the holder alive, or if another process takes its name later. The supervisor does not
+//! restart it (`is_for_good` in `adapter.rs`).
 
 use std::time::Duration;
 

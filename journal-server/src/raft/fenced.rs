@@ -7,6 +7,9 @@
 //! node, in either direction. It is enough that either the candidate or the voter knows of the fencing. Nodes learn of
 //! a fencing from the catalogue. In addition, the node that detected the loss notifies the fenced node within a second.
 //!
+//! **Detection is limited.** A leader detects only the loss of entries that were acknowledged to it in its current term
+//! (`acknowledged.rs`).
+//!
 //! **Fencing blocks only useless elections.** Leaders stop replicating to a fenced node, so a leader that needed the
 //! fenced node for its majority could commit nothing. If the remaining nodes are too few for a majority, committed
 //! entries may be lost permanently, and an operator has to decide.

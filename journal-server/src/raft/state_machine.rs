@@ -10,7 +10,10 @@
 //! A control entry that needs a higher feature level than this build supports *freezes* the state: that entry and all
 //! later ones have no effect. `apply` still consumes them, because openraft would otherwise stop the group. The applied
 //! position on disk stays below that control entry, so the node applies the skipped entries when it restarts after an
-//! upgrade.
+//! upgrade. A node reports `upgrade-needed` for a frozen group. If it leads that group, it transfers the leadership.
+//!
+//! The catalogue's leader raises the level in force once every member has reported that it supports a higher level
+//! (`Node::level_raise`). Until then, commands of a higher level are refused (`Group::command`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,6 +1,6 @@
 //! Checkpoints: the whole state at one position of the journal. One adapter writes a checkpoint, and all adapters check
-//! it. An adapter without a store begins by loading a checkpoint, and the journal is trimmed up to a checkpoint's
-//! position.
+//! it. An adapter without a store begins by loading a checkpoint. Normally the two newest checkpoints are kept, and the
+//! journal is trimmed up to the older one.
 //!
 //! 1. Each adapter checks periodically whether a checkpoint is due ([`due`]). The first adapter that finds one due
 //!    begins it in the journal's catalogue. This acts as a leader election, because the catalogue allows only one
@@ -10,6 +10,7 @@
 //! 3. The winner writes the pieces, slowly, into a separate journal that holds only this checkpoint.
 //! 4. The winner registers the checkpoint once the majority of the live adapters has reported the hash of what was
 //!    written ([`votes`]). If two adapters differ, in that hash or in the state hash, the checkpoint is given up.
+//!    If the winner is the only live adapter, it reads the checkpoint back before it registers it.
 //!
 //! An attempt may end at any of these steps without harm: its pieces are in a journal that is deleted when the next
 //! attempt replaces it, its marker names nothing that is registered, and a late piece or registration is refused.

@@ -20,7 +20,9 @@ use bytes::Bytes;
 use proto::Position;
 
 /// The highest feature level that this program understands. Apply stops at an entry of a higher level. The level in
-/// force (the level that the cluster uses) is raised by [`Command::RaiseLevel`].
+/// force (the level that the cluster uses) is raised by [`Command::RaiseLevel`]. The leading adapter proposes that
+/// command once all live adapters support a higher level. An adapter that has stopped at an entry is not ready, refuses
+/// writes and reports `upgrade-needed`.
 pub const LEVEL: u32 = 1;
 
 /// The decoded content of one journal entry.

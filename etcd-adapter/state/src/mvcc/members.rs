@@ -16,6 +16,10 @@
 //! another producer is chosen. Each change of the leader begins a new **term**. A command that chooses a leader carries
 //! the term in which it was proposed, and is refused if that term has ended. So if several adapters notice that the
 //! leader has stopped reporting, only the first of them replaces the leader.
+//!
+//! When the leader ends, or hands over at shutdown, the oldest other producer whose member is not a learner leads. When
+//! the leader is silent for 700 ms, every other adapter that is not a learner proposes itself (`run_lease_clock` in the
+//! adapter's `periodic_tasks.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
