@@ -112,13 +112,23 @@ async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyh
     let ping = number(&baseline["ping"]["p50_us"])?;
 
     let cluster = Cluster::start(Options { dir: Some(dir.path().join("journal")), ..Options::default() }).await?;
-    // The journal is not named `bench`, because `journal bench` deletes a journal of that name between its runs.
+    // Create the journal here, so that its leader is known and it outlives each run of `journal bench`.
     let journal = cluster.journal("figures").await?;
     let leader = cluster.leader_of(journal.id()).await?;
     let follower = cluster.others(leader).next().context("three nodes run")?.1.endpoint().to_string();
     let endpoints = cluster.endpoints().join(",");
     let pids = joined(cluster.nodes().iter().filter_map(|node| node.pid()));
-    let ours = ["--endpoints", &endpoints, "--journal", "figures", "--server-pids", &pids, "--sizes", "256"];
+    let ours = [
+        "--endpoints",
+        &endpoints,
+        "--journal",
+        "figures",
+        "--delete-entries",
+        "--server-pids",
+        &pids,
+        "--sizes",
+        "256",
+    ];
     let appends = bench(plan, lines, &[&ours[..], &["--only", "closed", "--appenders", "1,256,1000"]].concat()).await?;
     let (rate_256, _, _) = of_load(&appends, 256)?;
     tokio::time::sleep(PAUSE_AFTER_LOAD).await;

@@ -88,7 +88,7 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
     }
     // Find the last segment that has a header. The segments before it are sealed, and were synced before that header
     // was written. That segment and all later files may hold unsynced bytes, because one write batch may begin several
-    // segments.
+    // segments. The segment before it is treated in the same way, as a precaution.
     let last_begun = opened.iter().rposition(|(_, _, file, bytes)| read_header(file, *bytes).is_ok());
     let maybe_unsynced = last_begun.unwrap_or(0).saturating_sub(1);
     let mut begun: Vec<BegunSegment> = Vec::new();

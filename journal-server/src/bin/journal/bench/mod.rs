@@ -38,9 +38,12 @@ Examples:
   journal bench --only closed --appenders 256 --sizes 256 --duration 30
   journal bench --rates 1000,20000 --server-pids 4711,4712,4713")]
 pub struct Args {
-    /// Name of the temporary journal, which is created and then deleted. It must not exist
+    /// Name of the temporary journal, which is created and then deleted
     #[arg(long, default_value = "bench")]
     journal: JournalName,
+    /// Use the journal even if it exists. It is kept, but all its entries are deleted
+    #[arg(long)]
+    delete_entries: bool,
     /// Concurrent appenders of the closed loops
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,16,64,256,1000")]
     appenders: Vec<usize>,
@@ -106,7 +109,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let (closed, open) = (wants(Part::Closed), wants(Part::Open));
     let mut temporary = None;
     if closed || open {
-        temporary = Some(drive_journal(connection, &args, times, &mut printer, closed, open).await?);
+        temporary = drive_journal(connection, &args, times, &mut printer, closed, open).await?;
     }
     if args.json {
         println!("{}", serde_json::to_string_pretty(&printer.report)?);
@@ -138,14 +141,14 @@ async fn drive_journal(
     printer: &mut Printer,
     closed: bool,
     open: bool,
-) -> anyhow::Result<TemporaryJournal> {
+) -> anyhow::Result<Option<TemporaryJournal>> {
     let admin = connection.admin()?;
     let created = admin.create(&args.journal, TrimPolicy::Free, 0).await;
     let (journal, new) = created.with_context(|| format!("cannot create the journal {}", args.journal))?;
     anyhow::ensure!(
-        new,
+        new || args.delete_entries,
         "the journal {0} exists, and the benchmark would delete its entries: choose another name with --journal, or \
-         run `journal delete {0}` if an interrupted benchmark left it",
+         allow it with --delete-entries",
         args.journal
     );
     // Each cluster handle has its own connections, and each stream needs one.
@@ -185,7 +188,7 @@ async fn drive_journal(
             trim(&for_trims).await;
         }
     }
-    Ok(TemporaryJournal { admin, name: args.journal.clone() })
+    Ok(new.then(|| TemporaryJournal { admin, name: args.journal.clone() }))
 }
 
 /// The process ids of the nodes. Empty unless all of them are visible on this machine, because the CPU time of only
