@@ -8,7 +8,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let journal = ["proto/journal.proto", "proto/peer.proto", "proto/state.proto", "proto/bench.proto"];
     let etcd = ["proto/etcd.proto", "proto/etcd/lock.proto", "proto/etcd/election.proto", "proto/etcd/health.proto"];
     println!("cargo::rerun-if-changed=proto");
-    // Payloads are slices of the buffer that they arrived in, not copies.
+    // `bytes(".")` gives every `bytes` field the type `Bytes`, so that a decoded payload is a slice of the buffer in
+    // which it arrived, not a copy.
     let configure = || tonic_prost_build::configure().bytes(".");
     configure().codec_path("crate::codec::BoundedCodec").compile_fds(protox::compile(journal, ["proto"])?)?;
     let etcd = protox::compile(etcd, ["proto"])?;
@@ -18,7 +19,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The tables of the module `schema`: one static for each message, and the list of all methods.
+/// Generates the Rust source of the tables in `src/schema.rs`: one static for each message, and the list of all
+/// methods.
 fn schema(pool: &DescriptorPool) -> Result<String, String> {
     let mut code = String::new();
     for message in pool.all_messages() {

@@ -10,8 +10,8 @@ pub mod bench;
 pub mod check;
 pub mod sim;
 
-/// Reports that a check was skipped on this machine, because the test passes anyway and would otherwise look like a
-/// success. Also adds a line to the file from which `make test` counts skipped tests.
+/// Prints that a test skipped a check on this machine. Such a test still passes, so without this message the check
+/// would seem to have succeeded. Also adds a line to the file from which `make test` counts skipped tests.
 pub fn skipped(why: &str) {
     use std::io::Write;
 

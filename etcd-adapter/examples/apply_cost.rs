@@ -16,7 +16,7 @@ const KEYS: u64 = 1_000_000;
 const BATCH: u64 = 100;
 
 fn key(n: u64) -> Bytes {
-    // The keys are distributed like names with random suffixes.
+    // Like a pod's name, a key ends in a random-looking suffix, so the order of the keys is unrelated to `n`.
     format!("/registry/pods/namespace-{:03}/pod-{:016x}", n % 200, n.wrapping_mul(0x9e3779b97f4a7c15)).into()
 }
 

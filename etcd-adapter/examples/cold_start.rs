@@ -1,8 +1,7 @@
-//! Benchmark of an adapter's startup with an empty data directory:
-//! `cargo run --release -p etcd-adapter --example cold_start -- DIR [OBJECTS]`.
-//! DIR should be on a tmpfs. The journal has one checkpoint with objects of 1 KiB, and a tail of 100,000 entries.
-//! Setting `_RJEM_MALLOC_CONF=dirty_decay_ms:0,muzzy_decay_ms:0` makes the memory figures exact, but distorts the
-//! times.
+//! Benchmark of an adapter's startup with an empty data directory: `cargo run --release -p etcd-adapter --example
+//! cold_start -- DIR [OBJECTS]`. DIR should be on a tmpfs. The journal has one checkpoint with objects of 1 KiB,
+//! followed by 100,000 entries. Setting `_RJEM_MALLOC_CONF=dirty_decay_ms:0,muzzy_decay_ms:0` makes jemalloc return
+//! freed memory at once. The memory figures are then exact, but the times are distorted.
 
 #![allow(clippy::unwrap_used)]
 
@@ -28,7 +27,8 @@ const TAIL: u64 = 100_000;
 const BATCH: u64 = 100;
 const VALUE_BYTES: usize = 1024;
 
-/// The keys are distributed like names with random suffixes.
+/// The key of object `n`. Like a pod's name, it ends in a random-looking suffix, so the order of the keys is unrelated
+/// to `n`.
 fn key(n: u64) -> Bytes {
     format!("/registry/pods/namespace-{:03}/pod-{:016x}", n % 200, n.wrapping_mul(0x9e3779b97f4a7c15)).into()
 }
@@ -100,7 +100,8 @@ async fn main() {
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", dir.path().to_str().unwrap()];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
     let config = Config::load(args, Default::default()).unwrap();
-    // Wait for the background work of `Checkpoints` to finish, because that work still holds memory.
+    // `Checkpoints` wrote the checkpoint above, and its background work still holds memory. Let that work finish before
+    // measuring the baseline.
     tokio::time::sleep(Duration::from_millis(100)).await;
     let before = resident();
     let peak = Arc::new(AtomicU64::new(0));

@@ -41,13 +41,13 @@ use crate::replica::replay::{self, ReplayedReplica};
 use crate::replica::watch::{CatchUpReader, Hub};
 use etcd_state::command::{Command, StatusReport};
 
-/// Timeout at shutdown for connections to finish their calls, and then again for the background tasks to exit.
+/// At shutdown, connections get this long to finish their calls. Then the background tasks get this long to exit.
 const GRACE: Duration = Duration::from_secs(5);
-/// At the end of a failover, the adapter catches up with the state that its clients have seen on standby adapters. This
-/// is the timeout for catching up. After the timeout, the adapter accepts its clients anyway, unless a standby adapter
-/// is serving them.
+/// During a failover, standby adapters serve this adapter's clients. Before it takes them back, this adapter waits at
+/// most this long to catch up with the state that they have seen there. After the timeout, it leaves the clients with a
+/// standby adapter if one is serving them, and otherwise accepts them anyway.
 const FOLLOW_MAX: Duration = Duration::from_secs(2);
-/// Timeout for appending the last entry, which ends this adapter's producer.
+/// Timeout at shutdown for appending this adapter's last entry, which ends its producer (its session in the journal).
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 /// Timeout at startup for appending the status report which announces that this adapter is serving.
 const REPORT_MAX: Duration = Duration::from_secs(2);
@@ -61,8 +61,9 @@ pub struct Adapter {
     pub shared: Arc<Shared>,
     /// The client listeners, each with the `Front` that serves its connections.
     listeners: Vec<(Arc<ClientListener>, Front)>,
-    /// Ends the connections of the current clients at a failover. While the adapter accepts no clients, this holds a
-    /// drain that has already begun.
+    /// The drain of the current clients' connections. A failover begins it, which ends those connections, and
+    /// [`Adapter::accept`] replaces it with a new one. So while the adapter accepts no clients, this drain has already
+    /// begun.
     drain: Arc<Mutex<Drain>>,
     /// Cancelled first at shutdown: no new connections, and long streams end.
     closing: CancellationToken,
@@ -167,7 +168,8 @@ impl Adapter {
             serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
         }
 
-        // An ephemeral journal that this adapter creates has no other reader, so this adapter may trim it.
+        // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in memory. Nobody
+        // else reads that journal, so this adapter may trim the entries that it has applied.
         let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
         let (journal, description) = match journal {
             Some(journal) => {
@@ -258,8 +260,8 @@ impl Adapter {
     /// Stops accepting clients, and drains the connected ones. Requests that have not been sent to the journal yet are
     /// refused, so that the clients retry them on another adapter.
     pub fn begin_failover(&self) {
-        // The drain begins first, because a client must already know that it has to reconnect when its request is
-        // refused.
+        // Begin the drain before refusing requests, because the drain tells clients to reconnect. Otherwise a client
+        // would retry a refused request on its old connection to this adapter.
         self.drain.lock().begin();
         self.shared.proposer.set_failed_over(true);
         self.shared.reads.set_failed_over(true);
@@ -275,9 +277,10 @@ impl Adapter {
         first_failure(&mut self.tasks).await
     }
 
-    /// Handles a failure. Returns `Ok` if the store has diverged from those of the other adapters, or needs entries
-    /// that the journal has trimmed. The caller must then start another adapter, which rebuilds the store. Any other
-    /// error is returned and ends the process. An error is also returned if a diverged store cannot be dropped.
+    /// Handles a failure. Rebuilding the store cures two failures: the store has diverged from those of the other
+    /// adapters, or it needs entries that the journal has trimmed. In these cases, stops this adapter and returns `Ok`.
+    /// The caller must then start a new `Adapter`, which rebuilds the store. Returns an error, which ends the process,
+    /// after any other failure, or if the diverged store cannot be dropped.
     pub async fn replace_store(self, config: &Config, error: anyhow::Error) -> anyhow::Result<()> {
         match error.downcast_ref() {
             Some(Fatal::Diverged { position }) => {
@@ -292,7 +295,7 @@ impl Adapter {
                     .await
                     .context("the store has diverged and could not be dropped")
             }
-            // The next start begins with a newer checkpoint.
+            // The store need not be dropped here, because the next start replaces its content with a newer checkpoint.
             Some(Fatal::Gap { .. }) => {
                 tracing::warn!("restarting the adapter from a newer checkpoint: {error}");
                 self.abandon().await;
@@ -329,7 +332,8 @@ impl Adapter {
         stop.cancel();
         let ended = async {
             while tasks.join_next().await.is_some() {}
-            // A flush or a sweep that apply began may still use the store.
+            // Wait for the worker threads too, because work that apply began may still use the store: a flush, or a
+            // sweep (the deletion of compacted rows).
             for worker in workers {
                 worker.end().await;
             }
@@ -379,8 +383,9 @@ fn serve(
 struct Background<'a> {
     stop: &'a CancellationToken,
     tasks: &'a mut JoinSet<anyhow::Result<()>>,
-    /// The threads of apply and of the catch-up reader.
+    /// The thread of apply.
     applying: &'a Worker,
+    /// The thread of the catch-up reader.
     reading: &'a Worker,
 }
 
@@ -397,8 +402,8 @@ async fn begin(
     let Background { stop, tasks, applying, reading } = background;
     let ReplayedReplica { journal, description, mut applier, cluster_id, store_space, tail, entries } = replayed;
     let (apply_status, metrics) = (applier.apply_status.clone(), health.metrics.clone());
-    // Delete the compacted rows that are still in this store, because otherwise their size would make the first write
-    // raise the NOSPACE alarm.
+    // Compacted rows count towards the quota and take disk space until they are deleted. If the store is at its quota
+    // or short of disk space, delete them now, because otherwise the first write would raise the NOSPACE alarm.
     let is_full = config.limits.quota_bytes.is_some_and(|quota| applier.view.logical_bytes() >= quota);
     if is_full || store_space.as_ref().is_some_and(|store_space| store_space.falls_short(1).unwrap_or(false)) {
         applier.clear().await?;
@@ -443,8 +448,9 @@ async fn begin(
     let hub = Hub::new(view.clone(), memory.watches.clone());
     let leases = Arc::new(Mutex::new(LeaseClock::new(Instant::now(), config.silence)));
     {
-        // The lease clock has just started, so only a later change of the journal's leader counts as an interruption (a
-        // time in which lease renewals may have been lost).
+        // A rise of the journal's term above `last_term` counts as an interruption (a time in which lease renewals may
+        // have been lost). Leader changes before now do not matter to the lease clock, which has just started. So begin
+        // with the current term.
         let mut apply_status = apply_status.lock();
         apply_status.last_term = apply_status.last_term.max(tail.term);
     }
@@ -469,7 +475,8 @@ async fn begin(
         store_space,
     });
     if let Some(bytes_min) = config.checkpoint_tail_bytes {
-        // All entries so far were applied by the replay, so this rate is the replay speed.
+        // The schedule needs the replay speed, to estimate how long a restart would take. The measured rate of apply is
+        // that speed, because so far only the replay has applied entries.
         let entries_per_second = metrics.entries_per_second().unwrap_or(ENTRIES_PER_SECOND);
         let schedule = Schedule::new(bytes_min, entries_per_second, config.checkpoint_idle);
         let writer = Writer {
@@ -534,8 +541,8 @@ async fn begin(
     until_stop(tasks, stop, auto_disarm(shared.clone()));
     until_stop(tasks, stop, watch_journal(shared.clone()));
     until_stop(tasks, stop, watch_store_space(shared.clone()));
-    // Wait for the member id, because every response header contains it. If apply fails after it has reported the id,
-    // the start counts as successful, and the adapter's owner handles the failure.
+    // Wait for the member id, because every response header contains it. If the id and a task's failure are both ready,
+    // the id wins (`biased`): the start succeeds, and the caller gets the failure from `Adapter::failed`.
     tokio::select! {
         biased;
         Ok(_) = has_joined.wait_for(|joined| *joined) => {}
@@ -543,16 +550,17 @@ async fn begin(
         error = first_failure(tasks) => return Err(error),
     }
     health.ready.store(true, Ordering::Release);
-    // Send the status report before the health checks pass, because once they pass, an operator may promote this
-    // adapter (if it is a learner) through any other adapter, and the promotion needs that report.
+    // Report to the journal that this adapter is ready, and only then let the health checks pass. Once they pass, an
+    // operator may promote this adapter (if it is a learner) through any other adapter. That adapter refuses the
+    // promotion unless it has seen the report.
     let _ = tokio::time::timeout(REPORT_MAX, proposer.report()).await;
     let _ = health.shared.set(shared.clone());
     Ok(shared)
 }
 
 /// The journal may be unable to accept this adapter's `Hello`, for example because its disks are full. This function
-/// returns once the adapter may serve reads without the `Hello`. That requires that the adapter is already a member in
-/// the state, because a removed member, whose `Hello` is refused, must not serve.
+/// returns once the adapter may serve reads without the `Hello`: after `HELLO_MAX`, and only if the state already lists
+/// this adapter as a member. Otherwise a removed member, whose `Hello` is always refused, would serve clients.
 async fn hello_is_late(shared: &Shared) {
     loop {
         tokio::time::sleep(HELLO_MAX).await;

@@ -53,6 +53,8 @@ pub async fn run_lease_clock(shared: Arc<Shared>) {
             shared.proposer.submit(Command::MoveLeader { target, term });
             may_lead_from = now + LEAD_AGAIN;
         }
+        // Send a status report if the lease clock needs an entry. An idle leader also sends one, because the other
+        // adapters would take over the leadership if it stayed silent.
         let is_quiet = last_entry.is_some_and(|sent| now.duration_since(sent) >= LEADER_ENTRY_EVERY);
         if due.needs_entry || (leads && !is_alone && is_quiet) {
             drop(shared.proposer.report());
@@ -60,7 +62,8 @@ pub async fn run_lease_clock(shared: Arc<Shared>) {
     }
 }
 
-/// Trims an ephemeral journal up to the applied position, because no adapter will read those entries again.
+/// Trims an ephemeral journal up to the applied position. Such a journal exists only in this process, so no adapter
+/// will read the applied entries again.
 pub async fn trim_applied(shared: Arc<Shared>, journal: Arc<dyn Journal>) {
     loop {
         tokio::time::sleep(TRIM_TICK).await;
@@ -95,7 +98,7 @@ pub async fn raise_level(shared: Arc<Shared>) {
     }
 }
 
-/// Disarms the NOSPACE alarms once there is disk space again, if the operator has configured that.
+/// Disarms the NOSPACE alarms once there is disk space again, if the operator has enabled automatic disarming.
 pub async fn auto_disarm(shared: Arc<Shared>) {
     if !shared.config.auto_disarm {
         return;
@@ -103,12 +106,14 @@ pub async fn auto_disarm(shared: Arc<Shared>) {
     let quota = shared.config.limits.quota_bytes.unwrap_or(u64::MAX);
     loop {
         tokio::time::sleep(DISARM_TICK).await;
-        // Disarm only well below the quota, so that the next write does not raise the alarm again.
+        // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of free space, so that
+        // the next write does not raise the alarm again.
         if shared.view.logical_bytes() > quota / 10 * 9 || shared.is_below_reserve() {
             continue;
         }
-        // Each live adapter must judge its own disk space. So disarm only this member's alarms, and the alarms of
-        // members that have no live adapter.
+        // Only the adapter that raised an alarm knows whether its own disk has space again. So leave the alarms of
+        // other live adapters to them, and disarm only this member's alarms and those of members without a live
+        // adapter.
         let raised: Vec<_> = shared.view.with_state(|state| {
             let lives = |id: u64| state.member(id).is_some_and(|member| member.producer.is_some());
             let is_ours = |id: u64| shared.member_id.get() == Some(&id) || !lives(id);
@@ -166,8 +171,8 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
                 if shared.snapshots.revoke_oldest() {
                     tracing::warn!("closed the oldest snapshot, because it kept the store from dropping old rows");
                 }
-                // If the store is still deleting compacted rows, space will be free soon. In that case, delay the alarm
-                // until half of the reserve is used.
+                // Raise the alarm now if the store has no compacted rows left to delete. Otherwise the deletion will
+                // soon free space, so raise the alarm only once half of the reserve is used.
                 if shared.view.is_swept() || store_space.falls_short(2).unwrap_or(true) {
                     shared.raise_no_space();
                 }

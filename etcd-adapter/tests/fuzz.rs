@@ -1,6 +1,6 @@
 //! Fuzz tests with three targets: whole conversations over HTTP/2, requests to the JSON gateway, and the readers of
-//! etcd's files. Each target gets seeded mutations, and every input that was ever found to break it. `chaos/fuzz/` has
-//! the same targets for libFuzzer.
+//! etcd's files. Each target runs on random (but seeded) mutations of sample inputs, and on every input that was ever
+//! found to break it. `chaos/fuzz/` has the same targets for libFuzzer.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

@@ -6,8 +6,9 @@
 //! audit_log follow 127.0.0.1:7400,127.0.0.1:7410 reader.position
 //! ```
 //!
-//! The point of this example: the writer gives every record an id before it first sends the record. So an unknown
-//! outcome is not a problem: the record is sent again, and readers skip an id that they have seen.
+//! The point of this example: the writer gives every record an id before it first sends the record. If the writer does
+//! not learn whether an append succeeded, it simply sends the record again. A duplicate does no harm, because readers
+//! skip an id that they have seen.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -21,7 +22,8 @@ use journal_client::{
 };
 use proto::Position;
 
-/// How many ids a reader remembers. Duplicates of a record are close together, because its writer retries only briefly.
+/// How many of the latest ids a reader remembers. Older ids are not needed, because a writer retries only briefly, so
+/// the copies of a record are close together in the journal.
 const IDS_REMEMBERED: usize = 10_000;
 
 #[tokio::main(flavor = "current_thread")]
@@ -37,7 +39,7 @@ async fn main() -> anyhow::Result<()> {
 }
 
 async fn open(endpoints: &str) -> anyhow::Result<RemoteJournal> {
-    // Plaintext to this machine only. To use TLS, pass certificates instead of `None`.
+    // Without TLS, this connector reaches only nodes on this machine. To use TLS, pass certificates instead of `None`.
     let connector = Arc::new(TcpConnector::new(None, false)?);
     let cluster = Cluster::new(endpoints.split(','), connector, Settings::default())?;
     Ok(cluster.journal_or_create(&"audit".parse()?, TrimPolicy::Free, 0).await?)
@@ -107,7 +109,7 @@ fn save(path: &Path, position: Position) -> anyhow::Result<()> {
     std::fs::rename(&temporary, path).context("the position cannot be saved")
 }
 
-/// Unique among processes, and among the records of one process.
+/// Returns an id that is unique among processes, and among the records of one process.
 fn fresh_id() -> anyhow::Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     Ok(format!("{:x}-{:x}", std::process::id(), now.as_nanos()))

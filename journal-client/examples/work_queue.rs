@@ -5,10 +5,10 @@
 //! work_queue put  127.0.0.1:7400 10
 //! ```
 //!
-//! The worker's state is one position and the most recent jobs done, saved together after each run. A worker
-//! that crashes starts again from its saved state. As with every queue, a job may be done twice if the worker crashes
-//! after doing the job and before saving its state. No job is skipped, and a job that was appended twice (see `put`) is
-//! done once.
+//! The worker's state is the next position to read, and the names of the jobs that it did last. It saves this state
+//! after each run (a batch of entries from the journal), and starts from the saved state after a crash. As with every
+//! queue, a job may be done twice if the worker crashes after doing the job and before saving its state. No job is
+//! skipped, and a job that was appended twice (see `put`) is done once.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -82,7 +82,8 @@ async fn work(journal: &RemoteJournal, file: &Path) -> anyhow::Result<()> {
         Err(_) => State { next: journal.describe().await?.start, done: VecDeque::new() },
     };
     let mut trimmed = state.next;
-    // No other process trims this queue, so a gap here is an error like any other.
+    // The worker does not handle a gap (entries that were trimmed before it read them) specially, because no other
+    // process trims this queue. A gap ends the worker like any other error.
     let mut tail = journal.tail(state.next).await?;
     while let Some(run) = tail.next().await {
         let run = run?;

@@ -1,7 +1,8 @@
 //! A gRPC channel that never panics, whatever the server responds.
 //!
-//! tonic panics when a status has details that are not base64. Any server at a configured address can send such
-//! details, and a journal node exits on every panic. So this wrapper removes them before tonic reads the status.
+//! tonic panics when a gRPC status has details that are not base64, and any server at a configured address can send
+//! such details. Journal nodes use this library too, and a node exits on every panic. So this wrapper removes invalid
+//! details before tonic reads the status.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -44,7 +45,8 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-/// A response body. It also removes invalid details from trailers, because the status may come there.
+/// A response body that removes invalid details from its trailers, because the status may come there instead of in the
+/// headers.
 #[derive(Debug, Default)]
 pub struct Answer(Body);
 

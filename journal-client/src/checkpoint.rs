@@ -1,8 +1,9 @@
 //! Checkpoints of a journal. A reader can start from a checkpoint instead of replaying from the first entry.
 //!
-//! A checkpoint holds the state after applying all entries up to one position. Its pieces are the entries of a separate
-//! journal, which [`Journal::checkpoint`](crate::Journal::checkpoint) opens. The cluster records the checkpoints of
-//! each journal, keeps the two newest, and trims the journal up to the older of the two.
+//! A checkpoint holds a reader's state after it has applied all entries up to one position. A checkpoint is split into
+//! pieces, which are stored as the entries of a separate journal; [`Journal::checkpoint`](crate::Journal::checkpoint)
+//! opens that journal. The cluster records the checkpoints of each journal, keeps the two newest, and trims the journal
+//! up to the older of the two.
 
 use std::fmt;
 
@@ -36,8 +37,8 @@ pub struct Registered {
     pub hash: ContentHash,
     /// When it was registered, in milliseconds since 1970, by the clock of a node. Ignored by `finish_checkpoint`.
     pub registered_ms: u64,
-    /// The size of the journal's entries after `position`, as counted by the node that answered. Ignored by
-    /// `finish_checkpoint`.
+    /// The size of the entries that a reader must replay after loading this checkpoint (those after `position`), as
+    /// counted by the node that answered. Ignored by `finish_checkpoint`.
     pub tail_bytes: u64,
 }
 

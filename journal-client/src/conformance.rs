@@ -503,7 +503,7 @@ pub async fn a_description_matches_the_journal(journal: Arc<dyn Journal>) {
     let tail = with_timeout(journal.check_tail()).await.expect("check_tail");
     assert!(!description.name.is_empty() && !description.cluster_id.is_empty());
     assert!(description.entry_bytes_max >= 4096);
-    // The description may be stale, but it must describe this journal.
+    // The description may be stale, so its tail may be below the linearizable tail, but never above it.
     assert!(description.start <= description.tail && description.tail <= tail.tail);
     let again = with_timeout(journal.describe()).await.expect("describe");
     assert_eq!((again.id, again.name), (description.id, description.name));
@@ -668,16 +668,16 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
             let registered = it.registered.expect("all are registered");
             (it.id, Registered { registered_ms: 0, tail_bytes: 0, ..registered })
         });
-        // The last entry that the older checkpoint covers is kept, so that a reader can check that the checkpoint
-        // belongs to this journal.
+        // The trim keeps the last entry that the older checkpoint covers. A reader can use that entry to check that the
+        // checkpoint belongs to this journal.
         checkpoints.collect::<Vec<_>>() == written[1..] && description.start == written[1].1.position
     })
     .await;
     let (id, Registered { end, .. }) = written[1];
     let pieces = journal.checkpoint(id);
     let start = pieces.check_tail().await.expect("check_tail").start;
-    // The checkpoint's journal may hold entries at or after `end`, because a node accepts entries until it learns that
-    // the checkpoint is registered.
+    // Read only below `end`. The checkpoint's journal may also hold the "too late" entries of this test, because a node
+    // accepts entries until it learns that the checkpoint is registered.
     let read = pieces.tail(start).await.expect("tail").flat_map(|run| stream::iter(run.expect("no error").entries));
     let last = read.take_while(|entry| ready(entry.position < end)).take(1).collect::<Vec<_>>().await;
     assert_eq!(last[0].payload, "piece 1");

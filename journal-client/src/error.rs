@@ -66,8 +66,9 @@ impl Reason {
     }
 
     /// Whether the refusal concerns only the node that was asked, or only this moment. If so, the current or next
-    /// leader will accept the same request. The client retries such requests by itself. It returns all other transient
-    /// refusals (no disk space, too many urgent entries, a membership change in progress) to the caller at once.
+    /// leader will accept the same request, so this library retries it automatically. The library returns all other
+    /// transient refusals (no disk space, too many urgent entries, a membership change in progress) to the caller at
+    /// once.
     pub fn is_node_specific(self) -> bool {
         matches!(
             self,
@@ -90,7 +91,7 @@ pub enum AppendError {
     #[error("rejected: {0}")]
     Rejected(Refusal),
     /// The entry may be in the journal already, may appear later, or may never appear. The caller can find out only by
-    /// reading the tail.
+    /// reading the journal and looking for the entry.
     #[error("outcome unknown: {0}")]
     Unknown(String),
 }
@@ -100,7 +101,8 @@ pub enum AppendError {
 pub enum Error {
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No node answered in time. It is safe to repeat the call, even one that changes something.
+    /// No node answered in time. It is safe to repeat the call, because either the call had no effect or a repetition
+    /// is harmless.
     #[error("no node answers: {0}")]
     Unavailable(String),
     /// A change was sent and no answer came: it may have happened, or may yet happen. Read the state before

@@ -1,4 +1,4 @@
-//! Entry points for the fuzz targets, which act as the server. Not part of the library's API.
+//! Entry points for the fuzz targets, which feed this client arbitrary server replies. Not part of the library's API.
 
 use proto::Position;
 use proto::journal::{TailReply, tail_reply};

@@ -62,8 +62,8 @@ pub trait Journal: Send + Sync + 'static {
     /// Opens an append stream for this caller alone, to the current leader.
     async fn appender(&self) -> Result<Box<dyn Appender>, Error>;
 
-    /// Streams the journal from `from` on, without end: first the existing entries, then each new entry. Runs are
-    /// checked to be gap-free.
+    /// Streams the journal from `from` on, without end: first the existing entries, then each new entry. The entries
+    /// arrive in batches ([`Run`]), and the implementation checks that each run begins where the previous one ended.
     ///
     /// If `from` is above the tail, the stream waits. If `from` is below `start`, the stream ends with
     /// [`TailError::Gap`].
@@ -80,9 +80,9 @@ pub trait Journal: Send + Sync + 'static {
     async fn describe(&self) -> Result<Description, Error>;
 
     /// Begins a checkpoint of at most `bytes_max` bytes, for which the nodes reserve disk space. A journal has at most
-    /// one unfinished checkpoint, so this call also decides which caller writes the next checkpoint. If an unfinished
-    /// checkpoint exists, `replaces` must name it. That checkpoint is then deleted, and its writer gets
-    /// [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal).
+    /// one unfinished checkpoint, so if several callers try to begin one, only one succeeds. If an unfinished
+    /// checkpoint exists, the call is refused unless `replaces` names it. The replaced checkpoint is deleted, and its
+    /// writer gets [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal).
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error>;
 
     /// Registers a checkpoint whose pieces are all appended. May be repeated. Once two checkpoints are registered, the
@@ -144,9 +144,9 @@ pub struct Run {
     pub from: Position,
     pub to: Position,
     pub entries: Vec<TailEntry>,
-    /// The highest tail received on this stream so far.
+    /// The highest tail of the journal that a node has reported on this stream so far.
     pub watermark: Position,
-    /// The newest term received on this stream so far.
+    /// The newest Raft term that a node has reported on this stream so far.
     pub term: u64,
 }
 
@@ -188,7 +188,8 @@ pub struct Description {
     pub policy: TrimPolicy,
     /// A random number that this journal shares only with the journals that were restored from it.
     pub lineage: Lineage,
-    /// Raised by every restore, because a restore may lose the newest entries.
+    /// Raised by every restore. Readers need to know of a restore, because the restored journal may lack the newest
+    /// entries of the original.
     pub generation: u64,
     pub start: Position,
     pub tail: Position,

@@ -2,7 +2,8 @@
 //!
 //! It fulfils the whole contract except durability: acknowledged entries last only as long as the process. It has no
 //! threads, starts no tasks, and answers at once. A test may set the outcome of the next entries
-//! ([`MemoryJournal::next`]), and may skip positions as a real journal does.
+//! ([`MemoryJournal::next`]). A test may also leave a position without an entry, as a real journal does when its leader
+//! changes ([`MemoryJournal::change_leader`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,7 +56,7 @@ struct State {
     clock: Box<dyn Fn() -> u64 + Send>,
     /// As in [`Description::checkpoints`], each with the journal that holds its pieces.
     checkpoints: Vec<(Checkpoint, MemoryJournal)>,
-    /// The id of the last checkpoint.
+    /// The number of checkpoints begun so far. Each checkpoint's id is derived from this number.
     last_checkpoint: u64,
     /// Why the journal accepts no more entries. Set on a checkpoint's journal once the checkpoint is registered or
     /// deleted.
@@ -305,7 +306,8 @@ impl Journal for MemoryJournal {
         if let Some((checkpoint, journal)) = unfinished {
             journal.close(no_such_checkpoint(checkpoint.id));
         }
-        // Checkpoint ids differ from the ids of ordinary journals, so that a mix-up is noticed.
+        // Checkpoint ids begin above 1000, whereas a memory journal's own id is 1, so that a test notices if code mixes
+        // them up.
         state.last_checkpoint += 1;
         let id = JournalId(1000 + state.last_checkpoint);
         let journal = MemoryJournal::with_entry_bytes_max(format!("checkpoint {id}"), self.shared.entry_bytes_max);

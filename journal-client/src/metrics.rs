@@ -12,7 +12,7 @@ pub(crate) struct Metrics {
     pub committed: Counter,
     pub rejected: Counter,
     pub unknown: Counter,
-    /// Append streams that nodes have opened. All but the first are reconnections.
+    /// Append streams that this client has opened and a node has accepted. All but the first are reconnections.
     pub streams: Counter,
     /// Append streams that ended without a final message from the node.
     pub streams_lost: Counter,

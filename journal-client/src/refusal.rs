@@ -1,7 +1,8 @@
 //! Encodes and decodes refusals on the wire. No other module knows their format.
 //!
-//! A refused call ends with a gRPC status whose details are an encoded `Refusal`; inside an append stream, a `Refusal`
-//! says why entries were rejected. A status without such details is not a refusal: the outcome of the call is unknown.
+//! A refusal travels in one of two ways. A refused call ends with a gRPC status whose details are an encoded `Refusal`.
+//! On an append stream, a message with a `Refusal` says why entries were rejected. A status without a `Refusal` in its
+//! details leaves the outcome of the call unknown.
 
 use prost::Message;
 use proto::journal as wire;

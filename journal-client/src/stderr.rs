@@ -43,7 +43,8 @@ impl Lines {
         Ok(LINES.get_or_init(|| lines).clone())
     }
 
-    /// `report` is called with the number of dropped lines as soon as the queue is empty again.
+    /// Starts the thread that writes queued lines to `out`. If lines were dropped, the thread calls `report` with their
+    /// number as soon as the queue is empty again.
     fn to(mut out: impl Write + Send + 'static, report: impl Fn(u64) + Send + 'static) -> io::Result<Lines> {
         let (queue, lines) = mpsc::channel::<Vec<u8>>();
         let waiting = Arc::new(Waiting::default());

@@ -2,8 +2,9 @@
 //!
 //! Each new connection checks the files (a few `stat` calls) and reads them again if one has changed. The new files are
 //! rejected if they are unreadable, if they do not belong together, or if they would replace a valid certificate with
-//! an expired one. The old configuration then stays in use, and the reason is logged. Rejected files are tried again,
-//! because the failure may be temporary. Established connections keep the certificates they were made with.
+//! an expired one. The old configuration then stays in use, and the reason is logged. Rejected files are tried again
+//! later, even if they have not changed, because the failure may be temporary. Established connections keep the
+//! certificates they were made with.
 
 mod clients;
 mod refused;
@@ -156,7 +157,7 @@ impl FrontTls {
 #[derive(Debug, Clone, PartialEq)]
 pub struct TlsOptions {
     pub versions: Vec<&'static SupportedProtocolVersion>,
-    /// The client's order of preference decides among these.
+    /// The allowed cipher suites. Of these, the server picks the one that the client prefers.
     pub suites: Vec<SupportedCipherSuite>,
 }
 
@@ -194,8 +195,8 @@ pub trait CertificateSource: Send + Sync {
     fn files(&self) -> Vec<&Path>;
 }
 
-/// Pause before unusable files are tried again. Attempts are limited because each one reads all files, and a revocation
-/// list may be long.
+/// Pause before files that failed to load are tried again. Without it, every new connection would read all the files,
+/// including a revocation list that may be long.
 const RETRY: Duration = Duration::from_secs(1);
 
 type Make<T, P> = Box<dyn Fn(&P) -> Result<T, TlsError> + Send + Sync>;
@@ -212,7 +213,7 @@ struct Current<T> {
     value: Arc<T>,
     /// The validity period of the certificate in use.
     validity: Option<Validity>,
-    /// Why the current files cannot be used. `None` if they are in use.
+    /// Why the files that are now on disk cannot be used. `None` if `value` was built from them.
     failure: Option<Failure>,
 }
 
@@ -254,8 +255,9 @@ impl<T, P: CertificateSource> Reloading<T, P> {
         let stamps = stamps(&tls);
         let value = Arc::new(make(&tls)?);
         let validity = validity(&tls);
-        // If the certificate is not valid now, only log an error, because the clock may be wrong until the machine has
-        // reached a time server, and because new files are picked up without a restart.
+        // A certificate that is not valid now does not prevent the start, because the problem can go away while the
+        // process runs: the clock may be wrong until the machine has reached a time server, and new files are picked up
+        // without a restart. So only log an error.
         if let Some(error) = not_valid_now(&tls, validity.as_ref()) {
             tracing::error!(trouble = %Trouble::CERTIFICATE_EXPIRES, %error, "others will refuse this certificate");
         }
@@ -323,7 +325,7 @@ impl Identity {
 }
 
 /// The validity period of the certificate that this side presents. `None` if there is no certificate, or if its file
-/// cannot be read. In the second case `make` fails too, and reports the reason.
+/// cannot be read. The read error is dropped here, because `Reloading::make` reads the same file and reports the error.
 fn validity(tls: &impl CertificateSource) -> Option<Validity> {
     let chain = read_certificates(&tls.identity()?.cert).ok()?;
     Some(parse(chain.first()?)?.validity().clone())
@@ -335,7 +337,8 @@ fn not_valid_now(tls: &impl CertificateSource, validity: Option<&Validity>) -> O
     Some(TlsError::NotValidNow { cert, from: not_before.to_string(), until: not_after.to_string() })
 }
 
-/// Ignores parse errors, because rustls reports what is wrong with such a certificate.
+/// Returns `None` for a malformed certificate. The error is dropped here, because rustls also parses the certificate
+/// and reports what is wrong with it.
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
 }

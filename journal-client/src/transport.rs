@@ -1,9 +1,9 @@
 //! How bytes reach a node. Nothing else in this crate opens a socket.
 //!
 //! [`Connector`] is the interface for opening connections: [`TcpConnector`] is TCP with or without TLS, and a simulator
-//! provides another one. [`channel`] puts HTTP/2 on top, with the settings that all connections of this project share:
-//! no Nagle delay, a keep-alive that detects a dead peer within 1.5 seconds, and flow-control windows that bound the
-//! bytes in flight to a slow reader.
+//! provides another implementation. [`channel`] puts HTTP/2 on top, with the settings that all connections of this
+//! project share: no Nagle delay, a keep-alive that detects a dead peer within 1.5 seconds, and flow-control windows
+//! that bound the bytes in flight to a slow reader.
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,7 +40,8 @@ pub trait Connector: Send + Sync + 'static {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>>;
 }
 
-/// TCP, with TLS unless the node is on this machine or plaintext was explicitly enabled.
+/// Connects over TCP, with TLS if certificates are configured. Without certificates, it connects only to this machine,
+/// unless plaintext was explicitly enabled.
 pub struct TcpConnector {
     security: Security,
 }
@@ -97,8 +98,9 @@ impl Connector for TcpConnector {
     }
 }
 
-/// Enables TCP keep-alive, because a machine that lost power does not close its connections. The layer above must get
-/// an error within seconds, whether or not it is sending.
+/// Sets the socket options. A peer that lost power does not close its connections, but the user of the socket must
+/// still get an error within seconds. The user timeout ensures that while data is being sent, and TCP keep-alive
+/// ensures it while the connection is idle.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -153,8 +155,8 @@ pub fn channel(
         .initial_connection_window_size(options.connection_window)
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
-        // Ping idle connections too. Otherwise, if every call timed out before the keep-alive did, a dead connection
-        // would be reused forever.
+        // Ping idle connections too. Otherwise pings are sent only while a call is running. If every call timed out
+        // before its ping did, a dead connection would never be detected, and would be reused forever.
         .keep_alive_while_idle(true);
     let address = address.to_owned();
     let timeout = options.connect_timeout;

@@ -21,8 +21,8 @@ fn authority() -> Authority {
     CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// Writes three files: a key, a certificate for `names` signed by `issuer`, and the certificate of `trusts`, the
-/// authority that this side trusts.
+/// Writes the three files of one side: a key, a certificate for `names` signed by `issuer`, and the CA file. The CA
+/// file holds the certificate of the authority `trusts`.
 fn identity(dir: &Path, name: &str, names: &[&str], issuer: &Authority, trusts: &Authority) -> Tls {
     let key = KeyPair::generate().unwrap();
     let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
@@ -161,8 +161,8 @@ async fn a_refused_connection_counts_as_never_sent() {
     assert!(never_sent(&status), "{status:?}");
 }
 
-/// Sets later modification times, because the clock of a file system may be too coarse to distinguish two
-/// versions.
+/// Moves the modification times of the files forward, so that `Reloading` notices the change. The file system's clock
+/// may be so coarse that the old and the new version of a file would get the same time.
 fn touch_later(tls: &Tls) {
     let identity = tls.identity.as_ref().unwrap();
     for path in [&tls.ca, &identity.cert, &identity.key] {
@@ -186,7 +186,8 @@ async fn an_expired_certificate_is_refused_on_reconnection() {
     std::fs::write(&files.cert, params.signed_by(&key, &ours).unwrap().pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
 
-    // Use one connector for all connections, so that it would resume the session if the server allowed that.
+    // Use one connector for all connections, so that it would resume the TLS session if the server allowed that. A
+    // resumed session presents no certificate, so the server would miss the expiry.
     let client = connector(&tls);
     for _ in 0..3 {
         connects(&client, &address).await.unwrap();
@@ -219,7 +220,8 @@ fn a_certificate_that_is_not_valid_now_is_refused() {
     assert_ne!(certificates.current(), good);
 }
 
-/// A new certificate is valid from its creation time, by the issuer's clock, which may be ahead of the local clock.
+/// A new certificate is valid from the time of its creation, as the issuer's clock shows it. If that clock is ahead of
+/// the local one, the certificate is refused at first. It must be loaded later, although its files do not change again.
 #[test]
 fn a_refused_certificate_is_used_once_it_is_valid() {
     let dir = tempfile::tempdir().unwrap();

@@ -99,7 +99,7 @@ fn wire(data: &[u8]) -> &'static str {
     }
 }
 
-/// Decodes the contents of a message, as the node does before it trusts them.
+/// Runs the conversions and checks that a receiver applies to the fields of a decoded message before it trusts them.
 fn check(message: DecodedMessage) {
     let refusal = |wire: journal::Refusal| {
         let refusal = Refusal::from(wire);

@@ -1,8 +1,8 @@
 //! journal-server: a replicated, fsync-batched, append-only log service.
 //!
 //! [`server`] starts a node and its parts. A request comes in through [`api`], which checks the caller; [`node`] owns
-//! the open journals; [`journal`] admits entries and serves readers; [`raft`] replicates entries and writes them into
-//! the crate `journal-log`. [`state`] is the pure state machine that applies the catalogue's entries.
+//! the open journals; [`journal`] admits entries and serves readers; [`raft`] replicates entries and stores them by
+//! means of the crate `journal-log`. [`state`] is the pure state machine that applies the catalogue's entries.
 //!
 //! [`identity`] stores the ids of a node and its cluster. [`process`] holds the process-wide parts: disk, health
 //! checks, metrics and fatal errors. [`view`] builds the cluster status that operators see.

@@ -18,8 +18,9 @@ use tokio::signal::unix::{SignalKind, signal};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The allocator's settings. A background thread of the allocator returns the memory of a burst to the system within a
-/// second or so. Without that thread, jemalloc returns memory only during allocator calls, and an idle node makes none.
+/// The allocator's settings. After a burst of load, a background thread of the allocator returns the freed memory to
+/// the system within a second or so. Without that thread, jemalloc returns memory only during allocator calls, and an
+/// idle node makes none.
 #[allow(unsafe_code)]
 mod allocator {
     use std::ffi::{CStr, c_char};
@@ -95,8 +96,8 @@ fn log_to_stderr(log: &Log) -> std::io::Result<()> {
     let lines = Lines::to_stderr()?;
     let filter = tracing_subscriber::EnvFilter::new(&log.level);
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(move || lines.clone());
-    // The process that reads stderr may be gone. A failed write would then be reported on the same closed stderr, which
-    // would panic and end the node.
+    // Ignore failed writes of log lines, because the process that reads stderr may be gone. By default, `tracing` would
+    // report the failure on the same closed stderr, which would panic and end the node.
     let builder = builder.log_internal_errors(false);
     if log.json {
         builder.json().init()

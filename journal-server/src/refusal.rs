@@ -28,7 +28,7 @@ pub fn shutting_down() -> Refusal {
     Refusal::new(Reason::ShuttingDown, "this node is shutting down")
 }
 
-/// A client that gets this refusal goes to another node (failover).
+/// Uses the reason `ShuttingDown`, because that makes the client go to another node.
 pub fn removed() -> Refusal {
     let message = "this node was removed from the cluster: it serves no clients, and can be shut down";
     Refusal::new(Reason::ShuttingDown, message)

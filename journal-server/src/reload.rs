@@ -19,8 +19,8 @@ pub(crate) fn acceptor(config: &Config) -> Result<Option<Arc<Reloading<rustls::S
     Ok(Some(Arc::new(tls)))
 }
 
-/// Reads changed certificate files, and exports the expiry time of the certificate in use, so that an alert can fire in
-/// advance.
+/// Exports the expiry time of the certificate in use, so that an alert can fire in advance. The call to `certificate`
+/// also reloads the certificate files if they have changed.
 fn export_expiry(tls: &Reloading<rustls::ServerConfig>) {
     if let Some(certificate) = tls.certificate() {
         metrics::gauge!("journal_tls_certificate_expiry_seconds").set(certificate.ends as f64);
@@ -53,7 +53,8 @@ pub(crate) async fn reload_certificates(tls: Arc<Reloading<rustls::ServerConfig>
     loop {
         tokio::time::sleep(every).await;
         let tls = tls.clone();
-        // The task can fail only by panicking, and the panic hook then ends the process.
+        // `export_expiry` does the reloading. Its result is ignored, because the task can fail only by panicking, and
+        // the panic hook then ends the process.
         let _ = tokio::task::spawn_blocking(move || export_expiry(&tls)).await;
     }
 }

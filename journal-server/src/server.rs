@@ -1,5 +1,5 @@
-//! The whole node: opens its parts in order, owns its sockets and its long-lived tasks, and stops in order (graceful
-//! shutdown), or at once after a fatal error.
+//! The whole node. `Server` opens the node's parts in order, and owns its sockets and long-lived tasks. It normally
+//! stops the parts in order (graceful shutdown), but stops at once after a fatal error.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -190,8 +190,9 @@ impl Server {
             let listener = env.net.listen(address).await;
             let listener =
                 listener.map_err(|error| failure(ExitReason::Start, format!("cannot listen on {address}: {error}")))?;
-            // This listener has its own connection count, because probes must be answered however many connections
-            // clients have. The listener does not authenticate callers, so the access rules do not apply to its pages.
+            // The metrics listener counts its connections separately (`clients`), because it must answer health probes
+            // even when clients have used up their connection limit. It does not authenticate callers, so the access
+            // rules do not apply to its pages (`gate: None`).
             let pages = Pages { gate: None, ..front.pages };
             let front = Front { routes: None, tls: None, clients: Arc::default(), pages, ..front };
             tasks.spawn(front.accept(listener, fatal_error.clone(), stop.clone(), tasks.clone()));
@@ -246,7 +247,8 @@ impl Server {
         &self.fatal_error
     }
 
-    /// The groups, once the node belongs to a cluster and has opened `system`.
+    /// This node's Raft groups. `None` until the node belongs to a cluster and has opened the catalogue's group,
+    /// `system`.
     pub fn groups(&self) -> Option<Arc<Groups>> {
         self.groups.borrow().clone()
     }
@@ -344,8 +346,9 @@ impl Opening {
         });
         {
             let (fatal_error, stop) = (self.fatal_error.clone(), self.stop.clone());
-            // End this task on `stop`. The channel does not close by itself, because the groups hold its sender and
-            // outlive the graceful shutdown.
+            // This task turns the first failure that a group reports into a fatal error. It must end on `stop`, because
+            // the graceful shutdown waits for it. The channel `failures` would not close in time, because the groups
+            // hold its sender and outlive the shutdown.
             self.tasks.spawn(async move {
                 if let Some(Some(failure)) = stop.run_until_cancelled(failures.recv()).await {
                     fatal_error.fail(failure.exit, failure.why);
@@ -420,8 +423,8 @@ impl journal_log::SyncWatch for Disk {
     }
 
     fn batch_begins(&self) -> Box<dyn Send + Sync> {
-        // The timer lets the health check detect a write batch that hangs. The timer is dropped without a call to
-        // `done`, because only the duration of syncs is recorded.
+        // The timer lets the health check detect a write batch that hangs. Unlike in `begins`, nothing calls `done` on
+        // it, because `done` would record the duration of the whole batch as that of a sync.
         Box::new(self.sync_begins())
     }
 }

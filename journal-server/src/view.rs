@@ -34,17 +34,19 @@ pub struct Node {
     pub answers: bool,
     pub live: bool,
     pub ready: bool,
-    /// It was removed from the cluster and knows it.
+    /// The node reports that it was removed from the cluster.
     pub removed: bool,
-    /// Each as `trouble: reason`.
+    /// The node's troubles, each as `trouble: reason`.
     pub troubles: Vec<String>,
     pub version: String,
     /// The newest feature level that it knows.
     pub newest_level: u32,
     pub uptime_ms: u64,
     pub leads: usize,
-    /// Commit latency of appends to the journals that this node leads. 0 if there were no appends in the last minute.
+    /// Median commit latency of appends to the journals that this node leads. 0 if there were no appends in the last
+    /// minute.
     pub append_p50_us: u64,
+    /// The 99th percentile of the same latency.
     pub append_p99_us: u64,
     pub disk: Option<Disk>,
 }
@@ -73,7 +75,7 @@ pub struct Journal {
     /// Sixteen hex digits.
     pub lineage: String,
     pub generation: u64,
-    /// The leader's name. `voters` and `learners` also hold node names.
+    /// The leader's name.
     pub leader: Option<String>,
     pub term: u64,
     pub start: u64,
@@ -82,7 +84,9 @@ pub struct Journal {
     pub disk_bytes: u64,
     /// Growth over the last quarter of an hour; 0 if the journal shrank.
     pub growth_bytes_per_hour: u64,
+    /// The names of the voters.
     pub voters: Vec<String>,
+    /// The names of the learners.
     pub learners: Vec<String>,
     pub peers: Vec<Peer>,
     pub checkpoints: Vec<Checkpoint>,
@@ -95,9 +99,9 @@ pub struct Journal {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Checkpoint {
     pub id: u64,
-    /// The last entry that it covers. None while it is written.
+    /// The position of the last entry that the checkpoint covers. `None` while the checkpoint is being written.
     pub position: Option<u64>,
-    /// When the checkpoint was registered, or begun if it is still being written, in milliseconds since 1970.
+    /// When the checkpoint was registered, in milliseconds since 1970. For an unfinished checkpoint, when it was begun.
     pub since_ms: u64,
     /// Its size on the disk of the journal's leader.
     pub disk_bytes: u64,
@@ -157,7 +161,8 @@ impl View {
             let error = answers.into_values().find_map(Result::err);
             return Err(error.map_or_else(|| anyhow::anyhow!("no endpoints"), Into::into));
         }
-        // Drop the prefix "no node answers", because the view shows each error next to its node.
+        // `Error::Unavailable` would print as "no node answers" followed by the reason. Keep only the reason, because
+        // the view shows each error next to the one node that it concerns.
         let reason = |error| match error {
             Error::Unavailable(why) => why,
             error => error.to_string(),
@@ -317,7 +322,8 @@ fn disk(disk: &proto::journal::DiskStatus) -> Disk {
 }
 
 fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Journal> {
-    // The group of a checkpoint is shown with its journal.
+    // Each checkpoint has a Raft group of its own. Skip these groups below, because the view shows a checkpoint as part
+    // of the journal that it belongs to.
     let checkpoints = statuses.iter().flat_map(|status| &status.groups).flat_map(|group| &group.checkpoints);
     let checkpoints: BTreeSet<u64> = checkpoints.map(|checkpoint| checkpoint.id).collect();
     let mut best: BTreeMap<u64, (&NodeStatus, &proto::journal::GroupStatus)> = BTreeMap::new();
@@ -600,7 +606,7 @@ mod tests {
         assert_eq!(view.node("n9"), None);
     }
 
-    /// One of the two members was started with the configuration of the other.
+    /// Two members have the same name if one of them was started with the configuration of the other.
     #[test]
     fn a_name_of_two_members_finds_neither() {
         let mut copied = status(2, vec![]);

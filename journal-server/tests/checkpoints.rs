@@ -64,7 +64,8 @@ impl Node {
         self.dir.path().to_str().unwrap()
     }
 
-    /// Starts a new cluster and restores a journal of this stopped node into it. Also returns the tool's output.
+    /// Starts a new cluster and restores a journal of this stopped node into it. Returns the new cluster's node, and
+    /// the output of `journal restore`.
     async fn restore(&self, name: &str) -> (Node, String) {
         let new = Node::start().await;
         new.journal("ready", TrimPolicy::Free).await;
@@ -149,7 +150,8 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     assert_eq!(rows, expected.collect::<Vec<_>>(), "{shown}");
 }
 
-/// A checkpoint beyond the tail would block all later checkpoints, because each must cover more than the one before.
+/// A checkpoint's position must not be beyond the journal's tail. Such a checkpoint would block later ones, because
+/// each checkpoint must have a higher position than the one before.
 #[tokio::test]
 async fn a_checkpoint_of_entries_that_are_not_there_is_refused() {
     let node = Node::start().await;
@@ -191,15 +193,16 @@ async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
     assert_eq!(entry.payload, "a");
 }
 
-/// `journal repair --accept-loss` cuts the log between the two checkpoints. The command that trimmed the journal is
-/// lost, too.
+/// The test damages an entry between two checkpoints, and `journal repair --accept-loss` cuts the log there. So the
+/// newer checkpoint covers entries that are lost. The cut also removes the command that trimmed the journal, but the
+/// restored journal must still show that it was trimmed.
 #[tokio::test]
 async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
     const DAMAGED: [u8; 3000] = [9; 3000];
     let mut lost = Node::start().await;
     let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;
-    // A restore reserves 64 positions before the first restored entry. Append more entries than that, so that the
-    // restored journal begins above position 1.
+    // A restored journal begins 64 positions before its first restored entry. Append more than 64 entries that will be
+    // trimmed, so that the restored journal begins above position 1.
     for ticket in journal.appender().await.unwrap().append(vec![Entry::new(vec![1]); 100]).await {
         ticket.await.unwrap();
     }

@@ -26,7 +26,8 @@ struct Node {
 }
 
 impl Node {
-    /// Starts the node from a shell with these limits, as operators do.
+    /// Starts the node from a shell, as operators do. The shell first runs the command `limits`, which can set resource
+    /// limits or environment variables.
     fn start(limits: &str) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
@@ -82,13 +83,14 @@ fn a_node_answers_while_its_log_is_stuck() {
         let mut answer = String::new();
         connection.read_to_string(&mut answer).map(|_| answer)
     };
-    // The node logs that the connection ended badly.
+    // Make the node write to its stuck log: it logs that this connection ended badly.
     let _ = ask("nonsense\r\n\r\n");
     let answer = ask("GET /livez HTTP/1.1\r\nConnection: close\r\n\r\n").unwrap();
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
-/// With an empty log and its old id, the node would vote as if it had never voted before.
+/// A node must not start if a log that its node file lists is missing. With its old id and an empty log, the node would
+/// vote as if it had never voted before.
 #[test]
 fn a_node_with_an_incomplete_directory_does_not_start() {
     let dir = tempfile::tempdir().unwrap();

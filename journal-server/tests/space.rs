@@ -20,7 +20,7 @@ const SPACE_FLAGS: [&str; 6] = [
     "--space-floor=2MiB",
 ];
 
-/// The nodes of a cluster, with one quota each. They end with the test.
+/// The nodes of a cluster, each with its own `--disk-quota`. They end with the test.
 struct Nodes {
     processes: Vec<Child>,
     addresses: Vec<String>,
@@ -85,7 +85,8 @@ async fn a_node_started_short_of_space_reports_it() {
     assert_eq!(check.status().unwrap().code(), Some(1));
 }
 
-/// The other nodes have space, so one node's lack of space must not cause a refusal.
+/// Only the first node has a disk quota. When it runs short of space, it must transfer its leadership instead of
+/// refusing entries, because the other nodes still have space.
 #[tokio::test]
 async fn a_leader_short_of_space_hands_over_first() {
     let nodes = Nodes::start(&["18MiB", "0", "0"]);
@@ -94,7 +95,7 @@ async fn a_leader_short_of_space_hands_over_first() {
     let small = admin.status(&nodes.addresses[0]).await.unwrap().node_id;
     let leads = async || admin.status(&nodes.addresses[0]).await.unwrap().group(id).unwrap().role == "leader";
     while !leads().await {
-        // The node may not hold the journal yet.
+        // Retry after an error, because the first node may not have opened the journal yet.
         let _ = admin.transfer_leader(id, Some(proto::NodeId(small))).await;
     }
     let mut more = 20;

@@ -172,7 +172,8 @@ fn a_missing_log_is_damage_but_a_torn_end_is_not() {
     let last = torn.segment(1);
     let bytes = std::fs::read(&last).unwrap();
     let frames = bytes.windows(4).enumerate().filter(|(_, window)| window == b"JfRm");
-    // The last two frames are the copies of the clean-stop mark, and nothing after them proves that they were synced.
+    // Corrupt the last two frames, which both record the clean stop. They count as torn, not as damaged, because no
+    // later frame proves that they were synced.
     frames.rev().take(2).for_each(|(at, _)| flip(&last, at as u64 + 30));
     let output = journal(&["verify", "DIR"], torn.path());
     assert_eq!(code(&output), 0, "{}", text(&output));

@@ -1,9 +1,10 @@
 //! The codecs of the services: protobuf, with a limit on the memory that a message can cost its receiver.
 //!
-//! Payloads are slices of the buffer in which their message arrived, so a message with one byte of payload and 4 MiB of
-//! unknown fields would pin 4 MiB for as long as the payload is kept. Also, an empty entry takes two bytes on the wire
-//! but about seventy once it is decoded. The codecs refuse both kinds of message before any handler sees them. They
-//! also refuse an etcd Txn with too many operations.
+//! Two kinds of message cost far more memory than their payloads. First, payloads are slices of the buffer in which
+//! their message arrived. So a message with one byte of payload and 4 MiB of unknown fields would pin 4 MiB for as long
+//! as the payload is kept. Second, a message may hold very many empty entries, each of which takes two bytes on the
+//! wire but about seventy once it is decoded. `BoundedCodec`, for the journal's services, refuses both kinds before any
+//! handler sees them. `EtcdCodec` refuses an etcd Txn with too many operations.
 
 use std::any::TypeId;
 use std::marker::PhantomData;
@@ -17,14 +18,15 @@ use tonic_prost::ProstEncoder;
 
 use crate::etcd::TxnRequest;
 
-/// Maximum number of fields that a message may have at its outermost level. An official client stays within this limit,
-/// because it limits a message by bytes and counts each entry as at least [`crate::ENTRY_OVERHEAD_BYTES`].
+/// Maximum number of fields that a message may have at its outermost level. Each entry of an append is one such field.
+/// Our own client stays within this limit, because it limits the size of a message, and counts even an empty entry as
+/// [`crate::ENTRY_OVERHEAD_BYTES`].
 pub const FIELDS_MAX: usize = 1 << 16;
 
-/// A message may have as many bytes of unknown fields as of known fields, but this many bytes are always allowed. The
-/// allowance lets later releases add fields; without it their messages would be refused, which ends the stream. The
-/// allowance cannot be used to pin a buffer, because journal-server copies the payloads if a message has few payload
-/// bytes.
+/// The unknown fields of a message may take this many bytes, or as many bytes as its known fields, whichever is more.
+/// This allowance lets later releases add fields. Without it, their messages would be refused, which ends the stream. A
+/// sender cannot use the allowance to make a tiny payload pin a much larger buffer, because journal-server copies the
+/// payloads out of the buffer if they are small in total.
 const UNKNOWN_BYTES_MIN: usize = 8 << 10;
 
 /// Maximum number of comparisons and operations in a Txn, including nested Txns, regardless of `--max-txn-ops`. An

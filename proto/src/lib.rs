@@ -31,8 +31,8 @@ pub use generated::grpc::health::v1 as health;
 /// The etcd v3 API.
 pub use generated::{authpb, etcdserverpb as etcd, mvccpb, v3electionpb, v3lockpb};
 
-/// One module per package, nested like the packages, because the generated code refers to its parents by
-/// path.
+/// One module per package, nested like the packages, because the generated code refers to other packages by relative
+/// paths (`super::`).
 mod generated {
     #![allow(clippy::all, clippy::unwrap_used, rustdoc::all, missing_debug_implementations)]
     pub mod journal {

@@ -1,4 +1,4 @@
-//! Helpers for a node's status that several programs need.
+//! Helper methods on a node's status report, shared by several programs.
 
 use crate::JournalId;
 use crate::journal::{GroupStatus, StatusReply};

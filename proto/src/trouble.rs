@@ -1,9 +1,9 @@
 //! The short names of troubles (conditions that need an operator). Logs, health pages, `journal status`, metrics and
 //! alerts use them, and `docs/operations/troubles.md` explains what each one means and what to do.
 //!
-//! A node reports its own troubles through `process/health.rs` in `journal-server`, and `view.rs` there derives those
-//! of the cluster. Some troubles, such as `trim-waits`, `no-adapter` and `adapter-down`, are raised only by the rules
-//! in `docs/operations/alerts.yaml`.
+//! In `journal-server`, `process/health.rs` reports a node's own troubles, and `view.rs` derives the troubles of the
+//! cluster from the reports of all nodes. Some troubles, such as `trim-waits`, `no-adapter` and `adapter-down`, are
+//! raised only by the rules in `docs/operations/alerts.yaml`.
 
 use std::fmt;
 

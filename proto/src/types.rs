@@ -30,8 +30,8 @@ impl fmt::Display for Position {
 pub struct JournalId(pub u64);
 
 impl JournalId {
-    /// The catalogue's own group. This id is free, because the entries that create journals are always above position
-    /// 0.
+    /// The catalogue's own group. No other journal gets this id, because the entries that create journals are always
+    /// above position 0.
     pub const SYSTEM: JournalId = JournalId(0);
 }
 

@@ -41,7 +41,8 @@ pub struct Adapter {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The directory for adapters' stores. Stores need not survive a restart of the machine and are never synced.
+/// A directory in memory (tmpfs) for adapters' stores. Memory is enough, because a store is never synced and need not
+/// survive a restart of the machine.
 const MEMORY_DIR: &str = "/dev/shm";
 /// `MEMORY_DIR` is used only if it has at least this many free bytes. A container's /dev/shm often has only 64 MiB,
 /// which is too small for a store.
@@ -94,7 +95,7 @@ impl Adapter {
         self.process.pid()
     }
 
-    /// The pid of the adapter process, if a supervisor has started one.
+    /// The pid of the supervisor's child, which is the process that serves clients. `None` if there is no such child.
     pub fn child(&self) -> Option<u32> {
         self.pid().and_then(|pid| procfs::children(pid).first().copied())
     }

@@ -45,7 +45,7 @@ impl Cluster {
         Ok(journal_client::Cluster::new(self.endpoints(), Arc::new(connector(files)?), settings)?)
     }
 
-    /// Opens a journal with the trim policy `Free`, and creates it if it does not exist.
+    /// Opens a journal. If the journal does not exist, creates it with the trim policy `Free`.
     pub async fn journal(&self, name: &str) -> anyhow::Result<RemoteJournal> {
         let name: JournalName = name.parse()?;
         let client = self.client()?;
@@ -98,8 +98,8 @@ impl Cluster {
         tls::forge(&self.tls_dir().context("the cluster does not use TLS")?, name)
     }
 
-    /// Begins to replace the certificate authority and all certificates. The renewal only changes files; it sends no
-    /// signal to any process.
+    /// Begins to replace the certificate authority and all certificates. The caller performs the steps through the
+    /// returned [`Renewal`]. The steps only change files; they send no signal to any process.
     pub fn renew_certificates(&self) -> anyhow::Result<Renewal> {
         let names: Vec<_> = self.nodes().iter().map(Node::name).collect();
         Renewal::begin(&self.tls_dir().context("the cluster does not use TLS")?, &names)

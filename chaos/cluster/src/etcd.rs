@@ -48,7 +48,7 @@ impl Etcd {
                 .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
                 .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
                 .args(["--initial-cluster", &list.join(","), "--initial-cluster-state", "new"])
-                // The default quota would be used up by the load in a few minutes.
+                // Raise the quota to 8 GiB, because a benchmark's load would use up the default in a few minutes.
                 .args(["--quota-backend-bytes", "8589934592"]);
             members.push(Process::spawn(command, &home.join("log"))?);
         }
@@ -79,7 +79,7 @@ impl Etcd {
         self.members.iter().map(Process::pid).collect()
     }
 
-    /// Kills all members. Returns their ports, which stay reserved.
+    /// Kills all members, by dropping their processes. Returns their ports, which stay reserved.
     pub fn kill(self) -> Ports {
         self.ports
     }
@@ -130,7 +130,7 @@ pub fn benchmark(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     run_build_script(&repository.join("chaos/peers/benchmark/build"))
 }
 
-/// Like `program`, for a test program in Go. That program uses etcd's Go client, and packages that build on the client.
+/// Like `program`, for a Go test program that uses etcd's Go client and the packages built on top of that client.
 pub fn clients(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     run_build_script(&repository.join("chaos/peers/clients/build"))
 }

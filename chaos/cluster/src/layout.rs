@@ -18,10 +18,10 @@ const FILE: &str = "cluster.json";
 /// The content of `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterLayout {
-    /// The version of this file.
+    /// The version of the file's format.
     pub version: u32,
     pub base_port: u16,
-    /// Distinguishes this cluster from another one on the same ports.
+    /// The nodes' `--cluster-token`: a random value that distinguishes this cluster from another one on the same ports.
     pub token: String,
     pub nodes: Vec<NodeLayout>,
 }
@@ -98,8 +98,9 @@ impl ClusterLayout {
     }
 }
 
-/// A lock on a cluster's directory, so that only one process runs the cluster. It is an abstract Unix socket, which the
-/// kernel releases when this process ends.
+/// A lock on a cluster's directory, so that only one process runs the cluster. The lock is an abstract Unix socket that
+/// is named after the directory. Only one socket can have that name, and the kernel releases the name when this process
+/// ends.
 #[derive(Debug)]
 pub struct Lock(#[allow(dead_code)] UnixListener);
 

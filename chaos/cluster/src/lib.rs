@@ -85,7 +85,7 @@ impl Default for Options {
     }
 }
 
-/// The nodes, running or not, and the links between them.
+/// The nodes, running or not, and the links between them. A link is a proxy through which one node calls another.
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Node>,
@@ -106,7 +106,8 @@ const REMOVED: &str = "was removed from the cluster";
 /// The certificates' directory, within the cluster's directory.
 const TLS: &str = "tls";
 
-/// How long a node may take to stop: a little more than its own drain timeout.
+/// How long a node may take to stop before it is killed. This is a little more than the default `drain-timeout`, the
+/// time that a stopping node gives its clients to finish.
 const GRACE: Duration = Duration::from_secs(15);
 
 impl Cluster {
@@ -194,8 +195,8 @@ impl Cluster {
         &self.dir
     }
 
-    /// A port for adapter `number`. `which` is 0 for clients, 1 for other adapters, and 2 for metrics. The values 3 and
-    /// 4 give spare ports.
+    /// A port for adapter `number`. `which` selects the port: 0 for clients, 1 for other adapters, 2 for metrics, and 3
+    /// or 4 for any other use. These are the last five of the ten ports that are reserved for node `number`.
     pub fn adapter_port(&self, number: usize, which: u16) -> u16 {
         self._ports.of(number, 5 + which)
     }

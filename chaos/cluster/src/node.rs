@@ -35,8 +35,8 @@ struct Overrides {
 
 /// Timeout for fetching a health page.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How many characters of a readiness page to report. The limit leaves room for a page that lists several reasons why
-/// the node is not ready.
+/// The most characters of the `/readyz` page that `Node::ready` returns. The limit leaves room for a page that lists
+/// several reasons why the node is not ready.
 const PAGE_CHARS: usize = 2000;
 
 impl Node {

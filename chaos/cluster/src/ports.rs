@@ -1,8 +1,8 @@
 //! Assigns ports, so that several clusters can run on one machine at the same time, and each keeps its ports when nodes
 //! restart.
 //!
-//! The ports are below the kernel's range for outgoing connections. Within that range, the kernel could give a node's
-//! port to another program while the node restarts.
+//! The ports are below the range from which the kernel picks ports for outgoing connections. If a node's port were in
+//! that range, the kernel could give it to another program while the node restarts.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};

@@ -1,8 +1,9 @@
 //! Child processes. Each runs in its own process group, is killed when its parent dies, and is never left as a zombie.
 //! If a child starts further processes, they belong to the child's group and are killed with the child.
 //!
-//! With `PR_SET_PDEATHSIG`, the kernel kills a child when the *thread* that created it exits, and threads of an async
-//! runtime may exit at any time. So all children are created by one thread that lives as long as this process.
+//! `PR_SET_PDEATHSIG` makes the kernel kill a child when its parent dies. But the parent in this sense is the *thread*
+//! that created the child, and threads of an async runtime may exit at any time. So all children are created by one
+//! thread that lives as long as this process.
 
 use std::fs::File;
 use std::io;
@@ -105,7 +106,7 @@ impl ProcessSlot {
     }
 
     pub fn kill9(&self) {
-        // Dropping the process kills it, and waits until its ports are free.
+        // Dropping the `Process` kills the child and waits for its exit, so its ports are free afterwards.
         *self.0.lock() = None;
     }
 
@@ -178,7 +179,8 @@ mod sys {
                 if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
                     return Err(io::Error::last_os_error());
                 }
-                // The parent may have died before prctl took effect.
+                // If the parent died before prctl took effect, the kernel will never send the signal. The child has
+                // another parent in that case, and must not start.
                 if libc::getppid() as u32 != parent {
                     return Err(io::Error::from_raw_os_error(libc::ESRCH));
                 }

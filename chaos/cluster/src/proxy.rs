@@ -30,7 +30,7 @@ pub struct Flow {
     pub delay: Duration,
 }
 
-/// The state of a link.
+/// The faults that are set on a link, that is, on all connections through one proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Link {
     /// From the side that dials to the side that listens.
@@ -126,7 +126,8 @@ async fn forward(client: TcpStream, target: SocketAddr, mut link: watch::Receive
     let Ok(server) = TcpStream::connect(target).await else { return reset(&client) };
     let _ = client.set_nodelay(true);
     let _ = server.set_nodelay(true);
-    // A cut must look like a reset to both sides, not like an orderly shutdown.
+    // With a linger time of zero, closing a socket resets its connection. Both sides must see a cut as a reset, not as
+    // an orderly shutdown.
     let _ = client.set_zero_linger();
     let _ = server.set_zero_linger();
     let (from_client, to_client) = client.into_split();
@@ -137,7 +138,7 @@ async fn forward(client: TcpStream, target: SocketAddr, mut link: watch::Receive
     tokio::select! {
         biased;
         _ = link.wait_for(|link| link.cut) => {}
-        // Each direction ends with an orderly shutdown when its source ends.
+        // Without a cut, wait for both directions. Each one ends with an orderly shutdown when its sender closes.
         _ = async { while both.join_next().await.is_some() {} } => {}
     }
 }
@@ -186,7 +187,7 @@ async fn write_when_due(
             return;
         }
     }
-    // The end of the stream is held back too.
+    // A held link also holds back the end of the stream, so wait for the link to heal before the shutdown.
     if link.wait_for(|link| !flow(link).held).await.is_ok() {
         let _ = to.shutdown().await;
     }

@@ -9,12 +9,13 @@ use anyhow::Context;
 
 use super::{Node, Options};
 
-/// Controls the preloaded library, which checks a control file before every sync.
+/// Controls the preloaded library through one control file per node process. The library reads its file before every
+/// sync, to learn whether to delay or fail the sync.
 #[derive(Debug)]
 pub struct SlowDiskLibrary(tempfile::TempDir);
 
 impl SlowDiskLibrary {
-    /// Prepares the options for a cluster whose disks can be slowed. `None` if there is no C compiler.
+    /// Compiles the library, and changes `options` so that every node preloads it. `None` if there is no C compiler.
     pub fn preload(options: &mut Options) -> anyhow::Result<Option<SlowDiskLibrary>> {
         let dir = tempfile::tempdir()?;
         let shim = dir.path().join("slow_disk.so");

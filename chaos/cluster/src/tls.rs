@@ -18,7 +18,8 @@ pub struct CertificateFiles {
 /// The name in a client's certificate.
 pub const CLIENT: &str = "operator";
 
-/// Creates certificates for these names in `dir`, unless they exist already.
+/// Creates an authority in `dir`, and certificates for these names and for `CLIENT`. Does nothing if an earlier call
+/// has already filled `dir`.
 pub fn issue(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
     if certificate_files(dir, CLIENT).cert.exists() {
         return Ok(());

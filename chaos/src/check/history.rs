@@ -12,7 +12,8 @@ pub struct EntryId {
 }
 
 impl EntryId {
-    /// A payload of `size` bytes that contains this id. The id determines every byte.
+    /// A payload of `size` bytes that contains this id. The id also determines the filler bytes after it, so that
+    /// [`EntryId::of`] can detect a change in any byte.
     pub fn payload(self, size: usize) -> Bytes {
         let mut payload = BytesMut::with_capacity(size.max(NAME_BYTES));
         payload.put_slice(MAGIC);

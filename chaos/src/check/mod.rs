@@ -5,8 +5,8 @@
 //! - unknown: it is there at most once;
 //! - if append A was answered before append B was called, A has the lower position;
 //! - entries that one appender appended one after the other are in that order;
-//! - a linearizable read of the tail returns a position above all entries that were acknowledged before the read began.
-//!   The position is also at least as high as every tail that was returned before the read began;
+//! - a linearizable read of the tail returns a position above all entries that were acknowledged before the read began;
+//! - such a read never returns a lower tail than a read that was answered before it began;
 //! - positions rise, and every entry was sent by a client and is unchanged.
 
 pub mod history;
@@ -37,8 +37,8 @@ pub enum Violation {
         position: Position,
         why: String,
     },
-    /// The entry `id` is at or below the position `acknowledged`, although that position was acknowledged before the
-    /// append of `id` began.
+    /// The entry `id` is not after the position `acknowledged`. It must be, because the append at that position was
+    /// acknowledged before the append of `id` began.
     RealTimeOrder {
         id: EntryId,
         position: Position,
@@ -153,7 +153,8 @@ fn places(
     places
 }
 
-/// Checks real-time order, by going through calls and acknowledgements in the order of their times.
+/// Checks real-time order: the position of each appended entry, and the result of each read of the tail, must be above
+/// every position that was acknowledged before that call began.
 fn check_times(history: &History, places: &BTreeMap<EntryId, Vec<Position>>, violations: &mut Vec<Violation>) {
     let mut acknowledged: Vec<_> = history
         .appends
@@ -360,7 +361,8 @@ mod tests {
 
     #[test]
     fn one_appenders_entries_keep_the_order_of_its_calls() {
-        // Both were in flight at once, so real time does not order them, but the appender's own order does.
+        // Both appends were in flight at once, so real time allows either order. But they come from one appender, so
+        // entry 0 must precede entry 1.
         let case = Case::new()
             .answered((1, 0), (0, 10), COMMITTED(5))
             .answered((1, 1), (1, 10), COMMITTED(4))

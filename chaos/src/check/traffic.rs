@@ -47,8 +47,8 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Starts the appenders. Their ids count up from `first`, so that later traffic on the same journal can use other
-    /// ids.
+    /// Starts the appenders, with ids that count up from `first`. Give each `Traffic` on a journal its own range of
+    /// ids, so that no two entries get the same `EntryId`.
     pub fn start(journal: Arc<dyn Journal>, load: Load, first: u32) -> Traffic {
         let stop = CancellationToken::new();
         let mut workers = JoinSet::new();
@@ -77,15 +77,15 @@ impl Traffic {
     }
 }
 
-/// An open loop: entries are due at fixed times, whether or not earlier ones were answered.
+/// Open-loop traffic: it sends entries at fixed times, whether or not earlier ones were answered.
 pub struct OpenLoop {
     stop: CancellationToken,
     pacer: tokio::task::JoinHandle<History>,
 }
 
 impl OpenLoop {
-    /// Sends `rate` entries per second. Each entry has its own appender id, because the entries are not ordered
-    /// relative to each other.
+    /// Sends `rate` entries per second. Each entry has its own appender id, because concurrent appends may commit in
+    /// any order, whereas the checker requires the entries of one appender to be in order.
     pub fn start(journal: Arc<dyn Journal>, rate: u64, entry_bytes: usize) -> OpenLoop {
         let stop = CancellationToken::new();
         let pacer = tokio::spawn(pace(journal, rate, entry_bytes, stop.clone()));
@@ -113,7 +113,7 @@ async fn pace(journal: Arc<dyn Journal>, rate: u64, entry_bytes: usize, stop: Ca
         }
         let due = (begun.elapsed().as_secs_f64() * rate as f64) as u64;
         while number < due {
-            // Each entry has its own appender id, because concurrent calls have no order.
+            // Use a new appender id for each entry, so that the checker expects no order among these concurrent calls.
             let id = EntryId { appender: number as u32, number: 0 };
             number += 1;
             let journal = journal.clone();
@@ -164,8 +164,8 @@ async fn append(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: Canc
     history
 }
 
-/// Keeps `in_flight` entries in flight on a stream. When the stream fails, its entries in flight are recorded as
-/// rejected or unknown, and a new stream is opened. No entry is sent twice.
+/// Appends batches of `in_flight` entries on a stream, one batch at a time. When the stream fails, records its entries
+/// in flight as rejected or unknown, and opens a new stream. No entry is sent twice.
 async fn stream(journal: Arc<dyn Journal>, load: Load, appender: u32, stop: CancellationToken) -> History {
     let mut history = History::default();
     let mut number = 0;

@@ -43,8 +43,8 @@ const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The appender number of the entries that a scenario appends.
 const OWN: u32 = 900_000;
-/// The appender number of appends that only probe whether the cluster works again. Their outcomes are not
-/// recorded.
+/// The appender number of appends that only probe whether the cluster works again. Their outcomes are not recorded, so
+/// the final check leaves their entries out.
 const PROBE: u32 = u32::MAX;
 
 impl TestCluster {
@@ -132,13 +132,13 @@ impl TestCluster {
         Ok(verdict)
     }
 
-    /// Judges whether a node has recovered from its bad disk. Like an operator, this uses only the status that the node
-    /// reports.
+    /// Judges whether a node has recovered from the bit flips on its disk. Like an operator, this uses only the status
+    /// that the node reports.
     fn disk_state(&self, host: Host) -> DiskState {
         let Some(groups) = self.world.node(host).server().and_then(|server| server.groups()) else {
             return DiskState::Unknown;
         };
-        // The data that this node needs for the repair is gone from all other nodes.
+        // A node closes a group with this reason if no other node still has the data that a repair needs.
         if groups.closed().values().any(|reason| reason.contains("must be replaced")) {
             return DiskState::Unrepairable;
         }
@@ -148,15 +148,15 @@ impl TestCluster {
         }
     }
 
-    /// Waits until all member changes have finished and the node with the bad disk, if there is one, is healthy again.
-    /// Replaces that node if it is fenced or cannot be repaired.
+    /// Waits until all member changes have finished. If a node had bit flips on its disk (`World::bad_disk`), also
+    /// waits until that node is healthy again, and replaces it if it is fenced or cannot be repaired.
     async fn settled(&self, deadline: Instant) -> anyhow::Result<()> {
         loop {
             let members = self.world.members();
             if !self.operator.is_busy() && !members.changing {
-                // A bad disk can lose synced data without leaving a trace of it. The node is then fenced, because it
-                // has lost entries that it acknowledged. This is correct behaviour, so replace the node as an operator
-                // would.
+                // A bit flip can destroy synced data in a way that the node cannot detect. The node then lacks entries
+                // that it acknowledged, so the cluster is right to fence it. Replace that node, as an operator would.
+                // Any other fenced node fails the run.
                 let bad = *self.world.bad_disk.lock();
                 let fenced = |(id, host, _): &&(_, Host, _)| members.fenced.contains(id) && bad == Some(*host);
                 match members.list.iter().find(fenced) {
@@ -246,7 +246,7 @@ async fn compare(
         while at < tail {
             let entries = match log.read_blocking(at, tail, 1 << 20) {
                 Ok(entries) => entries,
-                // This node has only now applied an earlier trim.
+                // The node applied a trim after this loop chose `at`. Continue at the log's new first entry.
                 Err(LogError::Purged { first }) if first > at => {
                     at = first;
                     continue;

@@ -216,8 +216,8 @@ impl Faults {
         self.after(outage, move |world| world.node(host).set_enabled(true));
     }
 
-    /// Ends all processes at once. Each machine restarts after its own random delay. Some machines instead stop in the
-    /// middle of one of their next disk operations.
+    /// Ends the processes of all nodes. About half of them end at once, and each of those restarts after its own random
+    /// delay. The others end in the middle of one of their next disk operations.
     fn end_all(&mut self, kind: Kind, outage: Duration) {
         self.log(format_args!("{kind:?}"));
         for host in self.operator.used() {

@@ -1,9 +1,10 @@
 //! Bit flips on a bad disk.
 //!
 //! After a kill, the disk may hold no proof that the last write batch was synced. Damage in that batch then looks like
-//! a torn write, and recovery cuts the batch from the log. The node has lost entries that it acknowledged, and must get
-//! them from the other nodes. The simulation's other faults could destroy those remaining copies, so [`anywhere`] never
-//! damages that batch. A scenario tests the case separately with [`last`].
+//! a torn write, and recovery cuts the batch from the log. The node has then lost entries that it acknowledged, and
+//! must get them from the other nodes. But the simulation's other faults could destroy those nodes' copies, and the
+//! entries would be lost for good. So [`anywhere`] never damages such a batch. A scenario tests that case separately,
+//! with [`last`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use journal_server::identity::NodeFile;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// The number of random places that [`anywhere`] tries. If none is suitable, no bit is flipped.
+/// The number of random places at which [`anywhere`] tries a flip. It undoes each flip that recovery would take for a
+/// torn write, so in the end no bit may be flipped.
 const DRAWS: usize = 16;
 
 /// Flips one bit, either in the node file or in a group's log, and returns the file and the offset. In a log, the bit
@@ -24,8 +26,8 @@ const DRAWS: usize = 16;
 pub fn anywhere(disk: &FaultDisk, data_dir: &Path, rng: &mut StdRng) -> Option<(PathBuf, u64)> {
     let groups = disk.files(&data_dir.join("groups"));
     let mut files: Vec<PathBuf> = groups.iter().flat_map(|group| disk.files(group)).collect();
-    // The node file holds two copies of its content, and the node repairs a damaged copy when it starts. Damage the
-    // file only while both copies are intact, because the node cannot survive the loss of both.
+    // The node file, which stores the node's identity, holds two copies of its content. The node repairs one damaged
+    // copy when it starts, but cannot survive the loss of both. So damage the file only while both copies are intact.
     let node = data_dir.join("node");
     let is_whole = |file: NodeFile| disk.durable_bytes(&node) == Some(file.encode());
     if NodeFile::load(&*disk.fork().mount(), &node).is_ok_and(is_whole) {

@@ -40,7 +40,7 @@ struct State {
 }
 
 /// Whether a node's vote may change from `old` to `new`. A node votes once per term. Within that term, the vote may
-/// change only to record that a candidate won the election.
+/// change only by becoming `committed`, which records that a candidate won the election.
 fn may_follow(old: &Vote, new: &Vote) -> bool {
     new.term > old.term || new == old || (new.term == old.term && new.committed && !old.committed)
 }
@@ -120,7 +120,7 @@ impl Invariants {
         if progress.tail_term > 0 {
             let at = progress.tail - 1;
             let held = group.replica().log().log_id_at(at);
-            // An entry that was committed and then trimmed is no longer in the log.
+            // `held` is `None` if the entry was trimmed after it was committed. That is no violation.
             if held.is_some_and(|held| held != LogId::new(progress.tail_term, at)) {
                 self.violated(format!(
                     "{name}: group {id} reports {at} of term {} as committed, but has {held:?}",

@@ -3,8 +3,8 @@
 //!
 //! The production code runs unchanged, and only its injected interfaces are replaced. The module `wire` replaces
 //! sockets, and tasks replace threads. Files live on the same fault-injecting disk that `journal-server`'s crash tests
-//! use. One process runs one seed (`chaos sim --seed N`), because third-party libraries get time and randomness from
-//! `clock`, whose state is global to the process. `docs/TESTING.md` lists what is checked.
+//! use. One process runs only one seed (`chaos sim --seed N`), because the module `clock`, which supplies time and
+//! randomness to third-party libraries, has one state for the whole process. `docs/TESTING.md` lists what is checked.
 
 mod adapter_profile;
 pub mod clock;

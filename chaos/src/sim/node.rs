@@ -313,7 +313,8 @@ impl SimNode {
                 Err(server) => take_down(server).await,
             }
         });
-        // A process without power cannot wait for its clean stop to finish.
+        // Wait until the clean stop has finished or the disk has reached its last operation, whichever comes first. The
+        // power fails at that moment.
         while !stopped.is_finished() && !self.disk().is_stopped() {
             sleep(Duration::from_millis(1)).await;
         }
@@ -390,7 +391,8 @@ fn config(name: &str, host: Host, members: &[(String, Host)], sizes: Sizes) -> C
     flags.push(format!("--ring-size={}", sizes.ring_bytes));
     flags.push("--join=true".to_owned());
     if sizes.disk_bytes < DISK_BYTES {
-        // The default thresholds exceed the size of a small simulated disk.
+        // The default thresholds of the space levels exceed the size of a small simulated disk, so give them as
+        // percentages of the disk.
         let thresholds = [("low", 20), ("urgent", 14), ("reserve", 8), ("floor", 2)];
         flags.extend(thresholds.map(|(level, percent)| format!("--space-{level}={percent}%")));
     }

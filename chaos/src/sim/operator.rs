@@ -24,8 +24,8 @@ enum Task {
     /// Adds a machine as a voter.
     Grow(Host),
     Remove(Host),
-    /// Replaces the node on the first `Host` with a new node on the second `Host`. The two machines are the same if
-    /// only the disk was lost.
+    /// Replaces the node with this id, which is on the first `Host`, with a new node on the second `Host`. The two
+    /// hosts are the same if only the disk was lost.
     Replace(NodeId, Host, Host),
 }
 
@@ -203,7 +203,8 @@ impl Operator {
         loop {
             sleep(Duration::from_millis(100)).await;
             let members = self.world.members();
-            // While all nodes are down, the member list is empty. `done` must not mistake that for a finished removal.
+            // While all nodes are down, the member list is empty. Do not call `done` then, because it would take the
+            // empty list for a finished removal.
             if members.list.is_empty() || members.changing {
                 continue;
             }

@@ -117,7 +117,8 @@ impl Fs for FaultyFs {
     }
 }
 
-/// The number of times that recovery syncs an existing segment, plus a margin.
+/// The number of syncs that `CacheTrusted` skips on a file that existed before this process. It covers all syncs that
+/// recovery makes on a segment, plus a margin.
 const RECOVERY_SYNCS: u8 = 6;
 
 impl FaultyFile {

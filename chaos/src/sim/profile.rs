@@ -145,12 +145,14 @@ impl Profile {
         self.sizes.segment_bytes = self.sizes.segment_bytes.max(1 << 20);
         self.sizes.ring_bytes = self.sizes.ring_bytes.max(1 << 20);
         self.adapters = Some(adapters);
-        // Begin at position 1, because an adapter would need a checkpoint to start from any later position.
+        // Let the journal begin at position 1. If it began later, an adapter would need a checkpoint for the state
+        // before the first entry, and a new journal has none.
         self.first = 1;
     }
 
-    /// Adjusts the profile so that the planted bug can be detected. `FailuresHidden` needs many disk failures, because
-    /// the peers repair the damage of a single failure. Few random profiles have enough failures.
+    /// Adjusts the profile so that the planted bug can be detected. Only `FailuresHidden` needs this. It shows only
+    /// after many disk failures, because the peers repair the damage of a single one, and few random profiles have so
+    /// many. So enable only disk failures and power failures.
     pub fn expose(&mut self, bug: PlantedBug) {
         if bug == PlantedBug::FailuresHidden {
             self.kinds = vec![Kind::WriteFails, Kind::SyncFails, Kind::Power, Kind::PowerOfAll];

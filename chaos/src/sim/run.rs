@@ -48,7 +48,8 @@ const ADAPTERS_SEED_MASK: u64 = 0x6164_6170_7465_7273;
 /// [`super::clock`]), the process keeps the simulated clock even after this function returns.
 pub fn run(seed: u64, options: Options) -> Outcome {
     clock::begin(seed);
-    // Some random state is initialized once per thread, so a new thread is needed for each seed.
+    // Run each seed on a new thread, because some random state is initialized only once per thread. On a reused thread,
+    // that state would not come from this seed.
     let world = std::thread::Builder::new().name(format!("seed {seed}")).stack_size(64 << 20);
     let world = world.spawn(move || run_here(seed, options)).expect("cannot start a thread");
     world.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -31,7 +31,7 @@ use crate::check::history::Outcome;
 pub enum Scenario {
     /// A deposed leader loses power while the new leader overwrites its uncommitted entries. With some seeds, the power
     /// fails during the sync of the new entries and their commit hint (the last committed position, as recorded in a
-    /// frame's header).
+    /// frame's header). After its restart, the deposed leader must not take one of its old entries for committed.
     CommitHint,
     /// Only the leader and one other voter hold an acknowledged entry. That voter loses its disk and restarts with its
     /// old flags, while the leader is cut off.
@@ -189,8 +189,8 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
         }
         sleep(ms(1)).await;
     }
-    // The old leader restarts in isolation, so that no other node corrects its log. The invariant checks fail the run
-    // if the old leader reports one of its stale entries as committed.
+    // Restart the old leader in isolation, so that no other node corrects its log. If it then reports one of its old,
+    // uncommitted entries as committed, the invariant checks fail the run.
     cut_off(cluster, leader, true);
     eventually("the old leader restarts", || node.starts() > starts && node.server().is_some()).await?;
     sleep(ms(1000)).await;
@@ -204,7 +204,7 @@ async fn wiped_voter(cluster: &mut TestCluster) -> anyhow::Result<()> {
     ensure!(matches!(outcome, Outcome::Committed(_)), "two of three nodes refused an entry: {outcome:?}");
     let before = server_id(cluster, a).context("node `a` is not running")?;
     // After the wipe of `a`, only the leader has the entry. Cut the leader off, and connect `a` to `b`, which never had
-    // the entry.
+    // the entry. These two must not elect a leader, because the acknowledged entry would then be lost.
     ensure!(cluster.operator.wipe(a), "the disk cannot be wiped now");
     cut_off(cluster, leader, true);
     cut(cluster, a, b, false);
@@ -225,12 +225,14 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let [leader, a, b] = roles(cluster)?;
     cut_off(cluster, b, true);
     sleep(ms(300)).await;
-    // The next disk operations of node `a` are the write of the entry and the sync.
+    // Kill node `a` during one of its next disk operations. These are the write and the sync of the entry that is
+    // appended below.
     let node = cluster.world.node(a).clone();
     let starts = node.starts();
     node.stop_within(rng.random_range(0..3), End::Kill);
-    // Slow down the disk once the node restarts. A buggy new process might acknowledge the entry without syncing it.
-    // The slow disk ensures that the power failure below comes before a later sync can save the entry.
+    // The restarted process may find the entry in the page cache, and a buggy one would acknowledge the entry without
+    // syncing it. Slow down the disk after the restart, so that no later sync can save the entry, and hide the bug,
+    // before the power fails below.
     let slowed = tokio::spawn({
         let node = node.clone();
         async move {
@@ -245,7 +247,8 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     node.set_speed(cluster.world.profile.disk);
     let position = match outcome {
         Outcome::Committed(position) => position.0,
-        // Another node was elected meanwhile. The final checks still apply.
+        // The entry was not acknowledged, because another node was elected meanwhile. Skip the power failure; the
+        // checks at the end of the run still apply.
         _ => return heal(cluster).await,
     };
     cluster.world.trace.event(format_args!("the entry is acknowledged, {} restarts later", node.starts() - starts));
@@ -310,8 +313,8 @@ async fn leader_sync_fails(cluster: &mut TestCluster, rng: &mut StdRng) -> anyho
 
 async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, slow, _] = roles(cluster)?;
-    // One sync takes more than a second, so the disk counts as slow for ten seconds, and the node reports this to the
-    // leader.
+    // Make one follower's disk count as slow. The simulated disk applies this delay twice per sync, so a sync takes
+    // more than a second. After such a sync, the node reports its disk to the leader as slow for ten seconds.
     cluster.world.node(slow).set_speed(DiskSpeed { least: ms(600), spread: ms(0), spike_in: 0, spike: ms(0) });
     ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the two other nodes refused an entry");
     sleep(ms(2500)).await;
@@ -323,7 +326,8 @@ async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     eventually("the leader hands over", || !serves(leader)).await?;
     let stopped = Instant::now();
     eventually("another node leads", || cluster.operator.used().into_iter().any(serves)).await?;
-    // A node with a slow disk would refuse the leadership, and the journal would then stall until an election.
+    // A short pause shows that the leader chose the follower with the healthy disk. The follower with the slow disk
+    // would have refused the leadership, and the journal would have stalled until an election.
     ensure!(stopped.elapsed() < ms(300), "the journal had no leader for {:?}", stopped.elapsed());
     cluster.recovers().await
 }
@@ -385,7 +389,8 @@ async fn old_backup(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         node.set_enabled(true);
     }
     eventually("the leader fences the node", || !cluster.world.members().fenced.is_empty()).await?;
-    // The other nodes must continue without the fenced node, because replicating to it would hide its data loss.
+    // The other nodes must keep committing, but send nothing to the fenced node, because refilling its log would hide
+    // that it lost data.
     let last = group(cluster, a).and_then(|group| group.replica().log().last());
     for _ in 0..10 {
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
@@ -412,7 +417,8 @@ async fn lost_voter(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         groups.is_some_and(|groups| groups.shared().peers.fenced().contains(groups.shared().node()))
     };
     eventually("the node learns that it is fenced", knows_it_is_fenced).await?;
-    // Only the leader has these entries now.
+    // Node `a` lost the new entries and `b` never got them, so only the leader has them. Once the leader is down, `a`
+    // and `b` must not elect a new one.
     let holder = cluster.world.node(leader).clone();
     holder.set_enabled(false);
     holder.end(End::Power, "power failure");
@@ -509,8 +515,8 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     node.end(End::Kill, "a fault");
     eventually("the process has ended", || node.server().is_none()).await?;
     let proven = node.flip_last(cluster.journals[0].id().0)?;
-    // In half of the runs, force a new election. The new leader does not know what the node acknowledged earlier, so it
-    // simply sends the missing entries again.
+    // In half of the runs, force a new election. The new leader does not know what node `a` acknowledged earlier. So if
+    // `a` has lost an entry, that leader sends the entry again instead of fencing `a`.
     let new_leader = rng.random_bool(0.5);
     if new_leader {
         cluster.world.node(leader).end(End::Kill, "a fault");
@@ -535,8 +541,8 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
 }
 
 async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    // Use a separate journal, because these nodes cannot use a journal once it holds an entry that they do not
-    // understand.
+    // Append an entry whose feature level is too high for every node. Use a separate journal for it, because the entry
+    // makes its journal unusable on these nodes.
     let name: JournalName = "later".parse()?;
     let admin = cluster.operator.admin();
     let (later, _) = admin.create(&name, TrimPolicy::Free, 0).await?;
@@ -550,13 +556,14 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let frozen = |host: Host| on(host).is_some_and(|group| group.replica().frozen().is_some());
     eventually("all state machines are frozen", || cluster.operator.used().into_iter().all(frozen)).await?;
 
-    // A leader whose state machine has stopped transfers its leadership, so the leadership moves from node to node.
-    // This works because Raft keeps running, and each new leader still commits its first entry.
+    // A leader whose state machine is frozen transfers its leadership. All state machines are frozen here, so the
+    // leadership moves from node to node. The transfers work because Raft keeps running, and each new leader still
+    // commits its first entry.
     for host in cluster.operator.used() {
         eventually("every node leads once", || leader() == Some(host)).await?;
     }
-    // After a restart, the node must resume at the unknown entry instead of skipping it, so that a newer release could
-    // apply that entry and all later ones.
+    // After a restart, the node must freeze at the same entry again instead of skipping it, so that a newer release
+    // could still apply that entry and all later ones.
     let node = cluster.world.node(cluster.operator.used()[0]).clone();
     let starts = node.starts();
     node.end(End::Kill, "a fault");
@@ -581,7 +588,8 @@ async fn upgrade(cluster: &mut TestCluster) -> anyhow::Result<()> {
         node.end(End::Kill, "an upgrade");
         eventually("the node starts again", || node.starts() > starts && level(*host).is_some()).await?;
         if host != &nodes[nodes.len() - 1] {
-            // Nodes exchange their levels twice a second.
+            // Give the level time to rise too early, so that the check at the top of the loop would notice. Nodes
+            // exchange their levels twice a second, so three seconds are enough.
             sleep(ms(3000)).await;
         }
     }

@@ -16,7 +16,7 @@ use super::clock;
 pub enum Detail {
     /// Only the hash.
     Nothing,
-    /// Faults, starts and ends of processes, answers.
+    /// Also one line for each fault, each start or end of a process, and each answer to a client.
     Events,
     /// Also delivered bytes, new connections and the positions of readers.
     Everything,
@@ -39,7 +39,7 @@ struct State {
     recent: std::collections::VecDeque<String>,
 }
 
-/// Lines kept for the report of a failure.
+/// How many of the newest lines are kept for the report of a failure.
 const RECENT: usize = 60;
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
@@ -92,8 +92,8 @@ impl Trace {
         }
     }
 
-    /// Adds a number to the hash. The number must be the same in every run, and is printed only at
-    /// [`Detail::Everything`].
+    /// Adds a number to the hash, so the number must be the same in every run of a seed. Prints it, labelled with
+    /// `what`, only at [`Detail::Everything`].
     pub fn number(&self, what: &'static str, number: u64) {
         let now = self.now_ms();
         clock::advance_to(now);

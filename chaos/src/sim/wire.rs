@@ -66,8 +66,9 @@ pub struct Latency {
     pub least: Duration,
     /// Added to `least`, uniformly distributed.
     pub spread: Duration,
-    /// One in `spike_in` messages takes up to `spike` longer. 0 means none.
+    /// On average, one in this many messages has a latency spike. 0 means that no message has one.
     pub spike_in: u32,
+    /// The most that a spike adds to the latency.
     pub spike: Duration,
 }
 
@@ -81,13 +82,14 @@ pub struct Wire {
 pub(super) struct Switch {
     rng: StdRng,
     latency: Latency,
-    /// Cut links, by direction.
+    /// The links that are cut, as `(from, to)`. Each direction is cut separately.
     cut: BTreeSet<(Host, Host)>,
     /// Machines whose process is paused.
     frozen: BTreeSet<Host>,
     /// Additional latency of all links of a host.
     slow: BTreeMap<Host, Duration>,
-    /// The newest process of each machine, and whether the machine has power.
+    /// For each machine: the number of its newest process, whether that process runs, and whether the machine has
+    /// power.
     hosts: BTreeMap<Host, HostState>,
     listeners: BTreeMap<Host, mpsc::Sender<(BoxedIo, SocketAddr)>>,
     pub pipes: BTreeMap<u64, Pipe>,
@@ -107,9 +109,10 @@ pub(super) struct Pipe {
     pub to: (Host, u32),
     pub chunks: VecDeque<(Instant, Bytes)>,
     pub bytes: usize,
-    /// The arrival time of the last chunk, used to keep the chunks in order.
+    /// The arrival time of the chunk that was sent last. The next chunk arrives no earlier, even if its random latency
+    /// is shorter, so that the chunks stay in order.
     last_arrival: Instant,
-    /// The writer closed the connection. The reader sees this after the chunks.
+    /// The writer closed the connection. The reader sees the close after it has read all chunks.
     pub fin: bool,
     /// The reader closed the connection. The writer gets an error when it writes.
     pub reader_closed: bool,
@@ -177,7 +180,7 @@ impl Wire {
         self.changed.notify_waiters();
     }
 
-    /// The machine has power again, whether or not a process runs.
+    /// Restores the machine's power, without starting a process. If the machine was off, it resets its old connections.
     pub fn power(&self, host: Host) {
         let mut switch = self.state.lock();
         let state = switch.hosts.entry(host).or_default();
@@ -277,7 +280,7 @@ impl Switch {
         self.hosts.get(&end.0).is_some_and(|state| state.up && state.number == end.1)
     }
 
-    /// Sends a chunk with its own random latency.
+    /// Sends a chunk through the pipe `number`. The chunk gets its own random latency.
     pub fn send(&mut self, number: u64, bytes: Bytes) {
         let Some((from, to)) = self.pipes.get(&number).map(|pipe| (pipe.from.0, pipe.to.0)) else { return };
         let arrival = Instant::now() + self.latency(from, to);
@@ -303,7 +306,8 @@ impl Switch {
         }
     }
 
-    /// Sends the chunks that were held back, with a new latency.
+    /// Call this when the link from `from` to `to` works again. The chunks that the link held back arrive after a newly
+    /// drawn latency.
     fn redeliver(&mut self, from: Host, to: Host) {
         let latency = self.latency(from, to);
         let at = Instant::now() + latency;
@@ -312,8 +316,8 @@ impl Switch {
             pipe.last_arrival = pipe.last_arrival.max(at);
             wake(&mut pipe.reader);
         }
-        // Wake the writers of the opposite direction, because they may now learn over the restored link that their
-        // reader has closed the connection.
+        // Also wake the writers on host `to`. If a reader on host `from` has closed its connection, the news of that
+        // close travels over the restored link, so the writer can now get its error.
         for pipe in self.pipes.values_mut().filter(|pipe| pipe.from.0 == to && pipe.to.0 == from) {
             wake(&mut pipe.writer);
         }
@@ -436,7 +440,7 @@ impl Listener for Accepting {
     async fn accept(&mut self) -> io::Result<(BoxedIo, SocketAddr)> {
         match self.connections.recv().await {
             Some(connection) => Ok(connection),
-            // The process has ended, so this task waits for ever.
+            // The channel closes when the process ends. A dead process accepts nothing, so wait for ever.
             None => std::future::pending().await,
         }
     }

@@ -19,7 +19,8 @@ use super::wire::{Host, HostNet, Wire};
 
 pub struct World {
     pub profile: Profile,
-    /// The machine that gets all bit flips, and so loses synced data. `None` until the first flip.
+    /// The machine with a bad disk. All bit flips of a simulation hit this machine, so it may lose synced data. `None`
+    /// until the first flip.
     pub bad_disk: parking_lot::Mutex<Option<Host>>,
     /// A bug that the simulation should find.
     pub bug: Option<PlantedBug>,
@@ -59,8 +60,9 @@ impl World {
         world
     }
 
-    /// The endpoints that clients are given: the addresses of the initial members. At least one of these machines is
-    /// always a member, because the cluster has at least three voters and there are only two spare machines.
+    /// The endpoints that clients are given: the addresses of the initial members. Members may be replaced, but at
+    /// least one of these addresses always belongs to a member. That is because the cluster keeps at least three
+    /// voters, and there are only two machines besides the initial members.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes[..self.profile.nodes].iter().map(|node| node.host.address()).collect()
     }
@@ -148,8 +150,8 @@ impl World {
                 for group in groups.all() {
                     self.invariants.check_group(&node.name, &group);
                     let (id, log) = (groups.shared().node(), group.replica().log());
-                    // Check the vote once after each start. The log now holds the vote that recovery found, or a newer
-                    // vote.
+                    // Once after each start of the node, check that it has not forgotten a vote that was durable
+                    // before. The log now holds the vote that recovery found, or a newer vote.
                     if seen.insert((node.host, group.id()), starts) != Some(starts) {
                         self.invariants.check_vote(&node.name, id, group.id(), log.vote());
                     }

@@ -66,7 +66,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         let page = get(address, "/metrics", TIMEOUT).await.map(|page| page.body).unwrap_or_default();
         page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
     };
-    // The archiver verifies the archive with a trial restore: immediately at first, and then once a day.
+    // The archiver verifies the archive with a trial restore. It does so right after its start, and then once a day.
     wait_until("the archive is verified", async || metric("archive_last_verified_timestamp_seconds").await > 0).await;
     let listed = run("etcd-archive", &["list", "--from", &archive], &[]).unwrap();
     assert!(listed.contains("kubernetes"), "{listed}");
@@ -86,7 +86,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     }
     let exists = fill("import", "operator", "imported").unwrap_err();
     assert!(exists.contains("the journal `imported` exists already"), "{exists}");
-    // This certificate may create a journal, but not fill it.
+    // `RULES` allows the user `creator` to create a journal, but not to fill it.
     let refused = fill("import", "creator", "half").unwrap_err();
     let reasons = ["the journal `half` could not be filled, and is deleted again", "may not trim journal `half`"];
     assert!(reasons.iter().all(|reason| refused.contains(reason)), "{refused}");

@@ -29,8 +29,8 @@ async fn an_adapter_uses_renewed_certificates_without_a_restart() {
     renewal.trust_both().unwrap();
     renewal.sign_all().unwrap();
     renewal.trust_new_only().unwrap();
-    // Killing a node closes the connections to it. Each new connection uses the current content of the certificate
-    // files.
+    // Restart each node, so that the adapter has to reconnect. For each new connection, the adapter must use the
+    // current content of its certificate files, because the nodes no longer trust the old certificate.
     for node in cluster.nodes() {
         node.kill9();
         node.start().unwrap();

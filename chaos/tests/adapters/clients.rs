@@ -53,8 +53,8 @@ async fn node_clients_work_on_a_real_journal() {
     try_peer("node", Command::new).await;
 }
 
-/// Builds a program of `chaos/peers`, and runs it with the address of an adapter. `command` makes the command line from
-/// the path that the build script prints.
+/// Builds a program of `chaos/peers`, and runs it with the address of an adapter. The program's build script prints the
+/// path of what it built, and `command` turns that path into a command line.
 async fn try_peer(peer: &str, command: impl Fn(String) -> Command) {
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).join("peers").join(peer).join("build");
     let built = Command::new(build).stderr(Stdio::inherit()).output().unwrap();

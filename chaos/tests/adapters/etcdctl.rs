@@ -53,8 +53,8 @@ async fn etcdctl_check_perf_passes_its_throughput() {
     let Some(ctl) = Etcdctl::of(&deployment.adapters) else { return };
     let output = ctl.outcome(&["check", "perf", "--load", "s", "--auto-compact", "--auto-defrag"], "");
     let printed = String::from_utf8_lossy(&output.stdout);
-    // etcdctl also has a limit for the slowest request. The test ignores that result, because it depends more on the
-    // machine than on the adapter.
+    // Check only etcdctl's verdict on throughput. etcdctl also judges the slowest request, but that verdict depends
+    // more on the machine than on the adapter.
     assert!(printed.contains("PASS: Throughput is"), "{printed}");
     deployment.stop().await;
 }

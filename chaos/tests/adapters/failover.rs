@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::support::{Deployment, Etcdctl, TIMEOUT, wait_until, with_certificate_auth};
 
-/// Number of writers of a steady load. Each has one write in flight.
+/// Number of writers in a `SteadyLoad`. Each has one write in flight, so a crash may fail at most this many writes.
 const WRITERS: u64 = 4;
 
 /// Clients of the first adapter. For a fixed time they read, write, watch, and keep a lease alive.
@@ -117,7 +117,8 @@ async fn a_frozen_adapter_is_killed_and_its_clients_fail_over() {
     deployment.stop().await;
 }
 
-/// Nothing replaces a frozen supervisor, so an operator must learn of the freeze before the supervisor is needed.
+/// Nothing restarts a frozen supervisor. Its adapter process keeps serving, so the freeze would go unnoticed until a
+/// failover needs the supervisor. The adapter process must therefore report the freeze to the operator.
 #[tokio::test]
 async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
     let deployment = Deployment::on_a_journal(1).await;
@@ -202,8 +203,9 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
     deployment.stop().await;
 }
 
-/// A client's TLS session terminates at the adapter that the client connected to. That adapter must therefore pass the
-/// client's authenticated name to the standby adapter.
+/// A client's TLS session terminates at the adapter that the client connected to, so a standby adapter never sees the
+/// client's certificate. When the first adapter forwards the client, it must therefore pass on the user name from that
+/// certificate.
 #[tokio::test]
 async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
     let dir = tempfile::tempdir().unwrap();

@@ -123,7 +123,8 @@ async fn slowest_get(mut client: Client, serializable: bool) -> (usize, Duration
             continue;
         };
         (gets, slowest) = (gets + 1, slowest.max(began.elapsed()));
-        // The key may be missing, because this adapter may not have applied another adapter's write yet.
+        // The key may still be missing. It was written through the first adapter, and a serializable read from another
+        // adapter does not wait for that write.
         if answer.into_inner().kvs.first().is_some_and(|kv| kv.value == "deleted") {
             return (gets, slowest);
         }

@@ -35,7 +35,7 @@ async fn a_killed_adapter_loses_no_acknowledged_write() {
         for (key, number, revision) in acknowledged {
             let (value, mod_revision) = client.get(&key).await.unwrap().expect("an acknowledged key is there");
             let found: i64 = std::str::from_utf8(&value).unwrap().parse().unwrap();
-            // The next write was in flight, and may have happened.
+            // The write of `number + 1` was in flight when the adapter was killed, and may have taken effect.
             assert!(found == number || found == number + 1, "{key}: {number} was acknowledged, found {found}");
             assert!(mod_revision >= revision, "{key}: revision {revision} became {mod_revision}");
         }

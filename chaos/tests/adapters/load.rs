@@ -13,7 +13,8 @@ const RATE: u64 = 500;
 
 /// The server pauses for 400 ms. In a closed loop, each client waits for an answer before it sends again, so only one
 /// operation per client is slow. An open loop sends at a fixed rate, so every operation that is due during the pause is
-/// slow (no coordinated omission).
+/// slow. Only the open loop therefore shows the pause in its p99; the closed loop's blind spot is known as coordinated
+/// omission.
 #[tokio::test]
 async fn an_open_loop_measures_the_whole_cost_of_a_pause() {
     let deployment = Deployment::ephemeral().await;
@@ -23,7 +24,7 @@ async fn an_open_loop_measures_the_whole_cost_of_a_pause() {
         command.args(["load", "--endpoints", &endpoint, "--clients=8", "--warm-up=0", "--seconds=1"]).args(flags);
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     };
-    // In parallel, to save time.
+    // Run the three loads in parallel, to save time.
     let running = [
         load(&["--json"]),
         load(&["--json", &format!("--rate={RATE}")]),

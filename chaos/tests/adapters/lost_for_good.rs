@@ -11,8 +11,9 @@ use proto::Position;
 
 use crate::support::{Client, Deployment, TIMEOUT, wait_until};
 
-/// The old journal is trimmed, so the restored journal begins above position 1, and the adapter starts from a restored
-/// checkpoint. Existing keys keep their revisions, and new writes get far higher revisions.
+/// The test trims the old journal first. The restored journal therefore lacks the early entries, and the new adapter
+/// must start from a checkpoint that was restored with the journal. Existing keys keep their revisions, and new writes
+/// get far higher revisions.
 #[tokio::test]
 async fn a_restored_journal_keeps_all_revisions() {
     let lost = Deployment::on(Options::default(), 1, |_| vec!["--checkpoint-tail-bytes=20000".into()]).await;
@@ -20,8 +21,8 @@ async fn a_restored_journal_keeps_all_revisions() {
     let mut written = BTreeMap::new();
     for number in 0..200 {
         if number % 50 == 0 {
-            // Change the leader, so that the positions of the adapter's entries are not consecutive: each new leader
-            // uses one position for an entry of its own.
+            // Change the journal's leader. Each new leader uses one position for a Raft record, so the positions of the
+            // adapter's entries are not consecutive. The restore must cope with that.
             let from = &cluster.endpoints()[number / 50 % 3];
             let _ = cluster.client().unwrap().admin().transfer_all_leaders(from, None).await;
         }
@@ -30,8 +31,9 @@ async fn a_restored_journal_keeps_all_revisions() {
         written.insert(key, (Bytes::from(value), revision));
     }
     let journal = cluster.journal("kubernetes").await.unwrap();
-    // This test needs a restored journal that begins above position 1. A restored journal begins up to 64 positions
-    // before the old journal's start, so trim beyond position 100.
+    // This test needs a restored journal that begins above position 1. `journal restore` lets the new journal begin up
+    // to 64 positions before the old journal's start. So write until the old journal is trimmed well beyond position
+    // 64.
     wait_until("the journal is trimmed", async || {
         client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
         journal.describe().await.unwrap().start > Position(100)

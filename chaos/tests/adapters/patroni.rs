@@ -64,7 +64,8 @@ impl Database {
     /// Kills Patroni and PostgreSQL, as a crash of their machine would.
     fn kill(&mut self) {
         let pid = std::fs::read_to_string(self.data.join("postmaster.pid")).unwrap_or_default();
-        // Kill the child processes of `runuser` directly, because `runuser` cannot forward SIGKILL.
+        // If the test runs as root, `self.patroni` is a `runuser` process, and Patroni is its child. Kill the children
+        // directly, because `runuser` cannot forward SIGKILL.
         let children = procfs::children(self.patroni.id()).into_iter().map(|pid| pid.to_string());
         let pids = children.chain(pid.lines().next().map(str::to_owned));
         let _ = Command::new("kill").arg("-9").args(pids).stderr(Stdio::null()).status();
@@ -121,7 +122,7 @@ async fn patroni_fails_over_postgresql_through_adapters() {
     wait_until("the write is replicated", async || replica.sql(&programs, "select x from t").as_deref() == Some("7"))
         .await;
 
-    // Patroni continues with the other adapter.
+    // Kill one adapter as well as the leading database. The replica's Patroni must take over through the other adapter.
     deployment.adapters[0].kill9();
     leader.kill();
     wait_until("the replica takes over", async || replica.has_role("/leader").await).await;

@@ -55,7 +55,8 @@ impl Side {
         ids.text(member["peerURLs"][0].as_str().unwrap(), "PEER");
         ids.text(member["clientURLs"][0].as_str().unwrap(), "CLIENT");
         ids.text(ctl.endpoints(), "ENDPOINT");
-        // Replace the member's name only in these contexts, because the same short text may occur elsewhere by chance.
+        // Replace the member's name only together with the text around it, because the name is short and may occur
+        // elsewhere in the output by chance.
         let name = member["name"].as_str().unwrap();
         ids.text(&format!("started, {name},"), "started, NAME,");
         ids.text(&format!("\"name\":\"{name}\""), "\"name\":NAME");
@@ -113,7 +114,8 @@ impl Placeholders {
     }
 }
 
-/// One id in sixteen begins with a zero, which etcdctl sometimes replaces by a blank.
+/// In hexadecimal, one id in sixteen begins with a zero. Depending on the command, etcdctl prints that zero, omits it,
+/// or prints a blank instead. The placeholder must replace each of these forms.
 #[test]
 fn short_ids_are_replaced_too() {
     for id in [u64::MAX, 0x0fed_cba9_8765_4321, 0x00ab_cdef, 7 << 60] {
@@ -414,7 +416,7 @@ fn locks(pair: &mut Pair) {
     }
 }
 
-/// Mirrors a prefix in each direction.
+/// Runs `etcdctl make-mirror` from etcd to the adapter, and then from the adapter to etcd.
 fn mirrors(pair: &mut Pair) {
     for (from, to, prefix) in [(0, 1, "mirror/there/"), (1, 0, "mirror/back/")] {
         let (source, mirror) = (&pair.sides[from].ctl, &pair.sides[to].ctl);

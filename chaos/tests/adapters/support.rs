@@ -29,7 +29,7 @@ impl Deployment {
         Deployment::ephemeral_with(|_| Vec::new()).await
     }
 
-    /// Like `ephemeral`, with more flags. `flags` receives the adapter's first port.
+    /// Like `ephemeral`, with more flags. `flags` receives the adapter's client port.
     pub async fn ephemeral_with(flags: impl Fn(u16) -> Vec<String>) -> Deployment {
         let ports = Ports::claim().unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -49,7 +49,8 @@ impl Deployment {
         Deployment::on_each(options, adapters, |cluster, _, _| flags(cluster)).await
     }
 
-    /// Like `on`, with separate flags for each adapter. `flags` receives the adapter's name and first port.
+    /// Like `on`, with separate flags for each adapter. `flags` receives the adapter's name and client port. The next
+    /// two ports are the adapter's peer port and metrics port.
     pub async fn on_each(
         options: Options,
         adapters: usize,
@@ -69,7 +70,8 @@ impl Deployment {
         Deployment { adapters, cluster: Some(cluster), _ports: None, dir }
     }
 
-    /// Starts one more adapter on the same journal, with only these flags. Does not wait until the adapter is ready.
+    /// Starts one more adapter on the same cluster. It gets `flags`, but not the flags that the other adapters were
+    /// given. Does not wait until the adapter is ready.
     pub fn another(&self, flags: Vec<String>) -> Adapter {
         let cluster = self.cluster.as_ref().unwrap();
         let number = self.adapters.len();
@@ -225,7 +227,7 @@ impl Etcdctl {
     }
 
     /// Adds the user `root`, and the user `alice`, who may read and write the prefix `app/`. If `password` is `None`,
-    /// both users need certificates.
+    /// the users have no password, and can authenticate only with client certificates.
     pub fn add_users(&self, password: Option<&str>) {
         for name in ["root", "alice"] {
             match password {

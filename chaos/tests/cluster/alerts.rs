@@ -26,9 +26,9 @@ const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations");
 /// Alerts about events of the last minutes or hours. Once they fire, they keep firing until this test ends.
 const LASTING: [&str; 3] = ["EtcdAdapterRestarts", "JournalDiskLosesData", "JournalLeaderChanges"];
 
-/// This alert may keep firing for half a minute after an outage, because adapters ask each other only that often
-/// whether they could take over. In production this delay is harmless, because the rule waits five minutes before it
-/// fires.
+/// An alert that may keep firing for half a minute after an outage, because an adapter asks the others only every half
+/// minute whether they could be its standby. In production this delay is harmless, because the shipped rule waits five
+/// minutes before it fires. This test shortens that wait to one second.
 const SLOW_TO_RESOLVE: &str = "EtcdAdapterNoStandby";
 
 /// Logical size in bytes at which the adapters refuse writes.
@@ -65,7 +65,8 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     };
     eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
 
-    // The alerts of the next three faults take ten seconds to resolve, so the faults are ended together.
+    // Add three faults one after the other: a nearly used quota, a slow disk, and a nearly full disk. Then end them
+    // together, so that the test waits only once for their alerts to resolve, which takes ten seconds.
     let mut client = client(&adapters[1]);
     for number in 0..QUOTA * 85 / 100 / 40_000 {
         client.put(put(&format!("large/{number}"), vec![7; 40_000])).await.unwrap();
@@ -92,8 +93,8 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     prometheus.expect_firing("an adapter process crashed, and leaders changed often", &changes).await;
 
     eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
-    // Append two entries. The second entry proves that the first was synced. The node will therefore treat a flipped
-    // bit in the first entry as damage, not as a torn write.
+    // Append two entries, and flip a bit of the first one further below. On the node's disk, the second entry proves
+    // that the first was synced. The node will therefore treat the flipped bit as damage, not as a torn write.
     let marked = [0xa7, 0xa8].map(|byte| Bytes::from(vec![byte; 4096]));
     for payload in &marked {
         journal.append(Entry::new(payload.clone())).await.unwrap();
@@ -129,7 +130,8 @@ fn is_leader(line: &str) -> bool {
     line.starts_with("journal_leads{") && line.ends_with(" 1")
 }
 
-/// Unlike the test with real faults, this test covers every alert, and uses the rules' unshortened `for` durations.
+/// Runs the rules on the made-up metrics in `alerts.test.yaml`. The test above causes only some of the alerts, and
+/// shortens each rule's `for` duration. This test covers every alert, with the durations as shipped.
 #[test]
 fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
     let Some(programs) = programs() else { return };

@@ -1,5 +1,5 @@
-//! All nodes are killed at once, under load. A killed process leaves its writes in the page cache, synced or
-//! not. The simulation covers power failures, which lose unsynced writes.
+//! All nodes are killed at once, under load. This loses no writes, not even unsynced ones, because they stay in the
+//! page cache. Only a power failure loses unsynced writes, and the simulation covers that case.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! Certificates are replaced while the cluster is in use: first both authorities are trusted, then
-//! certificates are replaced, then the old authority is removed. No process restarts, and no appender is
-//! affected.
+//! A cluster moves to a new certificate authority while it is in use. First the nodes trust both the old and the new
+//! authority, then they get new certificates, and finally they stop trusting the old authority. No process restarts,
+//! and no appender is affected.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn the_authority_is_replaced_without_a_restart() {
         test.cluster.status(number).await.unwrap();
     }
 
-    // Nodes reconnect to each other with the new certificates, one after the other.
+    // Briefly cut the links of each node in turn, so that the nodes must reconnect with their new certificates.
     for number in 0..3 {
         for other in (0..3).filter(|other| *other != number) {
             test.cluster.link(number, other).cut();
@@ -72,11 +72,11 @@ async fn invalid_certificates_are_reported_and_not_used() {
     let good = std::fs::read(&certificate_files.cert).unwrap();
     std::fs::write(&certificate_files.cert, "half a certifi").unwrap();
 
-    // New connections still use the old certificate.
+    // The node cannot load the broken file, so it keeps using its previous certificate, also for new connections.
     cluster.status(0).await.unwrap();
     append(&journal, "still at work").await.unwrap();
-    // Accept any count above zero, because the node counts the failure twice if it also connects to another node
-    // meanwhile.
+    // The count may be 1 or 2. The node fails to load the file when it accepts a connection, and fails a second time if
+    // it also opens a connection to another node meanwhile.
     eventually("the node reports the failure", Duration::from_secs(10), async || {
         metric_value(cluster.node(0), "journal_reload_failures_total").await.is_some_and(|count| count > 0.0)
     })

@@ -12,7 +12,7 @@ use proto::{JournalId, NodeId, Position};
 use crate::metrics::metric_value;
 use crate::support::{append, client_of, eventually, wait_for_change};
 
-/// Small segments, because each checkpoint has a journal on every node.
+/// Small segments, because each checkpoint is a journal of its own, for which every node preallocates segment files.
 const FLAGS: [&str; 2] = ["--segment-size=4MiB", "--entry-max=2MiB"];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -78,7 +78,8 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
         (cluster.leader_of(journal.id()).await.unwrap(), cluster.leader_of(JournalId::SYSTEM).await.unwrap());
     wait_for_gauge(cluster.node(leader), journal.id(), "tail_bytes", 0.3e6..=1.5e6).await;
 
-    // A node that is down does not hold up the trim, because the other two are a majority.
+    // Kill a node that leads neither the journal nor the catalogue. The trim that follows the next checkpoint must not
+    // wait for this node, because the other two are a majority.
     let offline = (0..3).find(|number| ![leader, catalogue].contains(number)).unwrap();
     cluster.node(offline).kill9();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
@@ -113,8 +114,8 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     wait_for_start(&journal, third.position).await;
     wait_for_checkpoints(&cluster, 3, &[&third, &fourth]).await;
 
-    // The new node holds everything that a reader of the journal needs in order to start, even with the other nodes
-    // down.
+    // A reader of a trimmed journal must start from a checkpoint. Check that the new node serves both checkpoints by
+    // itself, with all other nodes down.
     cluster.nodes()[..3].iter().for_each(|node| node.kill9());
     let endpoint = new.endpoint().to_string();
     let alone = client_of([endpoint.clone()], Settings::default());

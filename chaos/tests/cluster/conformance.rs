@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use journal_client::{Journal, conformance};
 use local_cluster::{Cluster, Options};
 
-/// Small segments, because each clause of the suite gets its own journal on every node.
+/// Small segments, because each clause (test case) of the suite gets its own journal, for which every node preallocates
+/// segment files.
 const FLAGS: [&str; 2] = ["--segment-size=4MiB", "--entry-max=2MiB"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,8 +12,9 @@ use tokio::time::{sleep, timeout};
 use crate::metrics::metric_value;
 use crate::support::{append, eventually, skipped};
 
-/// Size of each node's file system, and the space thresholds that suit this size.
+/// Size of each node's file system.
 const DISK: &str = "96m";
+/// A segment size and space thresholds that are small enough for a file system of size `DISK`.
 const FLAGS: [&str; 5] =
     ["--segment-size=1MiB", "--space-low=24MiB", "--space-urgent=16MiB", "--space-reserve=12MiB", "--space-floor=2MiB"];
 
@@ -44,7 +45,8 @@ async fn one_full_disk_does_not_stop_appends() {
     .await;
     journal.trim(journal.check_tail().await.unwrap().tail).await.unwrap();
 
-    // A node that starts without any free space exits. Its exit code tells the service manager to restart the node.
+    // A node that starts without any free space exits. It uses exit code 1, which tells the service manager to restart
+    // it.
     disks[third].fill_completely();
     cluster.node(third).start().unwrap();
     let end = cluster.node(third).wait_end(Duration::from_secs(20)).await;
@@ -71,7 +73,8 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
     disks.iter().for_each(SmallDisk::fill);
     eventually("appends are refused with a definite answer", Duration::from_secs(20), async || {
         // The leader may accept an entry before it learns that the disks are full. That entry, and all later entries of
-        // the same stream, stay undecided until there is space. So each attempt uses a new stream.
+        // the same stream, get no outcome until there is space. So each attempt uses a new client, which opens a new
+        // stream.
         let short_timeout = journal_client::Settings { leader_timeout: Duration::from_secs(1), ..Default::default() };
         let journal = cluster.client_with(short_timeout).unwrap().journal(&"small".parse().unwrap()).await.unwrap();
         let answer = timeout(Duration::from_secs(2), append(&journal, "too much")).await;
@@ -108,8 +111,8 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
     let id = journal.begin_checkpoint(None, 4 << 20).await.unwrap();
     let pieces = journal.checkpoint(id);
     let mut end = Position::NONE;
-    // These entries of the checkpoint are not marked urgent, and they exceed the rate limit for urgent entries. They
-    // must still be admitted.
+    // On a full disk, a node normally admits only urgent entries, and only at a limited rate. It must admit these
+    // pieces of a checkpoint although they are not marked urgent and exceed that rate.
     for _ in 0..40 {
         end = pieces.append(Entry::new(vec![8; 60 << 10])).await.unwrap().next();
     }

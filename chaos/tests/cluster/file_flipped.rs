@@ -50,8 +50,8 @@ async fn the_last_synced_entry_is_repaired_and_not_cut() {
     assert_repaired(&test, &[damaged]).await;
 }
 
-/// Each node needs entries from the other before it can run, so both must answer repair requests while they wait for
-/// their own repair.
+/// Two nodes have different damaged entries, and each needs the other's copy before it can run. So a node must answer
+/// repair requests even while it waits for its own repair.
 #[tokio::test]
 async fn two_damaged_nodes_repair_each_other() {
     let mut test = ClusterTest::begin().await;

@@ -99,7 +99,8 @@ async fn the_commands_of_the_tool_match_their_help() {
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3);
     assert_eq!(status["nodes"][0]["disk"]["path"], cluster.node(0).dir().display().to_string());
     assert!(status["journals"].as_array().unwrap().iter().any(|journal| journal["name"] == "audit"));
-    // `status --check` fails for some seconds after a disk was briefly slow, so retry.
+    // Retry, because the machine's disk may have been slow for a moment, and `status --check` then fails for some
+    // seconds.
     let since = Instant::now();
     while tool.code(&["status", "--check"]) != 0 {
         assert!(since.elapsed() < Duration::from_secs(30), "{}", tool.stdout(&["status"]));
@@ -199,7 +200,7 @@ async fn a_missing_client_certificate_is_suggested_as_the_reason() {
 async fn an_unconfirmed_change_has_its_own_exit_code() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
     let tool = Tool { endpoints: cluster.endpoints().join(",") };
-    // Two of three nodes receive the request, but do not answer.
+    // Pause two of the three nodes. Their sockets still take the request, but no majority can confirm the change.
     (0..2).for_each(|number| cluster.node(number).pause());
     let unknown = tool.run(&["members", "promote", "n3"], "");
     (0..2).for_each(|number| cluster.node(number).resume());
@@ -270,7 +271,7 @@ fn run_the_examples(endpoints: &str) {
             command.args(args).stdout(Stdio::piped()).spawn().unwrap()
         };
         assert!(run([write[0], endpoints, write[1]]).wait().unwrap().success());
-        // The readers never end by themselves.
+        // The reading command never exits by itself, so read one line and then kill it.
         let mut reader = run([read, endpoints, dir.path().join(program).to_str().unwrap()]);
         let line = BufReader::new(reader.stdout.take().unwrap()).lines().next().unwrap().unwrap();
         reader.kill().unwrap();

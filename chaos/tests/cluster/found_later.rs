@@ -12,7 +12,8 @@ use tokio::time::sleep;
 use crate::file_flipped::{find, flip};
 use crate::support::{ClusterTest, append, eventually};
 
-/// Segments of 1 MiB, so that some are sealed soon, and a small cache of recent entries, so that reads go to the disk.
+/// Segments of 1 MiB, so that some are soon full and sealed. Also a small cache of recent entries (`--ring-size`), so
+/// that reads go to the disk.
 fn small(flags: &[&str]) -> Options {
     let sizes = ["--entry-max=64KiB", "--segment-size=1MiB", "--ring-size=64KiB"];
     Options {
@@ -114,17 +115,18 @@ async fn damage_that_disappears_is_forgotten() {
     test.assert_same_entries_on(follower).await;
 }
 
-/// To make the snapshot at the trim position, a node reads the entry right below that position. Here that entry is
-/// damaged, and the other nodes cannot send a copy because they have already trimmed it. The trim must succeed anyway,
-/// because the snapshot needs only the entry's metadata, which the other nodes still know.
+/// For a trim, a node makes a Raft snapshot at the trim position, and for that it reads the entry right below that
+/// position. Here that entry is damaged, and the other nodes cannot send a copy because they have already trimmed it.
+/// The trim must succeed anyway, because the snapshot needs only the entry's metadata, which the other nodes still
+/// know.
 #[tokio::test]
 async fn damage_right_below_the_trim_position_is_trimmed() {
     let test = filled(small(&["--scrub-rate=0"])).await;
     let follower = test.follower().await;
     let node = test.cluster.node(follower);
     let pid = node.pid();
-    // The entry is alone in its frame, in a sealed segment. Damage the frame's table of entries, which precedes the
-    // payload.
+    // Append one entry, which gets a frame of its own, and then enough others to seal its segment. Then flip a bit just
+    // before the entry's payload. That bit is in the frame's table of entries, which holds the entry's metadata.
     let text = "right below the trim position";
     let position = append(&test.journal, text).await.unwrap();
     let more = Traffic::start(test.journal.clone(), Load { entry_bytes: 4 << 10, ..Load::default() }, 200);

@@ -50,6 +50,7 @@ async fn a_leader_that_can_only_send_is_replaced() {
     let (history, _) = test.end().await;
     let gap = history.longest_gap(cut, cut + 3 * FAILOVER_MAX);
     println!("    longest gap: {gap:?}");
-    // The old leader's heartbeats still arrive, so the election starts only after that leader steps down by itself.
+    // Allow twice the usual time. The followers still get the old leader's heartbeats, so they start an election only
+    // after that leader has noticed that it gets no answers, and has stepped down.
     assert!(gap < 2 * FAILOVER_MAX, "{gap:?}");
 }

@@ -53,7 +53,7 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     browser.take_screenshot("page.png").await;
 
     let lost = cluster.node(2);
-    // Transfer the node's leaderships first, because the page might otherwise show an election, too.
+    // Transfer the node's leaderships before killing it, so that the page shows only the lost node, and no election.
     let _ = cluster.client().unwrap().admin().transfer_all_leaders(&lost.endpoint().to_string(), None).await;
     lost.kill9();
     browser.open(address, PHONE).await;
@@ -138,7 +138,7 @@ impl Browser {
             read.unwrap_or_else(|_| panic!("the browser does not answer {method}")).unwrap();
             assert_eq!(message.pop(), Some(0), "the browser ended");
             let mut message: Value = serde_json::from_slice(&message).unwrap();
-            // Messages without this id are events.
+            // The answer carries the id of the request. Skip all other messages, which are the browser's events.
             if message["id"] == self.calls {
                 assert!(message["error"].is_null(), "{method}: {message}");
                 return message["result"].take();

@@ -2,7 +2,7 @@
 //! test checks that all clients got correct answers.
 //!
 //! Each file tests one topic, and all files are compiled into one test binary. The tests run one after the other
-//! (`--test-threads=1`), because they measure times on the same cores.
+//! (`--test-threads=1`), because they measure times, and parallel tests would compete for the same cores.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

@@ -8,7 +8,7 @@ use local_cluster::Node;
 
 use crate::support::{ClusterTest, eventually};
 
-/// One metric of each kind that the operator documentation promises.
+/// The operator documentation promises several kinds of metrics. This list has one example of each kind.
 const KINDS: [&str; 14] = [
     // Duration of the stages of an append.
     "journal_append_admission_seconds_count",

@@ -18,7 +18,8 @@ use crate::support::{ClusterTest, eventually};
 async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTest, usize, Vec<(PathBuf, u64)>) {
     let mut test = ClusterTest::begin_with(Options { links: true, ..options }).await;
     let old = test.leader().await;
-    // The stream stays with the old leader, which accepts entries until it notices that no other node answers.
+    // Open the append stream before the isolation, so that it is connected to the old leader. That leader keeps
+    // accepting entries until it notices that no other node answers.
     let stream = test.journal.appender().await.unwrap();
     let payloads: Vec<_> = (0..count).map(|number| EntryId { appender: 0, number }.payload(entry_bytes)).collect();
     test.cluster.isolate(old);
@@ -29,7 +30,8 @@ async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTe
     sleep(Duration::from_millis(300)).await;
     let node = test.cluster.node(old);
     node.kill9();
-    // None of these entries is in the journal, because `test.end()` would have failed otherwise.
+    // Find the entries in the old leader's files. None of them was committed: `test.end()` above fails if the journal
+    // holds an entry that the test's load did not send.
     let mut unreplicated: Vec<_> = payloads.iter().filter_map(|payload| find(&node.dir(), payload)).collect();
     unreplicated.sort();
     assert!(!unreplicated.is_empty(), "the old leader has no entry that the others lack");
@@ -56,8 +58,8 @@ async fn a_damaged_entry_that_was_never_committed_is_cut() {
     damage_and_expect_cut(test, old, &unreplicated[0]).await;
 }
 
-/// When the node opens the log, it trusts the footer of a sealed segment and skips the segment's entries. So Raft is
-/// the first to read the damaged entry.
+/// When the node opens the log, it trusts the footer of a sealed segment and skips the segment's entries. So opening
+/// does not find the damage. It is found only later, when Raft reads the entry.
 #[tokio::test]
 async fn a_damaged_uncommitted_entry_in_a_sealed_segment_is_cut() {
     let sizes = ["--entry-max=64KiB", "--segment-size=1MiB", "--ring-size=64KiB"];

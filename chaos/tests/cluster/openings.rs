@@ -50,9 +50,9 @@ async fn files_of_deleted_journals_are_removed_at_startup() {
     sleep(Duration::from_millis(300)).await;
     node.kill9();
     test.cluster.client().unwrap().admin().delete(&"doomed".parse().unwrap()).await.unwrap();
-    // Simulate the interrupted removal with a directory that the node file does not list. The id 1 is unused: a
-    // journal's id is the position of the catalogue entry that created it, and the entry at position 1 creates no
-    // journal.
+    // An interrupted removal leaves the directory of a journal that is no longer in the node's list of journals (in the
+    // node file). Create such a directory, with the id 1. No real journal has that id, because a journal's id is the
+    // position of the catalogue entry that created it, and the entry at position 1 creates no journal.
     let forgotten = dir("1".into());
     std::fs::create_dir(&forgotten).unwrap();
     let segment = dir(test.journal.id().to_string()).join("0000000000000001.seg");
@@ -63,7 +63,7 @@ async fn files_of_deleted_journals_are_removed_at_startup() {
     })
     .await;
     eventually("the node is ready", Duration::from_secs(10), async || node.ready().await.is_ok()).await;
-    // The node must still be able to start.
+    // After the removal of both directories, the node must still be able to start.
     node.kill9();
     node.start().unwrap();
     eventually("the node is ready again", Duration::from_secs(10), async || node.ready().await.is_ok()).await;

@@ -1,4 +1,5 @@
-//! A follower is ready only if it is in contact with its leader and has caught up. A rolling restart depends on this.
+//! A follower is ready only if it is in contact with its leader and has caught up. A rolling restart depends on this,
+//! because it stops the next node as soon as the restarted node is ready.
 
 use std::time::Duration;
 
@@ -20,8 +21,9 @@ async fn a_follower_without_leader_contact_is_not_ready() {
     eventually("the follower is ready again", Duration::from_secs(10), async || follower.ready().await.is_ok()).await;
 }
 
-/// One-way delay of the links to the node, and the number of bytes that the node misses while it is down.
+/// One-way delay of the links to the restarted node. It makes catching up slow enough to observe.
 const ONE_WAY: Duration = Duration::from_millis(150);
+/// How many bytes are appended while the node is down.
 const MISSED_BYTES: usize = 16 << 20;
 
 #[tokio::test]

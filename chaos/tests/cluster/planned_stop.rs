@@ -46,8 +46,9 @@ async fn a_rolling_restart_loses_no_entry() {
     assert!(gap < FAILOVER_MAX, "{gap:?}");
 }
 
-/// With a delay of `ONE_WAY` on each link, transferring this many leaderships one after the other would exceed a node's
-/// drain timeout. So the node must transfer them concurrently.
+/// How many journals the stopping node leads. With a delay of `ONE_WAY` on each link, transferring these leaderships
+/// one after the other would take longer than a stop may (`drain-timeout`). So the node must transfer them
+/// concurrently.
 const JOURNALS: usize = 40;
 const ONE_WAY: Duration = Duration::from_millis(150);
 
@@ -73,12 +74,13 @@ async fn a_stopping_node_transfers_many_leaderships_in_time() {
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         cluster.link(from, to).set(|link| link.outbound.delay = ONE_WAY);
     }
-    // The followers must still count as reachable with this delay.
+    // Run with the delay for a while before the stop. The leader must still regard its followers as reachable.
     sleep(Duration::from_secs(2)).await;
 
     let begun = Instant::now();
     let node = cluster.node(0);
-    // The node may have transferred leaderships earlier, because of a slow disk. Only later log lines count.
+    // Check only the log lines that the node writes from now on. Earlier lines may be about transfers that a slow disk
+    // caused, and not about the stop.
     let before = std::fs::read_to_string(node.log()).unwrap().len();
     node.terminate();
     let end = node.wait_end(Duration::from_secs(15)).await;

@@ -125,7 +125,7 @@ async fn the_rules_allow_exactly_what_they_list() {
     client(&cluster, "operator").admin().set_quota(&audit, 1 << 30).await.unwrap();
     only_nodes_may_use_the_peer_protocol(&cluster).await;
 
-    // A journal's rules also apply to its checkpoints. Beginning a checkpoint needs the right to trim, because a
+    // The rules for a journal also apply to its checkpoints. Beginning a checkpoint needs the right to trim, because a
     // checkpoint leads to a trim.
     let written = checkpoint(&open("adapter").await.unwrap(), "state").await;
     let pieces = |who: &str| client(&cluster, who).journal_with_id(written.id);
@@ -135,7 +135,7 @@ async fn the_rules_allow_exactly_what_they_list() {
     denied("the writer begins a checkpoint", writer.begin_checkpoint(None, 1 << 20).await);
     denied("the reader begins a checkpoint", reader.begin_checkpoint(None, 1 << 20).await);
 
-    // An invalid file changes nothing. A valid one takes effect without a restart.
+    // An invalid rules file changes nothing. A valid one takes effect without a restart.
     write_atomically(&rules, "[[rule]]\nwho = [\"guest\"]\n");
     eventually("the node reports the invalid file", Duration::from_secs(10), async || {
         let page = cluster.node(0).page("/metrics").await.unwrap();
@@ -159,7 +159,8 @@ async fn the_rules_allow_exactly_what_they_list() {
     assert!(denials.contains("journal_denied_total "), "denials are not counted");
 }
 
-/// With access to the peer protocol, a client could vote, write into journals, and change the membership.
+/// Only nodes may use the peer protocol, which they speak among themselves. Otherwise a client could use it to vote,
+/// write into journals, and change the membership.
 async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     let admin = client(cluster, "operator").admin();
     let mut status = Vec::new();
@@ -209,7 +210,7 @@ async fn call_as_a_node(cluster: &Cluster, who: &str, handshake: Handshake) -> [
     answers.map(|(call, status)| (call, status.and_then(reason)))
 }
 
-/// The names of the journals in `/status.json` of the first node's main port.
+/// The names of the journals that the user `who` sees in `/status.json`, fetched from the first node's main port.
 async fn journals_on_the_page(cluster: &Cluster, who: &str) -> Vec<String> {
     let request = http::Request::get("/status.json").body(tonic::body::Body::empty()).unwrap();
     let page = connected(cluster, who).oneshot(request).await.unwrap().into_body().collect().await.unwrap();

@@ -31,7 +31,8 @@ async fn the_largest_configurable_entry_round_trips() {
 async fn clients_respect_a_small_message_limit() {
     let cluster = cluster("1KiB").await;
     let journal = cluster.journal("small").await.unwrap();
-    // Together, these entries are much larger than the largest message that such a node accepts.
+    // A small `--entry-max` also lowers the node's limit on the size of a message. Together, these entries far exceed
+    // that limit, so the client must split them over many messages.
     let answers = join_all((0..2000).map(|_| journal.append(Entry::new(vec![7; 900])))).await;
     let failed: Vec<_> = answers.iter().filter(|answer| answer.is_err()).collect();
     assert!(failed.is_empty(), "{} of {} failed, the first: {:?}", failed.len(), answers.len(), failed[0]);

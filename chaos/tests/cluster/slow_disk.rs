@@ -46,7 +46,9 @@ async fn a_leader_with_a_slow_disk_transfers_leadership() {
     assert_eq!(code, Some(4), "{end:?}; {}", test.cluster.node(slow).log_end());
 }
 
-/// A leader with a slow disk tries to transfer leadership once per minute.
+/// A slow disk triggers a request to transfer leadership at most once a minute. Here the request comes while the other
+/// nodes are slow too, so it must stay pending. When they recover, leadership must move at once, and not only with the
+/// next request.
 #[tokio::test]
 async fn a_slow_leader_transfers_once_another_node_has_recovered() {
     let Some((disks, mut test)) = with_slow_disks(&TOLERANT).await else { return };
@@ -82,7 +84,8 @@ async fn a_node_with_a_hung_disk_exits() {
     let gap = history.longest_gap(gone + Duration::from_secs(1), gone + Duration::from_secs(3));
     println!("    longest gap afterwards: {gap:?}");
     assert!(gap < Duration::from_millis(500), "the other nodes do not continue: {gap:?}");
-    // With the default thresholds, the node would have exited seven seconds later.
+    // `INTERRUPTION_MAX` holds for the default configuration, in which a disk counts as failed after ten seconds.
+    // `STRICT` lowers that to three, so add the difference of seven seconds.
     let gap = history.longest_gap(begun, gone + Duration::from_secs(3)) + Duration::from_secs(7);
     assert!(gap < INTERRUPTION_MAX, "a leader with a hung disk delays appends for too long: {gap:?}");
 }
@@ -90,8 +93,8 @@ async fn a_node_with_a_hung_disk_exits() {
 #[tokio::test]
 async fn when_all_disks_hang_no_node_exits() {
     let Some((disks, mut test)) = with_slow_disks(&STRICT).await else { return };
-    // The delay is so long that a node would exit if only its own disk hung. It also gives each node time to learn that
-    // the other disks are slow, too.
+    // A node exits because of a failed disk only if the nodes with healthy disks form a majority. A delay of eight
+    // seconds makes every disk count as failed, and gives each node time to learn that the other disks are slow, too.
     (0..3).for_each(|number| disks.slow_down(&test, number, Duration::from_secs(8)));
     eventually("a disk counts as failed", Duration::from_secs(20), async || {
         let pages = test.cluster.nodes().iter().map(|node| node.page("/readyz?verbose"));

@@ -11,7 +11,8 @@ use crate::support::{append, start_with_proxies};
 
 #[tokio::test]
 async fn streams_continue_after_a_full_inflight_budget() {
-    // Use a long election timeout, because an isolated leader stops accepting entries after one election timeout.
+    // The test isolates the leader for three seconds, and needs it to accept entries all that time. An isolated leader
+    // stops accepting entries after one election timeout, so use a long timeout.
     let flags = ["--inflight-max=96MiB", "--election-min=5s", "--election-max=10s"];
     let flags = flags.map(str::to_owned).into();
     let cluster = Cluster::start(Options { links: true, flags, ..Options::default() }).await.unwrap();
@@ -23,7 +24,8 @@ async fn streams_continue_after_a_full_inflight_budget() {
     }
     let leader = cluster.leader_of(id).await.unwrap();
     cluster.isolate(leader);
-    // Send more than the node accepts from all clients together, so that each client still has entries to send.
+    // Nothing commits now, so the entries use up the node's inflight budget, which all clients share. Send more than
+    // that budget, so that each client still has entries to send when the budget is full.
     let payload = bytes::Bytes::from(vec![7; 2 << 20]);
     let appends = writers.iter().flat_map(|writer| [(); 45].map(|()| writer.append(Entry::new(payload.clone()))));
     let healed = async {
@@ -46,7 +48,8 @@ async fn an_append_during_a_failed_transfer_is_answered() {
     let admin = cluster.client().unwrap().admin();
     let transfer = async {
         sleep(Duration::from_millis(100)).await;
-        // The transfer waits for the entry, and times out.
+        // A transfer first waits for the entries in flight. The isolated leader cannot commit the entry "third", so the
+        // transfer times out.
         admin.transfer_leader(journal.id(), None).await
     };
     let both = timeout(Duration::from_secs(20), async { tokio::join!(append(&journal, "third"), transfer) });

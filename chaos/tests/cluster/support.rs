@@ -15,7 +15,7 @@ use proto::Position;
 use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 
-/// The longest interruption of appends when a leader is lost.
+/// The longest interruption of appends that the tests allow when a leader is lost.
 pub const FAILOVER_MAX: Duration = Duration::from_secs(3);
 
 /// A cluster with a journal under load.
@@ -136,7 +136,7 @@ pub fn client_of(endpoints: impl IntoIterator<Item = String>, settings: Settings
 }
 
 /// Connects from a different address than all other clients of a test. Without TLS, a node identifies clients by
-/// address, and clients that share an address also share its limits.
+/// address, so clients with the same address would share one client's limits.
 pub struct FromAnotherAddress;
 
 #[async_trait]

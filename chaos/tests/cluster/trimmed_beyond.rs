@@ -29,7 +29,8 @@ async fn disk_usage(cluster: &Cluster, number: usize, journal: &RemoteJournal) -
 async fn a_node_behind_a_trim_gets_a_snapshot() {
     let flags = FLAGS.map(str::to_owned).to_vec();
     let mut test = ClusterTest::begin_with(Options { flags, ..Options::default() }).await;
-    // Check the load's history before anything is trimmed.
+    // End the load now, because `end` checks the clients' answers against the whole journal, which must still be
+    // untrimmed.
     test.end().await;
     let offline = test.follower().await;
     test.cluster.node(offline).kill9();

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::support::{FromAnotherAddress, append, start_with_proxies};
 
-/// A client whose flow-control window is full after two or three answers.
+/// A client with a tiny HTTP/2 flow-control window. After two or three unread answers, the node cannot send more.
 async fn client_of(cluster: &Cluster, leader: usize) -> JournalClient<Channel> {
     let options = ChannelOptions { stream_window: 40, ..ChannelOptions::default() };
     let address = cluster.node(leader).endpoint().to_string();
@@ -58,8 +58,8 @@ const MESSAGE_BYTES: usize = 4 << 20;
 #[tokio::test]
 async fn unread_answers_do_not_hold_the_shared_budget() {
     let (cluster, journal, leader) = start_with_proxies("shared").await;
-    // While nothing commits, the clients' first messages use up the node's inflight budget, and their second messages
-    // wait for free budget.
+    // Isolate the leader, so that nothing commits. The first entry of each client then stays in flight, and together
+    // these entries use up the node's inflight budget. The clients' second entries wait for free budget.
     cluster.isolate(leader);
     let payload = Bytes::from(vec![7; MESSAGE_BYTES - (64 << 10)]);
     let unread = (0..MESSAGES + 8).map(async |_| {

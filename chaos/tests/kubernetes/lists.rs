@@ -7,7 +7,7 @@ use local_cluster::kubernetes::{Intervals, Storage};
 
 use crate::support::{Stack, plane, repository};
 
-/// Long intervals, so that maintenance does not share the processors with the measurement.
+/// Long intervals for the API server's periodic work, so that this work does not compete with the measurement for CPU.
 fn quiet() -> Intervals {
     Intervals { compaction: Duration::from_secs(300), comparison: Duration::from_secs(300) }
 }
@@ -19,13 +19,14 @@ async fn a_consistent_list_after_a_write_is_fast() {
     let server = stack.plane.api_server(0, &stack.storage(0), &quiet()).unwrap();
     stack.plane.ready(&server).await.unwrap();
     println!("an adapter on three journal nodes:");
-    // The API server requests a progress notification only every 100 ms. The test's p99 limit can be lower than that,
-    // because an adapter sends notifications without being asked.
+    // A consistent list waits until a progress notification shows that the API server's watch cache is up to date. The
+    // API server requests such a notification only every 100 ms. The p99 limit can still be 50 ms, because an adapter
+    // sends the notification without being asked.
     stack.drive(&[&server], "lists", &["--p99=50ms"]).await;
     stack.stop(vec![server]).await;
 }
 
-/// Asserts nothing about our code. It prints etcd's figure, as the baseline for the test above.
+/// Asserts nothing about our code. It prints the same measurement for etcd, as the baseline for the test above.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn the_same_list_on_etcd_for_comparison() {

@@ -1,7 +1,7 @@
 //! Real API servers, a scheduler and controllers, with their state in adapters.
 //!
-//! Building them takes long, so these tests are not part of `make test`; `make test-kubernetes` runs them. Each file
-//! tests one topic, and all files are compiled into one test binary.
+//! Building these Kubernetes programs takes long, so these tests are not part of `make test`; `make test-kubernetes`
+//! runs them. Each file tests one topic, and all files are compiled into one test binary.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

@@ -26,8 +26,9 @@ fn run(program: &Path, args: &[&str]) -> Vec<u8> {
     output.stdout
 }
 
-/// Each new storage (an adapter, then etcd again) listens at the address of the storage that it replaces. The load
-/// fails if an acknowledged write is lost, or if a watch skips a resource version.
+/// The API server keeps its flags throughout, so each new storage (an adapter, then etcd again) listens at the address
+/// of the storage that it replaces. The load fails if an acknowledged write is lost, or if a watch skips a resource
+/// version.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
@@ -50,8 +51,9 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     stack.add("a2", stack.cluster.adapter_port(1, 0), &[]).await;
     stack.drive(&[&server], "caches", &[]).await;
 
-    // Kill the adapter that the API server uses, so that the writes stop. A linearizable read then waits until the
-    // other adapter has applied all writes. This ensures that the snapshot contains them.
+    // Kill the adapter that the API server uses, so that the writes stop. Then save a snapshot from the other adapter.
+    // Before that, `etcdctl get` does a linearizable read there, which waits until that adapter has applied all writes,
+    // so that the snapshot contains them.
     drop(stack.adapters.remove(0));
     let other = stack.adapters[0].endpoint().to_string();
     run(&etcdctl, &["--endpoints", &other, "get", "any"]);
@@ -109,7 +111,8 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     stack.stop(vec![server]).await;
 }
 
-/// A second API server, backed by `etcd-archive serve`, runs beside the cluster's own API server.
+/// `etcd-archive serve` serves an earlier state of the journal. A second API server shows that state, while the
+/// cluster's own API server keeps showing the present.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn kubectl_shows_an_earlier_moment_beside_the_present() {

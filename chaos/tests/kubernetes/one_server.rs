@@ -13,7 +13,7 @@ async fn an_api_server_works_on_an_adapter() {
     println!("ready after {:.2} s", ready.as_secs_f64());
     stack.drive(&[&server], "smoke", &[]).await;
     stack.drive(&[&server], "compacted", &[]).await;
-    // After all of the above, the caches must not differ from the storage.
+    // After all of the above, the API server's watch caches must not differ from the storage.
     stack.drive(&[&server], "caches", &[]).await;
     stack.stop(vec![server]).await;
 }

@@ -97,8 +97,8 @@ impl Stack {
             for bad in ["panic:", "consistency check failed"] {
                 assert!(!log.contains(bad), "{} logged {bad:?}", component.name());
             }
-            // An API server may have to be killed, because it waits for its watchers when it stops. That wait can last
-            // as long as the server's longest request timeout.
+            // It is no failure if a component has to be killed here. A stopping API server waits for its watchers, and
+            // that wait can last as long as the server's longest request timeout.
             component.stop(Duration::from_secs(20)).await;
         }
         for adapter in &self.adapters {
@@ -113,7 +113,8 @@ impl Stack {
 
 /// Starts an adapter with these flags.
 fn adapter(dir: &TempDir, cluster: &Cluster, name: &str, client_port: u16, mut flags: Vec<String>) -> Adapter {
-    // kubeadm sets the same interval for etcd, so that caches of unchanged resources also get progress notifications.
+    // Use the interval that kubeadm sets for etcd. With it, the API server's watch caches get regular progress
+    // notifications, even for resources that do not change.
     flags.insert(0, "--watch-progress-notify-interval=5s".to_owned());
     let adapter = Adapter::prepare(AdapterOptions {
         name: name.to_owned(),

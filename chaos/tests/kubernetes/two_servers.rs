@@ -23,7 +23,8 @@ async fn two_api_servers_survive_killed_adapters() {
 
     let load = stack.plane.driver(&both, "load", &["--for=70s", "--within=5m"]).unwrap();
     load.wait_for("loading", TIMEOUT).await.unwrap();
-    // An adapter can start with an empty directory at any time, even after the journal has been trimmed.
+    // An adapter must be able to start with an empty directory even if the journal no longer has its first entries. So
+    // wait until the journal is trimmed, and then restart an adapter without its directory.
     let journal = stack.cluster.journal("kubernetes").await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     while !journal.describe().await.is_ok_and(|description| description.start > Position(1)) {
@@ -46,8 +47,8 @@ async fn two_api_servers_survive_killed_adapters() {
     stack.stop(vec![first, second]).await;
 }
 
-/// Only the adapter processes are killed. Their supervisors keep the client connections open and fail over, so no read
-/// of an API server may fail.
+/// The test kills each adapter process, but not its supervisor. The supervisor keeps the client connections open and
+/// forwards the clients to the other adapter, so no read of an API server may fail.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_fails_over_to_the_other_adapter() {

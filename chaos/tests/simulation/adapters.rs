@@ -1,6 +1,6 @@
 //! The simulation with adapters: random worlds, scenarios and planted bugs. A world is the cluster, load and faults
-//! that one seed generates. SIM_ADAPTER_SEEDS is the number of random worlds, SIM_FIRST the first seed. Half of the
-//! worlds have two adapters, half have three.
+//! that one seed generates. The environment variable `SIM_ADAPTER_SEEDS` sets the number of random worlds, and
+//! `SIM_FIRST` sets the first seed. Half of the worlds have two adapters, half have three.
 
 use super::{number, sim, text, trace_of};
 

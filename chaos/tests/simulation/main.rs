@@ -2,8 +2,8 @@
 //! violation in scripted scenarios or in random worlds. A world is the cluster, load and faults that one seed
 //! generates.
 //!
-//! Every seed runs in a process of its own, `chaos sim`. SIM_SEEDS is the number of random worlds, SIM_FIRST
-//! the first seed.
+//! Every seed runs in a `chaos sim` process of its own. The environment variable `SIM_SEEDS` sets the number of random
+//! worlds, and `SIM_FIRST` sets the first seed.
 
 mod adapters;
 mod fatal;
@@ -62,7 +62,8 @@ fn random_worlds_have_no_violation() {
     assert!(output.status.success(), "{output_text}");
 }
 
-/// Plants disks that falsely report success, and checks that the simulation reports the expected violation for each.
+/// Each planted bug makes the simulated disks report success falsely, for example for a sync that they skipped. Checks
+/// that the simulation reports the expected violation for each bug.
 #[test]
 fn planted_bugs_are_found() {
     for (bug, worlds, expected_texts) in [
@@ -87,7 +88,8 @@ fn planted_bugs_are_found() {
     }
 }
 
-/// Checks that the page-cache scenario detects its bug: a node that skips its syncs at startup.
+/// At startup, a node must sync the files that it finds, because their data may be only in the page cache. The planted
+/// bug `cache-trusted` skips these syncs, and the scenario `page-cache` must detect that.
 #[test]
 fn a_start_without_a_sync_is_found() {
     let output = sim(&["--scenario", "page-cache", "--seeds", "0..60", "--bug", "cache-trusted", "--timeout", "30"]);

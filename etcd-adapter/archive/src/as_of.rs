@@ -22,7 +22,7 @@ pub struct AsOf {
 }
 
 impl AsOf {
-    /// `until` is at most the tail of `past`.
+    /// Cuts `past` off before the position `until`, which must not be beyond the tail of `past`.
     pub async fn new(past: Arc<dyn Journal>, until: Position) -> Result<AsOf, Error> {
         let entry_bytes_max = past.describe().await?.entry_bytes_max;
         let future = MemoryJournal::with_entry_bytes_max("future", entry_bytes_max.try_into().unwrap_or(usize::MAX));

@@ -2,8 +2,8 @@
 //!
 //! The copier keeps no state of its own: after an interruption it lists the archive and continues where the archive
 //! ends. If the journal was trimmed beyond that point meanwhile, the archive has a gap, and restores are possible again
-//! from the next checkpoint that is copied. The journal keeps the entries after the older of its two checkpoints, so a
-//! gap arises only if the copier is down for two checkpoint intervals.
+//! from the next checkpoint that is copied. The journal keeps its two newest checkpoints and all entries after the
+//! older one. So a gap arises only if the adapters make two more checkpoints while the copier is down.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Opens the journal. The copier calls this again after each failure, because the journal may have been restored
-/// meanwhile.
+/// meanwhile. A restored journal is archived separately, as a new [`Timeline`].
 pub type Open = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<dyn Journal>, Error>> + Send + Sync>;
 
 pub struct Copier {
@@ -100,8 +100,8 @@ impl Copier {
             }
             let time_ms = self.write(&directory, take(&mut part)).await?;
             if time_ms > 0 {
-                // Update the metric even if that moves it backwards, because the previous leader's clock may
-                // have been fast.
+                // An entry's time comes from the clock of the journal's leader. Store it even if it is below the
+                // metric's present value, because that value may come from an earlier leader with a fast clock.
                 self.metrics.last_entry.store(time_ms / 1000, Ordering::Relaxed);
             }
             (part_bytes, due) = (0, None);
@@ -119,8 +119,9 @@ impl Copier {
         let journal = (self.open)().await.context("cannot open the journal")?;
         let timeline = Timeline::of(&journal.describe().await?);
         let (contents, start) = (self.archive.contents(timeline).await?, journal.check_tail().await?.start);
-        // A replay from a checkpoint before a gap cannot reach the entries archived from now on. In that case another
-        // checkpoint is due at once.
+        // `last` is the last archived checkpoint, but only if the archive has no gap after it, because a replay cannot
+        // cross a gap to reach newer entries. If `last` is `None`, a checkpoint is due at once. A gap that appears
+        // later raises `metrics.gaps`, which also makes a checkpoint due.
         let reaches_end =
             |it: &Registered| contents.end_from(it.position.next()) >= contents.end().unwrap_or(start).max(start);
         let mut last = contents.checkpoints.last().copied().filter(reaches_end);
@@ -133,7 +134,8 @@ impl Copier {
             let is_due = |newest: &Registered| {
                 last.is_none_or(|last| {
                     newest.position > last.position
-                        // Use the absolute difference, because the two times may come from different clocks.
+                        // Use the absolute difference, because different nodes may have stamped the two checkpoints, so
+                        // the newer checkpoint may have the earlier time.
                         && (new_gaps > gaps || newest.registered_ms.abs_diff(last.registered_ms) >= every)
                 })
             };
@@ -172,11 +174,13 @@ impl Copier {
 /// Deletes old objects, but keeps enough to restore every moment of the retention period `keep`.
 async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> anyhow::Result<()> {
     let contents = archive.contents(timeline).await?;
-    // Use the earlier of the journal's time and the local time, so that one fast clock cannot cause early deletion.
+    // The period counts back from now. As "now", use the time of the newest archived entry or the local time, whichever
+    // is earlier, so that one fast clock cannot cause early deletion.
     let newest_ms = contents.timed_parts().next_back().map_or(0, |part| part.time_ms);
     let oldest = Moment::Time(newest_ms.min(now_ms()).saturating_sub(keep.as_millis() as u64));
-    // Find the cutoff from the timestamps of all parts, so that the correct timestamps outvote those of a wrong clock.
-    // The timestamp of a checkpoint is not used, because it comes from a single clock.
+    // Find the last part before the period, and keep everything from the last checkpoint before that part. `last_part`
+    // weighs the timestamps of all parts, so a few wrong timestamps cannot mislead it. The checkpoint is chosen by its
+    // position, because its timestamp comes from a single clock, which may be wrong.
     let Some(needed) = last_part(&contents, oldest)? else { return Ok(()) };
     let Some(base) = contents.checkpoints.iter().rfind(|it| it.position < needed) else { return Ok(()) };
     let deleted = archive.delete_before(timeline, base.position).await?;
@@ -198,7 +202,8 @@ mod tests {
     use crate::moment::end_in_archive;
     use crate::moment::tests::written;
 
-    /// The journal has one entry per hour for 40 days. Its clock is decades behind the local clock.
+    /// The journal has one entry per hour for 40 days. Its clock begins in 1970, decades behind the local clock. So all
+    /// entries would be too old to keep if retention used only the local clock.
     #[tokio::test]
     async fn retention_keeps_every_moment_of_its_period() {
         const HOUR_MS: u64 = 3_600_000;
@@ -219,8 +224,9 @@ mod tests {
             assert_eq!(end.until, Position(hour + 1));
             assert!(contents.bases_before(end.until).next().is_some(), "hour {hour} cannot be restored");
         }
-        // Hour 624 is the oldest hour to keep. The last part that lies entirely before that hour begins at position
-        // 611. The last checkpoint before that part is at position 606.
+        // The entry of hour N is at position N, and each part holds ten entries. Hour 624 is the oldest hour to keep.
+        // The last part that lies entirely before that hour begins at position 611. The last checkpoint before that
+        // part is at position 606. The entries after that checkpoint start in the part that begins at 601.
         assert_eq!((contents.checkpoints[0].position, contents.parts[0].from), (Position(606), Position(601)));
     }
 }

@@ -15,7 +15,7 @@ use proto::{JournalId, Position};
 
 use crate::store::{Archive, Timeline};
 
-/// A journal that begins after an archived checkpoint.
+/// A read-only journal that reads from an archive. Its first entry is the one after its oldest checkpoint.
 #[derive(Clone)]
 pub struct ArchivedJournal {
     archive: Archive,
@@ -28,8 +28,9 @@ pub struct ArchivedJournal {
 impl ArchivedJournal {
     /// Opens a timeline for a replay up to `until`. The returned journal has the checkpoints from which a replay can
     /// reach `until`, and all entries after the oldest of these checkpoints. The replay begins with the newest
-    /// checkpoint that is not damaged. The returned `Description` lists all archived checkpoints, so that the replayed
-    /// state can be compared with each checkpoint that the replay passes.
+    /// checkpoint that is not damaged. The `Description` that is returned beside the journal lists all archived
+    /// checkpoints, even those that the journal lacks, so that the replayed state can be compared with each checkpoint
+    /// that the replay passes.
     pub async fn open(
         archive: &Archive,
         timeline: Timeline,
@@ -74,7 +75,7 @@ impl ArchivedJournal {
     }
 }
 
-/// The id of an archived checkpoint is its position.
+/// Describes an archived checkpoint. The archive stores no checkpoint ids, so the position serves as the id.
 fn described(registered: &Registered) -> Checkpoint {
     Checkpoint {
         id: JournalId(registered.position.0),
@@ -113,7 +114,8 @@ impl Journal for ArchivedJournal {
     }
 
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
-        // After the last entry the stream stays pending, because a tail stream never ends.
+        // After the last entry the stream stays pending instead of ending, because readers expect a tail stream to wait
+        // for more entries, as it does on a running journal.
         Ok(up_to(self.archive.runs(self.entries.clone(), from), self.description.tail).chain(stream::pending()).boxed())
     }
 

@@ -31,8 +31,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Exit code for a bad command line.
 const USAGE: u8 = 2;
-/// Before the first trial restore, the archiver lists the archive repeatedly. This is the shortest time between two
-/// such listings. The limit exists because object stores charge for each request.
+/// Before the first trial restore, the archiver lists the archive repeatedly, until the archive holds enough for a
+/// restore. This is the shortest time between two such listings. The limit exists because object stores charge for each
+/// request.
 const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
 /// Marks a `--from` that names a running journal instead of an archive.
 const JOURNAL_PREFIX: &str = "journal:";
@@ -260,7 +261,8 @@ async fn archive(run: Run, journal: JournalConfig) -> anyhow::Result<()> {
             return;
         }
         // Run the first trial as soon as the archive can be restored, because an archiver that is restarted often may
-        // never run for a whole `verify_every`. If the wait times out, the trial reports why nothing can be restored.
+        // never run for a whole `verify_every`. If the wait times out, run the trial anyway: it fails, and logs why
+        // nothing can be restored.
         let _ = timeout(verify_every, until_restorable(&archive, every)).await;
         loop {
             let verified = async {
@@ -284,7 +286,8 @@ async fn archive(run: Run, journal: JournalConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the archive can be replayed up to its end. `every` is the interval at which parts are written.
+/// Waits until the archive can be replayed up to its end. `every` is the interval at which the copier writes to the
+/// archive, so checking more often would find nothing new.
 async fn until_restorable(archive: &Archive, every: Duration) {
     loop {
         sleep(every.max(LIST_EVERY_MIN)).await;
@@ -316,7 +319,8 @@ async fn choose(archive: &Archive, name: Option<&str>) -> anyhow::Result<(Timeli
 struct Past {
     journal: Arc<dyn Journal>,
     end: End,
-    /// The journal's description. It lists the checkpoints that a replay compares its state with when it passes them.
+    /// The journal's description, with its checkpoints. Whenever a replay reaches the position of one of these
+    /// checkpoints, the replayed state is compared with that checkpoint.
     history: Description,
 }
 

@@ -12,7 +12,8 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
-/// Times are in seconds since 1970, and 0 if the event has not happened in this process.
+/// The `last_` fields are times in seconds since 1970, or 0 if the event has not happened in this process. The other
+/// fields are counters. `Metrics::all` has a help text for each field.
 #[derive(Debug, Default)]
 pub struct Metrics {
     /// When the journal's leader admitted the last archived entry.

@@ -4,8 +4,9 @@
 //! Clocks may be wrong in both directions. An entry stamped by a fast clock must not make restores of later moments
 //! stop too early, and an entry stamped by a slow clock must not pull later writes into a restore. So a restore ends at
 //! the position that leaves the fewest entries on the wrong side. An entry is on the wrong side if it is included but
-//! stamped after the moment, or if it is left out but stamped at or before the moment. Wrong timestamps are thus
-//! outvoted: they shift only nearby moments, by at most twice the number of wrongly stamped entries.
+//! stamped after the moment, or if it is left out but stamped at or before the moment. The correct timestamps thus
+//! outvote the wrong ones. Wrong timestamps affect only a restore that ends near their entries, and they shift its end
+//! by at most twice as many entries as are wrongly stamped.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,12 +20,12 @@ use proto::Position;
 use crate::store::{Archive, Contents};
 
 /// Number of parts (objects in the archive) that are read to find the position for a moment. Reading starts at the last
-/// part that lies entirely before the moment. The parts after that one may also hold entries from before the moment,
-/// because the time of a part is the time of its latest entry. The number is large enough even if two archivers run and
-/// so write twice as many parts.
+/// part that lies entirely before the moment. Later parts must be read too: the time of a part is the time of its
+/// latest entry, so a part with a time after the moment may still begin before the moment. The number is large enough
+/// even if two archivers copy the same journal, and so write twice as many parts.
 const PARTS_READ: usize = 10;
-/// Number of positions that are read to find the last entry before a position. This is enough, because few positions
-/// hold no entry.
+/// Number of positions that are read to find the last entry before a position. Reading one position is not enough,
+/// because some positions hold Raft's own records instead of an entry. But such positions are rare.
 const POSITIONS_READ: u64 = 100;
 /// The last time that `humantime` can format, in milliseconds since 1970: the end of the year 9999.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
@@ -97,8 +98,8 @@ pub fn time(time_ms: u64) -> String {
 pub struct End {
     /// The first position that is left out.
     pub until: Position,
-    /// When the last entry before `until` was admitted, in milliseconds since 1970. `None` if no entry was found
-    /// nearby.
+    /// When the last entry before `until` was admitted, in milliseconds since 1970. `None` if the search, which reads
+    /// only a little before `until`, found no entry.
     pub time_ms: Option<u64>,
 }
 
@@ -111,17 +112,18 @@ impl fmt::Display for End {
     }
 }
 
-/// Finds the last entry that a restore of a moment includes. Entries are added in the order of their positions.
+/// Finds the last entry that a restore of a moment includes. The caller passes entries to `add`, in the order of their
+/// positions.
 struct Search {
     /// The latest time that is included. `None` means no time limit.
     time_ms: Option<u64>,
-    /// Entries from here on are left out in any case.
+    /// Entries at or after this position are left out, whatever their time.
     end: Position,
     next: Position,
     /// Number of entries so far that are stamped at or before the moment, minus the number of those stamped later.
     balance: i64,
-    /// The highest balance so far. The moment ends where the balance is highest, because that position leaves the
-    /// fewest entries on the wrong side.
+    /// The highest balance so far. The restore ends where the balance is highest. Ending there makes the fewest
+    /// mistakes, where a mistake is to include an entry stamped after the moment, or to leave out any other entry.
     highest: i64,
     /// Position and time of the entry with the highest balance.
     last: Option<(Position, u64)>,
@@ -167,8 +169,8 @@ impl Search {
     }
 }
 
-/// The first position of the last part that lies entirely at or before `moment`. Parts go through the same `Search` as
-/// entries, so the other parts outvote a few parts with wrong times.
+/// The first position of the last part that lies entirely at or before `moment`. `Search` counts each part as if it
+/// were one entry, so the parts with correct times outvote a few parts with wrong times.
 pub fn last_part(contents: &Contents, moment: Moment) -> anyhow::Result<Option<Position>> {
     let mut search = Search::new(moment, contents.end().unwrap_or_default())?;
     contents.timed_parts().for_each(|part| search.add(part.from, part.time_ms));
@@ -191,7 +193,7 @@ pub async fn end_in_journal(journal: &dyn Journal, moment: Moment) -> anyhow::Re
     let mut search = Search::new(moment, tail)?;
     let mut next = match moment {
         Moment::Time(_) => start,
-        // The end position is known, so read only enough to find the time of the last entry.
+        // These moments name their end position, so read only enough to find the time of the last entry before it.
         Moment::Newest | Moment::Position(_) => start.max(Position(search.end.0.saturating_sub(POSITIONS_READ))),
     };
     let mut runs = journal.tail(next).await?;
@@ -250,7 +252,8 @@ pub mod tests {
         }
         assert!(end_in_journal(&journal, Moment::Time(right(0))).await.is_err());
         assert!(end_in_archive(&archive, &contents, Moment::Time(right(0))).await.is_err());
-        // Retention may delete the parts before this one.
+        // Positions 491 to 500 are the last part that lies entirely before the time of entry 505. Retention uses
+        // `last_part` to decide which older parts it may delete.
         assert_eq!(last_part(&contents, Moment::Time(right(505))).unwrap(), Some(Position(491)));
     }
 

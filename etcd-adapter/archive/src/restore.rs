@@ -20,14 +20,14 @@ use crate::store::{Archive, Timeline};
 /// replayed state is compared with that checkpoint. During the replay, values are stored in a directory below `work`.
 pub async fn restore(journal: Arc<dyn Journal>, history: &Description, work: &Path) -> anyhow::Result<Content> {
     let mut config = ephemeral([])?;
-    // No client sends requests during a replay. With a request limit of 0, any maximum entry size of the journal is
-    // large enough.
+    // An adapter refuses to start if its largest allowed request does not fit into an entry of the journal. A request
+    // limit of 0 passes that check with any journal, and does no harm, because a replay serves no clients.
     config.limits.request_bytes = 0;
     Content::replay(&config, &env(work), journal, history).await
 }
 
-/// Restores the newest state from the second-newest checkpoint, so that the replay is also compared with the newest
-/// checkpoint. Returns the positions between which the archive was replayed.
+/// Does a trial restore of the newest state. The replay starts at the second-newest checkpoint, if possible, so that it
+/// passes the newest checkpoint and is compared with it. Returns the positions between which the archive was replayed.
 pub async fn verify(archive: &Archive, timeline: Timeline, work: &Path) -> anyhow::Result<(Position, Position)> {
     let contents = archive.contents(timeline).await?;
     let end = contents.end().context("the archive is empty")?;
@@ -38,7 +38,7 @@ pub async fn verify(archive: &Archive, timeline: Timeline, work: &Path) -> anyho
     Ok((base, end))
 }
 
-/// The configuration of an adapter without a journal of its own.
+/// The configuration of an adapter that connects to no journal cluster, because the caller supplies the journal.
 pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> anyhow::Result<Config> {
     let args = ["etcd-adapter", "--ephemeral"].map(String::from).into_iter().chain(flags);
     // Disable checkpoints, because this adapter has nowhere to store them.

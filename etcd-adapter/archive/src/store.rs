@@ -10,7 +10,8 @@
 //!
 //! An object named `FROM-TO-TIME` is a *part*. It holds runs (batches of consecutive entries) in the form in which the
 //! journal's nodes send them: as length-prefixed `TailRun` messages. Each part is compressed with zstd, and has zstd's
-//! checksum. Numbers in names have 20 digits, so listings are in order, and a moment is found without opening objects.
+//! checksum. Numbers in names are padded to 20 digits, so a listing is sorted by position. Because the names include
+//! TIME, a listing is enough to find the parts around a point in time.
 //!
 //! Objects are written once and never changed. Two programs that archive the same journal write the same entries, but
 //! may split them into different parts, so readers accept parts that overlap.
@@ -41,7 +42,7 @@ const COMPRESSION_LEVEL: i32 = 3;
 const PART_BYTES_MAX: u64 = 256 << 20;
 /// Number of parts that are prefetched while one is being consumed.
 const READ_AHEAD: usize = 2;
-/// Number of checkpoint records that are read concurrently.
+/// Number of `registered` objects (the metadata of checkpoints) that are read concurrently.
 const RECORDS_AT_ONCE: usize = 16;
 
 /// A lineage and a generation of a journal. A restored journal has a different timeline from its source.
@@ -86,7 +87,7 @@ struct CheckpointRecord {
     registered_ms: u64,
 }
 
-/// One object with a part of a journal, or of a checkpoint.
+/// One object in the archive. It holds the entries at the positions `[from, to)` of a journal, or of a checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Part {
     pub from: Position,
@@ -145,7 +146,7 @@ impl Archive {
         let opened = object_store::parse_url_opts(&url, variables);
         let (store, root) = opened.with_context(|| format!("cannot open the archive {place}"))?;
         let store: Arc<dyn ObjectStore> = match url.scheme() {
-            // Enable fsync, because each part is written only once and so must survive a power failure.
+            // Enable fsync, because the copier never writes a part again, even if a power failure has damaged it.
             "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
             _ => store.into(),
         };
@@ -221,7 +222,7 @@ impl Archive {
                     let read = read.inspect_err(|why| tracing::error!("{directory}/registered is damaged: {why}"));
                     anyhow::Ok(read.ok())
                 }
-                // The checkpoint is still being copied, or its copy was abandoned.
+                // `registered` is written last, so the checkpoint is still being copied, or its copy was abandoned.
                 Err(object_store::Error::NotFound { .. }) => Ok(None),
                 Err(error) => Err(error).with_context(|| format!("cannot read {directory} from the archive")),
             }
@@ -317,8 +318,8 @@ impl Archive {
     }
 }
 
-/// Compresses a part. zstd's checksum also covers the fields outside the entries' own checksums, such as the entries'
-/// times.
+/// Compresses a part. Enables zstd's checksum, because the checksum of an entry does not cover all its fields, for
+/// example its time.
 fn compress(plain: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
     encoder.include_checksum(true)?;
@@ -334,7 +335,8 @@ fn unavailable(error: anyhow::Error) -> TailError {
     Error::Unavailable(format!("{error:#}")).into()
 }
 
-/// Classifies a failure to read a part. A store error is retryable, but a damaged part is a permanent gap.
+/// Classifies a failure to read a part. An error of the object store may pass, so the reader can retry. Any other error
+/// means that the part is damaged and its entries are lost, so it is reported as a gap.
 fn read_error(part: &Part, error: anyhow::Error) -> TailError {
     if error.is::<object_store::Error>() {
         return unavailable(error);
@@ -365,7 +367,7 @@ impl PartReader {
                 }
                 continue;
             };
-            // Parts may overlap.
+            // Skip a run whose positions were all returned already, which happens because parts may overlap.
             if run.to <= self.next {
                 continue;
             }
@@ -399,14 +401,15 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Follows the parts from `from` on, and returns the first position that the archive lacks.
+    /// The first position at or after `from` that no part covers.
     pub fn end_from(&self, from: Position) -> Position {
         let follow = |next: Position, part: &Part| if part.from <= next { next.max(part.to) } else { next };
         self.parts.iter().fold(from, follow)
     }
 
-    /// The *bases*, which are the positions after which a replay can begin: the positions of the checkpoints, and
-    /// [`Position::NONE`] if the archive has the journal's first entry.
+    /// The *bases*, which are the positions after which a replay can begin: the positions of the checkpoints. If the
+    /// archive has the journal's first entry, a replay can also begin with an empty state; the base for that is
+    /// [`Position::NONE`].
     fn bases(&self) -> impl DoubleEndedIterator<Item = Position> {
         let is_whole = self.parts.first().is_some_and(|part| part.from <= Position(1));
         is_whole
@@ -415,7 +418,7 @@ impl Contents {
             .chain(self.checkpoints.iter().map(|checkpoint| checkpoint.position))
     }
 
-    /// Positions after which a replay up to `until` can begin.
+    /// The bases from which a replay can reach `until`, because the archive has all entries in between. Oldest first.
     pub fn bases_before(&self, until: Position) -> impl DoubleEndedIterator<Item = Position> {
         self.bases().filter(move |base| *base < until && self.end_from(base.next()) >= until)
     }

@@ -31,13 +31,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum entry size of the test journals. It is below the adapters' default request limit, so the next constant
-/// lowers that limit.
+/// The maximum entry size of the test journals. A request must fit into an entry, but an adapter's default request
+/// limit is larger than this size. So the tests lower that limit with the flag `REQUEST_BYTES_MAX`.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 const REQUEST_BYTES_MAX: &str = "--max-request-bytes=500000";
 
-/// A temporary directory in memory. The tests keep archives there because the archiver syncs each part. On a slow disk,
-/// the journal would be trimmed before the archiver catches up.
+/// A temporary directory in memory. The tests keep archives there, because the archiver syncs each file that it writes.
+/// On a slow disk the archiver would fall behind, and entries would be trimmed from the journal before it has copied
+/// them.
 fn memory_dir() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap()
 }
@@ -76,7 +77,7 @@ impl World {
         (now, self.adapter.shared.view.revision())
     }
 
-    /// Archives the journal, and every checkpoint, until the handle is aborted.
+    /// Starts an archiver, which copies the journal's entries and every checkpoint until the returned task is aborted.
     fn archive(&self, archive: &Archive) -> JoinHandle<()> {
         self.archive_with(archive, Duration::from_millis(1), None)
     }
@@ -104,7 +105,7 @@ async fn put(adapter: &Adapter, value: usize) {
     adapter.shared.put(&Credentials::default(), request).await.unwrap();
 }
 
-/// The number in the value of the key.
+/// Reads back the number that the last `put` stored.
 async fn get(adapter: &Adapter) -> usize {
     let request = RangeRequest { key: b"k"[..].into(), ..RangeRequest::default() };
     let made = adapter.shared.range(&Credentials::default(), request).await.unwrap();
@@ -133,8 +134,9 @@ async fn restored(archive: &Archive, timeline: Timeline, time_ms: u64) -> anyhow
     Ok(restore(Arc::new(journal), &history, work.path()).await?.state().revision())
 }
 
-/// Writes and archives entries, then restores moments before, between and after the archived checkpoints. Finally, most
-/// of the checkpoints are deleted.
+/// Writes and archives entries, then restores moments before, between and after the archived checkpoints. Finally, runs
+/// the archiver with a short retention period, and checks that moments within that period can still be restored, but
+/// older ones cannot.
 async fn any_moment_is_restored(archive: &Archive) {
     let world = World::begin().await;
     let copying = world.archive(archive);
@@ -268,8 +270,9 @@ async fn any_moment_is_restored_from_an_s3_server() {
     any_moment_is_restored(&server.archive()).await;
 }
 
-/// The archiver is down while the journal is trimmed. The archiver then restarts with a checkpoint interval of a year,
-/// so only the gap can cause it to copy a checkpoint.
+/// The journal is trimmed while the archiver is down, so the archive gets a gap: entries that were never copied.
+/// Restoring a moment after the gap needs a newer checkpoint, so the archiver must copy one at once. The test restarts
+/// the archiver with a checkpoint interval of a year, so that the gap is the only possible reason for that copy.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
     let (dir, world) = (memory_dir(), World::begin().await);
@@ -282,7 +285,8 @@ async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
     copying.abort();
     let trimmed = async {
         loop {
-            // A write that the archiver had begun may still complete.
+            // Read the archive's end again in each round, because a write that the aborted archiver had begun may still
+            // complete.
             let archived = archive.contents(timeline).await.unwrap().end().unwrap();
             if world.journal.check_tail().await.unwrap().start > archived {
                 return archived;
@@ -309,11 +313,11 @@ fn files(dir: &Path) -> Vec<std::path::PathBuf> {
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// Flips a bit in each part below this directory of a timeline.
+/// Flips a bit in each data file (part) of the archive below `directory`, which is `entries` or `checkpoints`.
 fn damage(archive: &Path, directory: &str) {
     let is_part = |path: &Path| !path.ends_with("registered") && path.iter().any(|name| name == directory);
     for part in files(archive).into_iter().filter(|path| is_part(path)) {
-        // A write in progress may still complete, which removes its temporary file.
+        // Skip a file that has vanished. It was the temporary file of a write that completed after the listing.
         let Ok(mut bytes) = std::fs::read(&part) else { continue };
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
@@ -350,15 +354,17 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
 async fn a_trial_restore_fails_if_a_content_hash_differs() {
     let (dir, world) = (memory_dir(), World::begin().await);
     let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
-    // The checkpoint interval is zero, because the journal's clock stands still after the last put.
+    // The archiver measures its checkpoint interval on the journal's clock, which stands still after the last put. With
+    // an interval above zero, the newest checkpoint might never become due for copying.
     let (copying, timeline) = (world.archive_with(&archive, Duration::ZERO, None), world.timeline().await);
     until(&archive, timeline, |contents| contents.end().is_some()).await;
     for value in 0..100 {
         world.put(value).await;
     }
     until(&archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
-    // Stop the adapter, so that it writes no further checkpoint. A trial restore begins at the second-newest
-    // checkpoint, and compares its state only with the newest.
+    // Stop the adapter, so that it writes no further checkpoint. The test changes the hash of the newest checkpoint,
+    // which must stay the newest: a trial restore replays from the second-newest checkpoint, and compares hashes only
+    // at the newest.
     world.adapter.shutdown().await;
     let checkpoints = world.journal.describe().await.unwrap().checkpoints;
     let newest = checkpoints.iter().rev().find_map(|it| it.registered).unwrap();
@@ -375,7 +381,8 @@ async fn a_trial_restore_fails_if_a_content_hash_differs() {
     );
 }
 
-/// An earlier moment can also be served without an archive, as far back as the running journal reaches.
+/// An earlier moment can also be served without an archive, directly from the running journal, if that journal still
+/// holds the history up to that moment.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_earlier_moment_is_served_without_a_change_to_the_cluster() {
     let (world, mut puts) = (World::begin().await, Vec::new());

@@ -6,7 +6,7 @@
 //! imported into a journal.
 //!
 //! A file may come from anywhere, so no number in it is trusted. A reader uses little memory, even if the file claims
-//! huge sizes. Content that cannot be translated exactly is refused.
+//! huge sizes. A reader refuses content that the types of `etcd-state` cannot represent exactly.
 
 mod bolt;
 mod buckets;
@@ -59,7 +59,8 @@ pub enum Unreadable {
     UnknownRequest(u64),
 }
 
-/// Decodes a message. Returns `None` if the message is malformed, or has unknown fields that decoding would drop.
+/// Decodes a message. Returns `None` if the message is malformed or has unknown fields. Decoding drops unknown fields,
+/// so they show as a difference between the original length and the re-encoded length.
 fn decode_lossless<M: Message + Default>(bytes: Bytes) -> Option<M> {
     let length = bytes.len();
     M::decode(bytes).ok().filter(|message| message.encoded_len() == length)

@@ -2,11 +2,11 @@
 //!
 //! Two things in the file need interpretation:
 //!
-//! - etcd compacts in the background. The reader uses the *scheduled* compaction, not the finished one, because etcd
-//!   already refuses reads below the scheduled revision. `etcdutl snapshot restore --bump-revision` relies on that,
-//!   too.
-//! - That `etcdutl` command raises the revision by writing a version (a row) that has no key. The reader treats this
-//!   version as a revision in which nothing changed.
+//! - etcd compacts in the background, so the file has two compaction revisions: the *scheduled* one and the *finished*
+//!   one. The reader treats the scheduled compaction as done, because etcd already refuses reads below its revision.
+//!   `etcdutl snapshot restore --bump-revision` relies on that behaviour of etcd, too.
+//! - That `etcdutl` command raises the revision by writing an empty row, with neither key nor value, at the new
+//!   revision. The reader treats this row as a revision in which nothing changed.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -95,8 +95,8 @@ impl<F: Read + Seek> Reader<F> {
         Ok(Reader { imported, index, voters, database, rows, last: At::default() })
     }
 
-    /// The next rows, in revision order. They may include rows that the last compaction has superseded. Empty at the
-    /// end of the database.
+    /// The next rows, in revision order. They may include rows that the last compaction made unreadable, but that etcd
+    /// has not deleted yet. Empty at the end of the database.
     pub fn rows(&mut self) -> Result<Vec<Row>, Unreadable> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while rows.len() < PIECE_ROWS
@@ -110,7 +110,8 @@ impl<F: Read + Seek> Reader<F> {
             }
             self.last = at;
             if item.value.is_empty() && at.main <= self.imported.compact_revision {
-                // This version only raises the revision; it changes no key.
+                // `etcdutl snapshot restore --bump-revision` wrote this empty row only to raise the revision. It
+                // changes no key.
                 continue;
             }
             rows.push(row(at, is_tombstone, item.value).ok_or(Unreadable::Malformed("version"))?);
@@ -152,7 +153,8 @@ fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, Unreadable> 
 }
 
 /// Checks the SHA-256 that a snapshot file has at its end. A database from a member's data directory has no such hash,
-/// and passes the check.
+/// and passes the check. The length tells the two apart: a database is a multiple of 512 bytes long, so any hash is the
+/// remainder.
 fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
     let length = file.seek(SeekFrom::End(0))?;
     if length % 512 != SHA256_OUTPUT_LEN as u64 {
@@ -183,7 +185,8 @@ fn check_version(version: &[u8]) -> Result<(), Unreadable> {
     }
 }
 
-/// Decodes the key of a version into its place (main and sub revision) and its tombstone flag.
+/// Decodes a key of the bucket `key`, which holds the rows. Returns the row's place (main and sub revision), and
+/// whether the row is a tombstone.
 fn place(key: &[u8]) -> Option<(At, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;

@@ -1,5 +1,5 @@
-//! Reads the entries that a stopped member has in its log (`member/wal`) but not yet in its database. etcd commits the
-//! database only every 100 ms, or less often if so configured.
+//! Reads the entries that a stopped member has in its log (`member/wal`) but not yet in its database. Such entries
+//! exist because etcd writes its changes to the database only every 100 ms, or less often if so configured.
 //!
 //! ```text
 //! segment = records, then zeros
@@ -27,12 +27,15 @@ use proto::etcd::*;
 
 use crate::{Reader, Unreadable, decode_lossless};
 
-/// Limit on buffered entries that are not committed yet, in bytes. etcd has up to 512 messages of 1 MiB in flight.
+/// Limit, in bytes, on the entries that the reader buffers until the log records them as committed. A valid log stays
+/// below it, because etcd has at most 512 messages of 1 MiB in flight.
 const WAITING_BYTES_MAX: usize = 1 << 30;
-/// Disks write whole sectors, so a torn record has a sector that is still all zeros.
+/// Size of a disk sector. A segment is preallocated with zeros, and a disk writes each sector completely or not at all.
+/// So a torn record has a sector that is still all zeros.
 const SECTOR_BYTES: usize = 512;
 
-/// etcd's minimum lease TTL with the default timeouts, in seconds. etcd raises shorter TTLs when it applies the grant.
+/// etcd's minimum lease TTL with the default timeouts, in seconds. The log holds the TTL that the client asked for, and
+/// etcd raises it to the minimum only when it applies the grant. So the reader must raise it, too.
 const TTL_MIN: i64 = 2;
 
 /// Kinds of records.
@@ -87,7 +90,8 @@ struct ConfChange {
 pub struct Tail<R> {
     segments: VecDeque<Segment<R>>,
     crc: u32,
-    /// Index of the last entry that was consumed, or that is in the database.
+    /// Index of the last entry that was taken from `waiting`. Initially, the index of the last entry that the database
+    /// has applied.
     last: u64,
     /// The entries after `last` that have been read from the log.
     waiting: VecDeque<Entry>,
@@ -175,13 +179,14 @@ impl<R: Read> Tail<R> {
         }
     }
 
-    /// Number of remaining entries that may or may not have been committed. Call this after the iterator has returned
-    /// its last command. Another member's log may show their outcome.
+    /// Number of entries at the end of the log that the iterator left out, because the log does not show whether they
+    /// were committed. Call this after the iterator has returned its last command. Another member's log may show their
+    /// outcome.
     pub fn undecided(&self) -> usize {
         self.waiting.len()
     }
 
-    /// The index of the entry that comes next.
+    /// The index that the next entry in the log should have: the one after the waiting entries.
     fn end(&self) -> u64 {
         self.last.saturating_add(1 + self.waiting.len() as u64)
     }
@@ -279,7 +284,8 @@ impl<R: Read> Segment<R> {
         let padding = if head >> 63 == 1 { head >> 56 & 7 } else { 0 };
         let length = head & (u64::MAX >> 8);
         if length + padding > left - 8 {
-            // A crash cannot cause this, because a length field never spans sectors and segments are preallocated.
+            // This is damage, not a torn write. A crash cannot leave half a length field, because the field lies within
+            // one sector. Nor can a crash leave the file too short, because segments are preallocated.
             return Ok(NextRecord::Bad { why: "a record is longer than the file", is_torn: false });
         }
         let mut bytes = vec![0; (length + padding) as usize];
@@ -287,7 +293,8 @@ impl<R: Read> Segment<R> {
         let bytes = Bytes::from(bytes);
         let bad = |why| Ok(NextRecord::Bad { why, is_torn: is_torn(&bytes, self.at + 8) });
         let Ok(record) = Record::decode(bytes.slice(..length as usize)) else { return bad("a record is malformed") };
-        // The first record of a segment repeats the checksum of the segment before.
+        // The first record of a segment repeats the final checksum of the previous segment. If reading began with this
+        // segment, `crc` is still 0 and there is nothing to compare, so the record's checksum is accepted.
         let begins = record.kind == kind::CRC;
         let expected = if begins { *crc } else { crc32c::crc32c_append(*crc, &record.data) };
         if record.crc != expected && !(begins && *crc == 0) {
@@ -299,7 +306,8 @@ impl<R: Read> Segment<R> {
     }
 }
 
-/// Whether the record's bytes in some disk sector are all zero. `offset` is where the record begins in its file.
+/// Whether an unreadable record looks like a write that a crash interrupted. Splits the record at the boundaries of
+/// disk sectors: a part that is all zeros counts as never written. `offset` is where the record begins in its file.
 fn is_torn(record: &[u8], offset: u64) -> bool {
     let first = SECTOR_BYTES - offset as usize % SECTOR_BYTES;
     let (first, rest) = record.split_at(first.min(record.len()));
@@ -322,8 +330,9 @@ pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
         }
         let body = fields.bytes().map_err(malformed)?;
         match tag >> 3 {
-            // Until 3.6, etcd records member information as v2 API requests. Either this field holds a v2 request, or
-            // the whole entry is a v2 request.
+            // A request of the v2 API, which etcd uses until 3.6 to record member information. Field 2 appears in two
+            // cases: an `InternalRaftRequest` wraps the v2 request in it, or the entry is a bare v2 request, which has
+            // a field 2 of its own.
             2 => return Ok(None),
             4 => command = Some(Command::Put(convert::put(request_of(body)?))),
             5 => command = Some(Command::DeleteRange(convert::delete_range(request_of(body)?))),

@@ -24,8 +24,8 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes the beginning of the file to `out`. The key-value pairs do not come from `state`; the caller adds them
-    /// with [`Writer::rows`]. `lengths` are the lengths of the rows that will follow ([`etcd_row::length`]), in order.
+    /// Writes the beginning of the file to `out`. `state` supplies everything except the rows, which the caller adds
+    /// afterwards with [`Writer::rows`]. `lengths` are the lengths of those rows ([`etcd_row::length`]), in order.
     /// `version` is the etcd release that the file claims to come from, such as `3.7.0`.
     pub fn new(
         state: &State,

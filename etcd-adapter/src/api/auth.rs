@@ -16,12 +16,13 @@ use crate::auth::Credentials;
 use etcd_state::command::{Access, AuthCommand, Caller, Command, PasswordHash, Permission, convert};
 use etcd_state::mvcc::{self, AuthRefusal};
 
-/// The role that permits everything, and the range that etcd shows as its permission.
+/// The role that permits everything.
 const ROOT: &str = "root";
+/// The key and range end that etcd shows as the permission of the role `root`. They cover all keys.
 const EVERYTHING: (&[u8], &[u8]) = (b"", b"\0");
-/// Limit on the total size of users, roles and logins, in bytes. Above it, no user or role can be added or changed. The
-/// limit exists because no quota covers this data, each adapter keeps the data in memory, and a change to one user
-/// rewrites all users.
+/// Limit on the total size of users, roles and logins, in bytes. Above it, commands that may add to users or roles are
+/// refused; deleting and revoking still work. The limit exists because no quota covers this data, each adapter keeps
+/// the data in memory, and a change to one user rewrites all users in the store.
 const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Clone)]
@@ -123,8 +124,9 @@ service! {
             Ok(Response::new(AuthStatusResponse { header: self.header(), enabled, auth_revision }))
         }
 
-        /// A client that is configured with a user name calls this method before it opens each stream. The client
-        /// continues without a token only if the error is "authentication is not enabled".
+        /// A client that is configured with a user name calls this method before it opens each stream. If
+        /// authentication is disabled, the error must be "authentication is not enabled", because only that error makes
+        /// the client continue without a token.
         async fn authenticate(
             &self,
             request: Request<AuthenticateRequest>,

@@ -146,8 +146,8 @@ impl Clients {
         let readable = |byte: &u8| byte.is_ascii_alphanumeric() || b".-+_".contains(byte);
         let version = version.filter(|version| version.len() <= 64 && version.iter().all(readable));
         let Some(version) = version.and_then(|version| std::str::from_utf8(version).ok()) else { return NO_VERSION };
-        // Another thread may fill the free slot with another version first. The search then continues with the next
-        // slot.
+        // Find the slot that has this version, or fill the first free slot with it. If another thread fills that slot
+        // with a different version first, the comparison fails and the search continues.
         let place = self.0.iter().position(|client| client.get_or_init(|| Client::new(version)).version == version);
         place.unwrap_or(NO_VERSION)
     }
@@ -274,8 +274,10 @@ pub struct RunningCall {
 }
 
 impl RunningCall {
-    /// The status code for a call that the client has abandoned. If nine tenths of the timeout have passed, the call
-    /// counts as timed out rather than cancelled, because the client started its timer before the server did.
+    /// The status code for a call that the client has abandoned. A client also abandons a call when its timeout
+    /// expires. Its timer started before the server's, so at that moment the server has measured a little less than the
+    /// timeout. The call therefore counts as timed out once nine tenths of the timeout have passed, and as cancelled
+    /// before that.
     fn abandoned(&self) -> usize {
         match self.timeout {
             Some(timeout) if self.began.elapsed() >= timeout * 9 / 10 => DEADLINE_EXCEEDED,

@@ -18,9 +18,9 @@ use etcd_state::mvcc::{Answer, Member as StateMember};
 /// A learner can be promoted only if its last status report is younger than this. A learner sends a report every
 /// second.
 const LIVE_WITHIN: Duration = Duration::from_secs(3);
-/// A learner can be promoted only if it lags by at most this many positions. The lag is the journal position of its
-/// last status report, minus the applied position that this report states. The limit is not 0, because some entries are
-/// in flight at any moment.
+/// A learner can be promoted only if it lags by at most this many positions. A status report is itself a journal entry,
+/// and states how far its sender had applied the journal. The lag is the distance from that applied position to the
+/// report's own position. The limit is not 0, because some entries are in flight at any moment.
 const BEHIND_MAX: u64 = 1000;
 
 /// The metric labels for refused promotions: the error texts that clients get, or `other`.
@@ -31,8 +31,8 @@ pub const NOT_PROMOTED: [&str; 4] =
 pub struct ClusterService(pub Arc<Shared>);
 
 impl Shared {
-    /// Peer URLs of the other running adapters of this journal. Returns `None` instead of waiting if apply has locked
-    /// the state, because the URLs go into a report to the supervisor, and that report must not be delayed.
+    /// Peer URLs of the other running adapters of this journal. The URLs go into a report to the supervisor, which must
+    /// not be delayed. So if apply has locked the state, this returns `None` instead of waiting.
     pub fn others(&self) -> Option<Vec<String>> {
         let own = self.member_id.get().copied();
         self.view.try_with_state(|state| {
@@ -73,8 +73,8 @@ impl ClusterService {
     }
 
     /// etcd's rule for adding a voter: the voters that have started must still be a majority after the new voter is
-    /// added. As an exception, a second member may always join the first. Adapters do not vote, but the rule prevents a
-    /// long list of members that never start.
+    /// added. As an exception, a second member may always join the first. Adapters need no majority, because they do
+    /// not vote. They keep the rule because it prevents a long list of members that never start.
     fn may_add_a_voter(&self) -> bool {
         self.0.view.with_state(|state| {
             let voters = || state.members().filter(|member| !member.learner);

@@ -22,7 +22,8 @@ use crate::replica::watch::{Item, Keys, Session, WatchOptions};
 #[derive(Clone)]
 pub struct ElectionService(pub Arc<Shared>);
 
-/// A Txn that takes effect only while its caller leads.
+/// A Txn that runs `then` only if the candidate's key still exists with the creation revision in `leader`. A leader
+/// leads for as long as that is so.
 fn while_leading(leader: &LeaderKey, then: Op) -> TxnRequest {
     let leads = Compare {
         target: compare::CompareTarget::Create.into(),
@@ -75,10 +76,11 @@ impl ElectionService {
         let keys = Keys::of_request(prefix.clone().into(), end_of(&prefix)).expect("a prefix is a valid key range");
         session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
         let mut leader: Option<KeyValue> = None;
-        // The last read already reflects the events up to this revision.
+        // The revision at which the leader was last read. Events up to it are skipped, because that read already
+        // reflects them.
         let mut seen = 0;
         loop {
-            // The watch session was opened before this read, so any later event wakes the session.
+            // No change after this read can go unnoticed, because the watch was created before the read.
             if leader.is_none() {
                 let (header, now) = self.current(client, &prefix).await?;
                 seen = header.as_ref().map_or(seen, |header| header.revision);

@@ -36,7 +36,8 @@ impl From<ReadError> for Status {
         match error {
             ReadError::Refused(refusal) => super::status_of_refusal(refusal),
             ReadError::Late => status::TIMEOUT.into(),
-            // Report an unknown outcome, because the request may have taken effect, and this process is about to exit.
+            // An unreadable store ends this process. The code `Unavailable` tells the client that the outcome is
+            // unknown: a write may have been applied before the read for its response failed.
             error @ (ReadError::Store(_) | ReadError::Lost(_)) => {
                 tracing::error!("the store cannot be read: {error}");
                 Status::unavailable("the store cannot be read, so this adapter is exiting")
@@ -54,7 +55,7 @@ fn watch_cache_keys(range: &command::Range, page: &Page) -> Option<Keys> {
         return None;
     }
     let folder = range.key.strip_suffix(b"/").unwrap_or(&range.key);
-    // `0` is the byte after `/` in ASCII.
+    // `0` is the byte after `/` in ASCII, so this range covers exactly the keys that begin with `folder/`.
     let [start, end] = [b'/', b'0'].map(|last| Bytes::from([folder, &[last]].concat()));
     Keys::of_request(start, end)
 }
@@ -221,8 +222,8 @@ impl Shared {
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Status> {
         let CompactionRequest { revision, .. } = request;
-        // Check the permission here, so that a missing permission is reported first. The command's own checks would
-        // report an active alarm first.
+        // A client without permission must get the permission error even if an alarm is active. So check the permission
+        // here, because `propose_as` checks for alarms first.
         self.check_root(client).await?;
         match answer_of(self.propose_as(client, Command::Compact { revision }).await?)? {
             (revision, Answer::Compact) => Ok(CompactionResponse { header: Some(self.header(revision)) }),
@@ -230,8 +231,9 @@ impl Shared {
         }
     }
 
-    /// Starts building the response to an applied command. If the wait for memory times out, the client gets a timeout
-    /// error, which means that the outcome is unknown.
+    /// Starts building the response to an applied command. If the wait for memory times out, the client gets `TIMEOUT`,
+    /// which means that the outcome is unknown. Reads return `TOO_MANY_REQUESTS` instead, but here that error would
+    /// wrongly say that the command had no effect.
     fn attempt_after_apply(&self) -> Attempt {
         self.attempt(self.memory.answers.claim(), status::TIMEOUT)
     }
@@ -386,8 +388,8 @@ impl Kv for KvService {
 /// A piece of a streamed range, and the memory that it holds until it is sent.
 type Piece = (RangeStreamResponse, Option<ResponseMemory>);
 
-/// The stream of pieces to the client. It accepts the next piece only when the previous one is completely or nearly
-/// sent, which applies backpressure to the task that reads the range.
+/// The stream of pieces to the client. The next piece is taken from the channel only when the previous one is
+/// completely or nearly sent. The channel is bounded, so a slow client slows down the task that reads the range.
 pub struct Pieces {
     pieces: mpsc::Receiver<Result<Piece, Status>>,
     held: Option<ResponseMemory>,
@@ -425,8 +427,9 @@ async fn stream_range(
     let limit = range.limit;
     let mut total = None;
     let mut sent = 0;
-    // With a sort target but no sort order, etcd sorts each piece by itself and continues after the last key *in that
-    // order*, so keys may be skipped or repeated. Clients get the same result here.
+    // A request can name a sort target other than the key, as long as it names no sort order. etcd then sorts each
+    // piece by that target, and begins the next piece after the key that was sorted last. That need not be the piece's
+    // highest key, so keys may be skipped or repeated. This function does the same.
     let sorted = range.sort_target != SortTarget::Key;
     let mut keys = if sorted && limit < 0 { i64::MAX } else { STREAM_KEYS };
     loop {
@@ -440,7 +443,8 @@ async fn stream_range(
             }
         };
         let response = match response {
-            // The next keys are much larger than the previous ones: try again with half as many.
+            // The piece is too large for a response, because its keys and values are much larger than those of the
+            // previous piece. Try again with half as many keys.
             Err(status) if status.code() == Code::ResourceExhausted && range.limit > 1 && !sorted => {
                 keys = range.limit / 2;
                 continue;

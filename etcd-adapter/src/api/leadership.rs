@@ -26,8 +26,8 @@ impl Shared {
         self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
     }
 
-    /// The error for clients that need a leader: `elsewhere` if other adapters serve the clients now, `NO_LEADER`
-    /// otherwise.
+    /// The error for a client that requires a leader when the journal has none. During a failover this is
+    /// `status::elsewhere`, which makes the client retry on a standby adapter. Otherwise it is `NO_LEADER`.
     pub(super) fn no_leader(&self) -> Status {
         if self.proposer.is_failed_over() { status::elsewhere() } else { status::NO_LEADER.into() }
     }
@@ -41,7 +41,8 @@ impl Shared {
         let mut failed_checks = 0;
         while failed_checks < LEADERLESS_CHECKS {
             checks.tick().await;
-            // During a failover, leave the streams to the drain, which ends them gradually.
+            // A check does not count as failed during a failover, because the failover's drain already ends the
+            // streams, and does so gradually instead of all at once.
             failed_checks = if self.has_leader() || self.proposer.is_failed_over() { 0 } else { failed_checks + 1 };
         }
     }

@@ -26,8 +26,8 @@ const TTL_MAX: i64 = 9_000_000_000;
 const RENEWALS_MAX: usize = 256;
 /// Polling interval while waiting for apply to finish a half-applied command.
 const APPLY_POLL_EVERY: Duration = Duration::from_millis(20);
-/// Maximum number of leases per step when all leases are listed, or when the permissions for their keys are checked.
-/// Apply is blocked during a step.
+/// Listing all leases, and checking the permissions for their keys, both hold a lock that apply needs. So they work in
+/// steps of at most this many leases, and release the lock between steps.
 const LEASES_AT_ONCE: usize = 1000;
 /// Memory per lease in the list of all leases, in bytes. It covers the expiry time and the ID during sorting, and the
 /// copies of the ID in the message and in its encoding.
@@ -100,9 +100,8 @@ impl Shared {
         }
     }
 
-    /// The remaining TTL and the keys of a lease. Apply may be half-way through a command that changes the keys of
-    /// leases. If the request asks for keys at that time, returns `None`, because the intermediate state belongs to no
-    /// revision.
+    /// The remaining TTL and the keys of a lease. Returns `None` if the request asks for the keys while apply is
+    /// half-way through a command, because the lease's key list may then match no revision. The caller must try again.
     async fn read_time_to_live(
         &self,
         caller: &Caller,
@@ -111,7 +110,8 @@ impl Shared {
     ) -> Option<Result<LeaseTimeToLiveResponse, Status>> {
         let LeaseTimeToLiveRequest { id, keys } = *request;
         let header = Some(self.header(self.view.revision()));
-        // Apply is blocked during this closure, so the keys are copied into the response afterwards.
+        // This closure blocks apply, so it only clones references to the keys. Their bytes are copied into the response
+        // afterwards.
         let read = self.view.published(|state| {
             let lease = state.lease(id).map(|lease| {
                 let mut attached: Vec<Key> = Vec::new();
@@ -163,8 +163,8 @@ impl Shared {
     }
 
     /// The expiry time of each lease, on this adapter's lease clock. The times are copied in steps, because copying
-    /// holds the clock's lock, which apply needs. If the memory claim is refused, returns an empty list, but still adds
-    /// the full list's size to the claim.
+    /// holds the clock's lock, which apply needs. If `claim` is refused memory, returns an empty list. It still adds
+    /// the full list's size to `claim`, so that the caller knows how much memory to wait for before it tries again.
     async fn lease_expiries(&self, claim: &mut Claim) -> Vec<(Duration, i64)> {
         let (mut ends, mut next) = (Vec::new(), Some(i64::MIN));
         while let Some(from) = next {
@@ -201,9 +201,10 @@ impl Shared {
 type Answers = mpsc::Sender<Result<LeaseKeepAliveResponse, Status>>;
 type ResponseSlot = mpsc::OwnedPermit<Result<LeaseKeepAliveResponse, Status>>;
 
-/// Renews one lease. Reserves a channel slot for the response before proposing, so that a renewal, once proposed, never
-/// waits for a client that has stopped reading. The channel has as many slots as there can be concurrent renewals, so
-/// later renewals can never take all slots from an earlier one.
+/// Renews one lease. Reserves a slot in the response channel before proposing, so that a renewal, once proposed, never
+/// waits for a client that has stopped reading. Responses are sent in order, so the stream would deadlock if later
+/// renewals held all slots while an earlier one waited for a slot. That cannot happen, because the channel has as many
+/// slots as there can be concurrent renewals.
 async fn renew(
     shared: Arc<Shared>,
     client: Credentials,
@@ -261,8 +262,8 @@ impl Lease for LeaseService {
                 biased;
                 () = answers.closed() => Ok(()),
                 () = drain.stream_ends() => Err(status::STOPPED.into()),
-                // End the stream even if the client sends nothing, because the client would otherwise assume that its
-                // lease is alive.
+                // Without a journal leader, end the stream even if no renewal is in progress, because the client would
+                // otherwise assume that its lease is alive.
                 () = shared.leader_lost(), if leader_required => Err(shared.no_leader()),
                 served = serve => served,
             };

@@ -16,9 +16,10 @@ use crate::auth::Credentials;
 #[derive(Clone)]
 pub struct LockService(pub Arc<Shared>);
 
-/// Deletes a contender's key if the caller disconnects before it holds the lock. The delete is either sent promptly or
-/// dropped, because a late delete could release a held lock: the client may have retried with the same lease, possibly
-/// through another adapter, and acquired the lock under the same key. A key that is left behind expires with its lease.
+/// A guard that deletes a contender's key if the client disconnects before it holds the lock. `Proposer::submit` gives
+/// up on the delete if it cannot send it soon. A late delete could release a held lock, because the client may have
+/// retried with the same lease, possibly through another adapter, and acquired the lock under the same key. A key that
+/// is left behind expires with its lease.
 ///
 /// The adapter deletes the key on its own behalf, without checking the client's permissions, because the client had
 /// write permission when it created the key.
@@ -72,7 +73,8 @@ impl Lock for LockService {
         };
         let again = match acquire.await {
             Ok(again) => again.message,
-            // The client may retry as soon as it gets the error, so delete the key before returning the error.
+            // Wait for the delete before returning the error, instead of leaving it to the guard. The client may retry
+            // as soon as it gets the error, and a later delete would remove the key of that retry.
             Err(status) => {
                 let delete = etcd_state::command::DeleteRange { key, ..Default::default() };
                 let _ = shared.proposer.propose_here(etcd_state::command::Command::DeleteRange(delete)).await;
@@ -81,7 +83,7 @@ impl Lock for LockService {
             }
         };
         contender.keep();
-        // The key was deleted because its lease expired.
+        // If the contender's own key is gone, its lease expired during the wait, so it does not hold the lock.
         if again.kvs.is_empty() {
             return Err(status::SESSION_EXPIRED.into());
         }

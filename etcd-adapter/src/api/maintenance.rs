@@ -34,12 +34,13 @@ impl MaintenanceService {
     async fn hash_kv(&self, requested: Revision) -> Result<KvHash, Status> {
         let view = &self.0.view;
         loop {
-            // Read the compacted revision first, so that the current revision cannot be below it.
+            // Read the compacted revision first. In the other order, a compaction between the two reads could leave
+            // `compacted` above `current`.
             let compacted = view.compact_revision();
             let current = view.revision();
             let revision = if requested == 0 { current } else { requested };
             if revision < 0 {
-                // There is no data below revision 0.
+                // No row has a negative revision, so return the hash of no rows.
                 return Ok(HashKv::new(revision, compacted).finish());
             }
             if revision > current {

@@ -64,15 +64,15 @@ pub use unary::Unary;
 
 /// Bytes that a gRPC message may have on top of the largest request.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-/// Only read requests longer than this many bytes are charged to the memory budget, so that few reads contend for the
-/// budget's counter.
+/// A read request of up to this many bytes is not charged to the memory budget. Most reads are that short, so few of
+/// them contend for the budget's shared counter.
 const SHORT_REQUEST_BYTES: usize = 1 << 10;
 
 /// The state that all services of an adapter share.
 pub struct Shared {
     pub(crate) config: Config,
     pub(crate) cluster_id: u64,
-    /// Constant for the life of the process. Set by the first `Hello`.
+    /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello` entry is applied.
     pub member_id: std::sync::OnceLock<u64>,
     pub view: View,
     pub proposer: Proposer,
@@ -124,8 +124,8 @@ impl Shared {
         if bytes > self.config.limits.request_bytes {
             return Err(status::REQUEST_TOO_LARGE.into());
         }
-        // Refuse a Txn that would visit too many keys. Apply would refuse it too, but its entry would take space in the
-        // journal until the next trim past it.
+        // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the Txn would be in the
+        // journal, and would take space there until it is trimmed.
         if let Command::Txn(txn) = &command
             && txn.has_ranges()
         {
@@ -141,7 +141,8 @@ impl Shared {
         Ok(reply)
     }
 
-    /// Proposes a client's command that needs only a permission check.
+    /// Like [`Shared::propose`], but without the checks of quota, validity and size. Permissions and alarms are still
+    /// checked.
     pub async fn propose_as(&self, client: &Credentials, command: Command) -> Result<Reply, Status> {
         let caller = self.may_propose(client, &command).await?;
         self.submit(command, Some(caller)).await
@@ -195,8 +196,9 @@ impl Shared {
     }
 }
 
-/// Builds a response within the memory budget. If the budget is exhausted, the partial response is dropped, and the
-/// caller builds it again once memory is available.
+/// Builds a response within the memory budget. The caller loops: it builds the response with [`Attempt::claim`], and
+/// passes it to [`Attempt::finish`]. If the budget was exhausted, `finish` drops the partial response and waits for
+/// memory, and the caller builds the response again.
 struct Attempt {
     claim: Claim,
     otherwise: status::Known,
@@ -223,7 +225,8 @@ impl Attempt {
         let until = *self.until.get_or_insert_with(|| Instant::now() + self.timeout);
         self.claim.wait(until).await.map_err(|no_memory| match no_memory {
             NoMemory::Timeout => Status::from(self.otherwise),
-            // Halve both numbers to get response lengths, because a response claims twice its length while it is built.
+            // The error must state response lengths, but these numbers are sizes of claims. A response claims twice its
+            // length while it is built, so halve them.
             NoMemory::TooLarge { bytes, bytes_max } => status::answer_too_large(bytes / 2, bytes_max / 2),
         })?;
         Ok(None)
@@ -256,7 +259,7 @@ impl<T> BuiltResponse<T> {
     }
 }
 
-/// The drain state of the caller's connection.
+/// The drain of the request's connection. It tells a long-running call when to end because of a shutdown or a failover.
 fn drain_of<T>(request: &tonic::Request<T>) -> Drain {
     request.extensions().get().cloned().unwrap_or_default()
 }

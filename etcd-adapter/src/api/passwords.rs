@@ -51,7 +51,8 @@ impl Passwords {
     /// Computes a hash. `None` if hashing fails or the process is exiting.
     async fn compute<T: Send + 'static>(&self, hash: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
         let permit = self.permits.clone().acquire_owned().await.ok()?;
-        // Move the permit into the closure, because the computation continues even if the client disconnects.
+        // The closure holds the permit, so that it is released only when the computation ends. If the client
+        // disconnects, this future is dropped, but the computation continues.
         let hash = move || {
             let _permit = permit;
             hash()

@@ -13,8 +13,8 @@ use super::{Shared, status, status_of_refusal};
 use crate::auth::Credentials;
 
 impl Shared {
-    /// Identifies the client of a call: by its token, or else by its certificate. The caller has no name if the client
-    /// presents neither, or if authentication is disabled.
+    /// Identifies the client of a call: by its token, or else by its certificate. Returns a `Caller` with an empty user
+    /// name if the client presents neither, or if authentication is disabled.
     pub async fn caller(&self, client: &Credentials) -> Result<Caller, Status> {
         if !self.view.has_auth() {
             return Ok(Caller::default());
@@ -44,8 +44,9 @@ impl Shared {
         Ok(caller)
     }
 
-    /// Like `permitted`, for calls that go through the journal. The entry that grants the permission may be committed
-    /// but not yet applied here, so a refusal is final only after this adapter has applied all acknowledged entries.
+    /// Like `permitted`, for calls that go through the journal. If the check fails, waits until this adapter has
+    /// applied all acknowledged entries, and checks once more. The first check may fail only because the entry that
+    /// grants the permission is committed but not yet applied here.
     async fn permitted_after_catch_up<E: Into<Refusal>>(
         &self,
         client: &Credentials,

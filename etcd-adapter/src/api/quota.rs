@@ -9,8 +9,8 @@ use etcd_state::mvcc::Alarm;
 
 impl Shared {
     /// Refuses writes over the quota. The first refused write raises the NOSPACE alarm, unless compacted revisions are
-    /// still being deleted. In that case the shortage is temporary and affects only this adapter, whereas the alarm
-    /// stops writes on all adapters until an operator disarms it.
+    /// still being deleted. That deletion will free space, so the shortage is temporary and affects only this adapter.
+    /// The alarm would be out of proportion, because it stops writes on all adapters until an operator disarms it.
     pub(super) fn check_quota(&self, command: &Command) -> Result<(), Status> {
         let cost = command::quota_cost(command);
         if cost == 0 {
@@ -18,7 +18,8 @@ impl Shared {
         }
         let is_over = |bytes: u64| self.config.limits.quota_bytes.is_some_and(|quota| bytes + cost >= quota);
         if is_over(self.view.logical_bytes()) {
-            // The published size may be out of date, because compaction deletes rows meanwhile.
+            // The view's size is a copy that is cheap to read, but it may be too high, because compacted rows are
+            // deleted in the background. So check the state's exact size before refusing.
             let (bytes, will_shrink) = self.view.with_state(|state| (state.logical_bytes(), state.will_shrink()));
             if is_over(bytes) {
                 if !will_shrink {
@@ -35,8 +36,9 @@ impl Shared {
         self.store_space.as_ref().is_some_and(StoreSpace::is_below_reserve)
     }
 
-    /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for lack of space. This
-    /// alarm clears automatically, so it is not part of the replicated state.
+    /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for lack of space.
+    /// Unlike other alarms, this one is not in the replicated state, and needs no disarming: it disappears once the
+    /// journal accepts writes again.
     pub fn journal_alarm(&self) -> Option<Alarm> {
         let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
         let member = self.member_id.get().copied().unwrap_or_default();

@@ -5,15 +5,16 @@ use std::time::Duration;
 use super::Shared;
 
 /// If the journal has not answered for this long, this adapter stops being ready, because other adapters may still
-/// reach the journal. The limit is longer than a leader election, during which the journal answers no adapter.
+/// reach the journal. The limit is longer than an election of the journal's leader, because during an election no
+/// adapter gets answers, so clients would gain nothing by moving.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// If apply has been behind the journal for this long, this adapter stops being ready.
 const BEHIND_MAX: Duration = Duration::from_secs(5);
 /// Apply counts as stuck if it waits this long for entries that the journal is known to have.
 const STALLED: Duration = Duration::from_secs(10);
-/// Apply counts as stuck if it works on one entry for this long without finishing a key. The limit is far above
-/// [`STALLED`], because evaluating a command over millions of keys is a single step, and a restarted process would have
-/// to repeat that step.
+/// Apply counts as stuck if it works on one entry and reports no progress for this long. The limit is far above
+/// [`STALLED`], because apply reports no progress while it evaluates a command, even one over millions of keys. A stuck
+/// adapter is restarted, and the new process would only have to evaluate the same command again.
 const HUNG: Duration = Duration::from_secs(300);
 
 impl Shared {
@@ -47,7 +48,8 @@ impl Shared {
             return Some(progress.advanced.elapsed()).filter(|stalled_for| *stalled_for > HUNG);
         }
         let apply_status = *self.apply_status.lock();
-        // Without a leader there is nothing to apply, and a restart would not help.
+        // A stuck adapter is restarted. So apply does not count as stuck while the journal has no leader: no entries
+        // arrive then, and a restart would not help.
         let behind = self.has_leader() && self.reads.behind_for().is_some_and(|behind| behind > STALLED);
         let stalled_for = apply_status.since.elapsed();
         // Stopping at an entry that needs a higher feature level does not count as stuck, because apply would stop

@@ -152,9 +152,10 @@ const KNOWN_SERVICES: [&str; 9] = [
 ];
 
 /// Changes the code of an error from the Lock or Election service to `Unknown`, as in etcd. etcd implements both
-/// services through an internal client, which drops the codes of errors. This function also removes the `Untouched`
-/// marker, which would let the client retry the call. A retry is unsafe, because a call to these services consists of
-/// several requests, and some of them may have taken effect.
+/// services through an internal client, which drops the codes of errors. This function also removes the `Status` from
+/// the response's extensions, because that status may be marked as `Untouched` ("the call had no effect"), which makes
+/// the client retry automatically. A retry is unsafe, because a call to these services consists of several requests,
+/// and some of them may have taken effect.
 fn as_internal_client_error(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().remove::<Status>();
     let headers = response.headers_mut();
@@ -164,8 +165,8 @@ fn as_internal_client_error(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// Methods that a learner serves. Of the ranges, a learner serves only serializable ones: [`Shared::range`] refuses
-/// linearizable ones.
+/// Methods that a learner serves. `Range` is listed for serializable reads only: [`Shared::range`] refuses linearizable
+/// reads on a learner.
 const FOR_LEARNERS: [&str; 3] =
     ["/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
 

@@ -106,8 +106,8 @@ pub async fn contend(
     Ok((response, new, own))
 }
 
-/// Waits until all keys under the prefix that were created before `revision` are deleted. Like etcd, it keeps waiting
-/// even if the key that was created at `revision` has itself been deleted.
+/// Waits until all keys under the prefix that were created before `revision` are deleted. `revision` is the creation
+/// revision of the waiting contender's own key. As in etcd, the wait continues even if that key is deleted meanwhile.
 pub async fn wait_for_earlier(
     shared: &Arc<Shared>,
     client: &Credentials,

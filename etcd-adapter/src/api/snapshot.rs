@@ -31,8 +31,8 @@ use etcd_state::mvcc::{MetaKey, Restore};
 
 /// Bytes of the file in one message, as in etcd.
 const BLOB_BYTES: u64 = 32 << 10;
-/// Number of pieces of the snapshot that are in memory at once: one as rows, one as pages of the file, and one that is
-/// being sent.
+/// The snapshot's rows are read in pieces. This many pieces are in memory at once: one as rows, one as pages of the
+/// file, and one that is being sent.
 const PIECES: usize = 3;
 /// A client that reads nothing for this long loses its snapshot, because an open snapshot keeps the store from dropping
 /// old rows.
@@ -70,7 +70,8 @@ async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<M
     .await?;
     let bytes = file.bytes;
     let mut left = bytes;
-    // From here on, the client loses its stream if it stops reading while other clients wait for memory.
+    // Finishing the claim marks its memory as held by a response that is being sent. If the client stops reading while
+    // other clients wait for memory, the adapter ends this stream to free that memory.
     let _held = claim.finish(usize::MAX);
     loop {
         let mut written = Bytes::from(std::mem::take(&mut file.written));
@@ -99,7 +100,7 @@ async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<M
 /// Splits the next message off `written`. Returns `None` if `written` is too short for a message. `left` is the number
 /// of bytes of the file that have not been sent.
 fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse> {
-    // The SHA-256 follows the file in a message of its own.
+    // Once `left` is 0, only the file's SHA-256 remains in `written`. It is sent in a message of its own.
     let length = if *left > 0 { BLOB_BYTES.min(*left) as usize } else { written.len() };
     if length == 0 || written.len() < length {
         return None;
@@ -157,7 +158,8 @@ impl File {
     fn begin(mut snapshot: Snapshot, term: u64) -> Result<File, Closed> {
         let mut restore = Restore::new();
         for (key, record) in snapshot.records()? {
-            // Skip the store's own bookkeeping record, which is not part of the replicated state.
+            // The only key that is not a `MetaKey` is that of the store's own bookkeeping record. Skip that record,
+            // because it is not part of the replicated state.
             let Ok(key) = MetaKey::from_bytes(&key) else { continue };
             match key {
                 // Every kind is listed explicitly, so that the compiler forces a decision on whether a new kind is

@@ -89,8 +89,8 @@ known! {
     SESSION_EXPIRED = Unknown, "mutex: session is expired";
 }
 
-/// The error for a Txn whose ranges cover too many keys. It is left out of [`ALL`], because etcd has no such limit, so
-/// etcd's client does not know the text.
+/// The error for a Txn whose ranges cover too many keys. It is left out of [`ALL`], which lists only etcd's own errors.
+/// etcd has no such limit, so its client does not know this text.
 pub const TOO_MANY_KEYS: Known = Known(Code::InvalidArgument, "etcdserver: too many keys in the ranges of txn request");
 
 /// The error for a call that had no effect and that another adapter can serve. The client sees a refused HTTP/2 stream,
@@ -101,9 +101,9 @@ pub fn elsewhere() -> Status {
     status
 }
 
-/// The error for a lease renewal that this adapter cannot accept now. etcd has no such error. etcd's client keeps the
-/// lease only if the error has the code `Unavailable` and a text that the client does not recognize, so this error has
-/// both.
+/// The error for a lease renewal that this adapter cannot accept now. etcd has no such error. After an error, etcd's
+/// client goes on renewing the lease only if the code is `Unavailable` and the text is not one of etcd's known errors.
+/// This error meets both conditions.
 pub fn too_many_renewals() -> Status {
     Status::unavailable("etcdserver: too many renewals wait")
 }
@@ -113,8 +113,8 @@ pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// The error for a bug, such as a panic while the state machine evaluates a command. Every replica panics at the same
-/// command, so such a command has no effect on any of them.
+/// The error for a bug, such as a panic while the state machine evaluates a command. Every adapter panics at the same
+/// command, and the command then has no effect on any adapter.
 pub fn internal(what: &str) -> Status {
     Status::internal(format!("etcdserver: internal error: {what}"))
 }

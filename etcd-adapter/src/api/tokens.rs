@@ -18,13 +18,15 @@ use super::{Shared, answer_of};
 use crate::config;
 use crate::replica::env::{Random, WallClock};
 
-/// Divisor of the TTL: a login that is in use is renewed once `TTL / RENEWED_AFTER` has passed since its last renewal.
-/// A login is valid for the TTL plus that interval, so that every token stays valid for a full TTL after its last use.
+/// A login that is in use is renewed once `TTL / RENEWED_AFTER` has passed since its last renewal. A use within that
+/// interval renews nothing, but the token must still stay valid for a full TTL after that use. So each renewal makes
+/// the login valid for the TTL plus that interval.
 const RENEWED_AFTER: u32 = 4;
 /// A renewal that has not taken effect is proposed again after this time.
 const RENEW_AGAIN: Duration = Duration::from_secs(5);
-/// Length of a token's random part, and its letters, as in etcd.
+/// Number of random letters in a token, as in etcd.
 const LENGTH: usize = 16;
+/// The letters to choose from, as in etcd.
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
 pub struct Tokens {
@@ -40,8 +42,8 @@ impl Tokens {
         Tokens { kind, random, clock, renewing: Mutex::default() }
     }
 
-    /// Issues a token for a user whose password matched at this auth revision. `None` if users or roles have changed
-    /// since.
+    /// Issues a token for a user whose password was checked at the auth revision `revision`. Returns `None` if users or
+    /// roles have changed since that check, because the password may no longer be valid.
     pub async fn issue(&self, shared: &Shared, user: &str, revision: u64) -> Result<Option<String>, Status> {
         let now = self.clock.now_ms();
         let ttl = match &self.kind {
@@ -60,11 +62,12 @@ impl Tokens {
             return Ok(None);
         }
         answer_of(reply)?;
-        // The token includes the applied position, because an adapter that has applied less may not know the login yet.
+        // The token ends with the applied position, which covers the login. An adapter that does not find the login can
+        // tell from this position whether it must catch up first: see `caller`.
         Ok(Some(format!("{letters}.{}", shared.view.applied())))
     }
 
-    /// The caller that a token belongs to. `None` if the token is invalid or has expired.
+    /// The user that a token belongs to. `None` if the token is invalid or has expired.
     pub async fn caller(&self, shared: &Shared, token: &str) -> Result<Option<Caller>, Status> {
         let ttl = match &self.kind {
             config::Tokens::Signed(jwt) => return Ok(jwt.check(token, self.clock.now_ms() / 1000)),

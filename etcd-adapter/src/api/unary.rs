@@ -1,7 +1,8 @@
 //! Fast path for the unary calls of KV and Lease, which make up most calls. It turns the request bytes into the
 //! response bytes without creating a task, a body or a header map.
 //!
-//! Semantics, metrics and errors are the same as in [`Services::call`]. Any unusual call is handled there instead.
+//! [`Services::call`] is the general path, and handles every call that the fast path declines. Both paths have the same
+//! semantics, metrics and errors.
 
 use std::future::Future;
 use std::pin::pin;
@@ -19,7 +20,8 @@ use super::{BuiltResponse, Services, Shared, calls, headers, status};
 use crate::auth::{Credentials, token_of};
 use crate::http2::{self, Fields};
 
-/// Longest token that the fast path handles, in bytes. Limited because tokens are not charged to the memory budget.
+/// Longest token that the fast path handles, in bytes. The fast path keeps a copy of the token and does not charge it
+/// to the memory budget, so the copy must be small.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
 
 /// A unary call, as parsed from its headers.
@@ -66,8 +68,8 @@ fn method(path: &str) -> Option<Method> {
 }
 
 impl Services {
-    /// Parses the headers of a unary call. `None` if the fast path does not handle the method, or if the call is
-    /// unusual in any way.
+    /// Parses the headers of a unary call. Returns `None`, which leaves the call to [`Services::call`], if the fast
+    /// path does not handle the method, or if a header is malformed or needs special handling, such as compression.
     pub fn unary(&self, fields: &Fields) -> Option<Unary> {
         let (mut found, mut is_grpc, mut leader_required, mut version) = (None, false, false, None);
         let (mut timeout, mut token) = (None, None);
@@ -155,7 +157,8 @@ where
         shared.calls.clients.unary(call.client);
         let deadline = started.deadline();
         let answer = match decode(&shared, call, message) {
-            // Pinned here, because `within` would otherwise hold and move three copies of this large future.
+            // The future is large, so pin it here and pass only a reference. If `within` took the future by value, it
+            // would hold and move three copies.
             Ok(request) => within(deadline, pin!(run(shared, request))).await.and_then(encode),
             Err(status) => Err(status),
         };

@@ -1,10 +1,11 @@
 //! etcd's Watch service. Each stream has one task, which handles the client's requests and sends the events and
 //! notifications that are queued in the stream's [`Session`].
 //!
-//! Events are grouped into responses as in etcd. Live events get one response per revision. Events that a watcher has
-//! missed are sent with up to 1,000 revisions per response. A revision is never split across responses. If a watcher
-//! asks for fragments, a response may have any length and is sent as consecutive fragments. For other watchers, a
-//! response takes no further revision once it has reached [`EVENTS_BYTES_MAX`].
+//! Events are grouped into responses as in etcd. Live events, which are queued as they are applied, get one response
+//! per revision. Past events, which a watcher needs in order to catch up, are sent with up to 1,000 revisions per
+//! response. A revision is never split across responses. If a watcher asks for fragments, a response may have any
+//! length and is sent in several messages, called fragments. For other watchers, a response takes no further revision
+//! once it has reached [`EVENTS_BYTES_MAX`].
 //!
 //! Backpressure: a client that stops reading gets no further responses, and loses its stream if other watches need the
 //! memory.
@@ -49,8 +50,9 @@ const REVISIONS_MAX: usize = 1000;
 /// Size in bytes after which no further revision is added to an unfragmented response, because many clients reject
 /// messages above 4 MiB.
 const EVENTS_BYTES_MAX: usize = 512 << 10;
-/// While a watcher has at most this many pending revisions, each revision gets its own response. If more are pending,
-/// the stream is falling behind and batches them, because a response costs more than an event.
+/// While a watcher has at most this many revisions of live events to send, each revision gets its own response. With
+/// more, the stream is falling behind. It then puts several revisions into one response, because sending another
+/// response costs more than adding events to one.
 const LIVE_MAX: usize = 4;
 /// Maximum number of requests that are handled in a row before events are sent again.
 const REQUESTS_MAX: usize = 64;
@@ -153,8 +155,9 @@ impl Outbound {
     }
 
     /// Returns once three conditions hold: responses are queued, the client has read nothing for [`READ_TIMEOUT`], and
-    /// the memory pool of all watches is full. The stream must then end, even if it has nothing more to send, because
-    /// the memory that it holds would stall all other watches. The client can resume the watch at the same revision.
+    /// the memory pool of all watches is full. The stream must then end, even if it has no further response to queue,
+    /// because its queued responses hold memory that all other watches wait for. The client loses no events, because it
+    /// can watch again from the revision at which it stopped reading.
     async fn stuck(&self) {
         let is_waiting = || self.queue.capacity() < OUTBOUND_MAX;
         loop {
@@ -183,6 +186,7 @@ impl Outbound {
 
 /// State of a watcher that only the stream's task needs.
 struct Local {
+    /// Whether the watcher asked for periodic progress notifications.
     progress: bool,
     /// Whether an event was sent since the last tick of the progress timer.
     sent: bool,
@@ -198,15 +202,15 @@ struct Stream {
     /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`, which counts only
     /// watchers, and `watches`, which counts watchers and events.
     watchers_memory: [PoolShare; 2],
-    /// Number of progress requests that still need an answer. A single check of the watchers answers all these
-    /// requests.
+    /// Number of progress requests that still need an answer. They are collected so that one check, whether all
+    /// watchers of the stream are up to date, serves them all.
     progress_requests: usize,
     leader_required: bool,
     drain: Drain,
     client: Credentials,
     events_sent: usize,
-    /// The client has received only part of a large revision. Requests wait until the rest is sent, because their
-    /// responses must not come between the fragments.
+    /// Set while only some fragments of a large revision have been sent. The stream reads no requests until the rest is
+    /// sent, because the response to a request must not come between the fragments.
     unfinished: bool,
 }
 
@@ -241,7 +245,8 @@ impl Stream {
         let mut leader_lost = pin!(shared.leader_lost());
         let drain = self.drain.clone();
         let mut stream_ends = pin!(drain.stream_ends());
-        // A client that has closed its sending side may still read events.
+        // Whether the client may send further requests. The stream continues after the client has closed its sending
+        // side, because the client may still read events.
         let mut open = true;
         let mut in_a_row = 0;
         loop {
@@ -283,14 +288,15 @@ impl Stream {
 
     async fn on_request(&mut self, request: WatchRequest) -> Result<(), End> {
         if !matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)) | None) {
-            // Answer earlier progress requests first, because this request may change the watchers that they asked
-            // about.
+            // A progress request asks about the watchers that existed when it arrived. So answer the pending ones
+            // before this request creates or cancels a watcher.
             self.answer_progress_requests();
         }
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.on_create(request).await?,
             Some(RequestUnion::CancelRequest(request)) => {
-                // Remove the watcher now, because its id may be reused once the cancellation is sent.
+                // Remove the watcher's `Local` now, and not when the cancellation is sent, because by then a new
+                // watcher may have the same id.
                 let was_there = self.session.cancel(request.watch_id);
                 if was_there && let Some(local) = self.watchers.remove(&request.watch_id) {
                     self.watchers_memory.iter().for_each(|share| share.remove(local.bytes));
@@ -322,8 +328,8 @@ impl Stream {
         }
         match self.may_watch(&request).await {
             Ok(()) => {}
-            // The permission could not be checked. Fail the stream, because the client then retries with a new stream,
-            // whereas it would not retry a refused watch.
+            // The permission could not be checked right now. Fail the whole stream instead of refusing this watch,
+            // because clients retry after a failed stream, but give up after a refused watch.
             Err(status) if status.code() == Code::Unavailable => return Err(End::Failed(status)),
             Err(status) => {
                 let (code, text) = (status.code(), status.message());
@@ -331,7 +337,7 @@ impl Stream {
                 return Ok(());
             }
         }
-        // Copied, because a slice would keep the whole message in memory.
+        // Copy the keys, because they are slices of the request's buffer, and would keep all of it in memory.
         let [key, range_end] = [request.key, request.range_end].map(|key| Bytes::copy_from_slice(&key));
         let bytes = WATCHER_BYTES + key.len() + range_end.len();
         let Some(keys) = Keys::of_request(key, range_end) else {
@@ -408,7 +414,7 @@ impl Stream {
                 }
                 Item::Refused { revision, reason } => {
                     self.flush(&mut live).await?;
-                    // As in etcd, this looks like a watcher that was created and canceled at once.
+                    // As in etcd, a refusal is sent as one response with both `created` and `canceled` set.
                     let head =
                         WatchResponse { watch_id: NO_ID, created: true, canceled: true, ..self.response(revision) };
                     self.send(WatchResponse { cancel_reason: reason, ..head }).await?;
@@ -452,7 +458,8 @@ impl Stream {
         self.session.progress_of(quiet);
     }
 
-    /// Sends live events, which were dispatched as they were applied.
+    /// Sends live events, which were queued as they were applied. Each revision gets its own response, unless there are
+    /// more than [`LIVE_MAX`] revisions.
     async fn send_live(&mut self, watcher: i64, options: &WatchOptions, events: &[Arc<Event>]) -> Result<(), End> {
         let revisions = || events.chunk_by(|one, other| one.row.at.main == other.row.at.main);
         if revisions().nth(LIVE_MAX).is_some() {
@@ -465,10 +472,14 @@ impl Stream {
     }
 
     /// Sends events in as few responses as possible. Encoding pauses while the queue is full, which applies
-    /// backpressure for slow clients. `current` is the revision for the response headers; with `None`, each header gets
-    /// the revision of the response's last event. `unfinished` means that further fragments of the last response
-    /// follow. Such a response is too large to hold in memory, so it is fragmented even if the watcher did not ask for
-    /// fragments. etcd's clients join fragments anyway.
+    /// backpressure for slow clients.
+    ///
+    /// `current` is the revision for the response headers. With `None`, each header gets the revision of the response's
+    /// last event.
+    ///
+    /// `unfinished` means that the last revision is too large to hold in memory at once, so a later call sends more of
+    /// its events. The last response is then marked as a fragment, even if the watcher did not ask for fragments. That
+    /// works because etcd's clients always join fragments.
     async fn send_events(
         &mut self,
         watcher: i64,
@@ -571,8 +582,9 @@ impl EncodedEvents {
         self.events.push(event);
     }
 
-    /// Whether an event of this revision still fits into the response. A revision is never split, and several revisions
-    /// share a response only while the response is short.
+    /// Whether an event of this revision may be added to the response. An event of the response's last revision always
+    /// may, because a revision is never split. A new revision may begin only while the response is below both
+    /// [`REVISIONS_MAX`] and `bytes_max`.
     fn takes(&self, revision: Revision, bytes_max: usize) -> bool {
         revision == self.revision
             || self.events.is_empty()

@@ -47,7 +47,7 @@ enum Key {
     },
 }
 
-/// There is no private key to sign a token with. The text is etcd's.
+/// The error when there is no private key to sign a token with. The message is the same as etcd's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("auth: token signing attempted with verify-only key")]
 pub struct VerifyOnly;
@@ -172,8 +172,9 @@ fn bare_key(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
     Ok(parsed.map_err(|error| format!("pub-key: {error}"))?.1.subject_public_key.data.to_vec())
 }
 
-/// Length in bytes of each of the two integers in an ECDSA signature. Tokens concatenate the integers, whereas the
-/// library expects them in ASN.1.
+/// Length in bytes of each of the two integers in an ECDSA signature. `None` if the scheme is not ECDSA. The length is
+/// needed to convert signatures: a token holds the two integers back to back, each padded to this length, whereas the
+/// TLS library encodes them in ASN.1.
 fn half(scheme: SignatureScheme) -> Option<usize> {
     match scheme {
         SignatureScheme::ECDSA_NISTP256_SHA256 => Some(32),
@@ -194,7 +195,7 @@ fn to_asn1(fixed: &[u8]) -> Vec<u8> {
     };
     let (r, s) = fixed.split_at(fixed.len() / 2);
     let both = [integer(r), integer(s)].concat();
-    // Shorter than 128 bytes for both curves, so the length has one byte.
+    // ASN.1 encodes a length below 128 in one byte, and `both` is that short for P-256 and for P-384.
     [&[0x30, both.len() as u8], &both[..]].concat()
 }
 
@@ -242,7 +243,8 @@ mod tests {
         for method in ["HS256", "RS256", "PS512", "ES256", "ES384", "EdDSA"] {
             let jwt = Jwt::load(options(method, &dir)).unwrap();
             let other = Jwt::load(options("ES256", &dir)).unwrap();
-            // About one ECDSA signature in a hundred contains an integer with leading zeros.
+            // Issue many ECDSA tokens, to cover integers with leading zeros. Only about one signature in a hundred has
+            // such an integer.
             for revision in 0..if method.starts_with("ES") { 300 } else { 1 } {
                 let token = jwt.issue("alice", revision, NOW).unwrap();
                 assert_eq!(jwt.check(&token, NOW), Some(Caller { revision, ..alice.clone() }), "{token}");
@@ -269,7 +271,8 @@ mod tests {
         assert_eq!(jwt.check(token, NOW), Some(Caller { user: "alice".into(), revision: 7 }));
     }
 
-    /// If a token could choose its algorithm, anyone could forge one by using the public key as an HMAC secret.
+    /// The algorithm must be the configured one, whatever the token's header says. Otherwise anyone could forge a token
+    /// by naming HMAC and signing with the public key as the secret.
     #[test]
     fn a_token_of_another_algorithm_is_refused() {
         let dir = tempfile::tempdir().unwrap();

@@ -11,11 +11,12 @@ use rustls::ServerConnection;
 
 /// The headers that may contain a token, in order of precedence.
 const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
-/// A header that etcd's JSON gateway adds. The certificate on such a connection is the gateway's, and not the client's.
+/// A header that etcd's JSON gateway adds to the calls that it forwards. The connection's certificate is ignored for
+/// such a call, because it identifies the gateway and not the client.
 const GATEWAY_HEADER: &str = "grpcgateway-accept";
 
-/// The common name in the client's certificate, if the client has presented a verified certificate. Empty if the
-/// certificate has no common name.
+/// The common name in the client's certificate. `None` if the client has presented no verified certificate. An empty
+/// string if the certificate has no common name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommonName(pub Option<Arc<str>>);
 

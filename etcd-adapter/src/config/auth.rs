@@ -11,9 +11,9 @@ use crate::auth::jwt::{Jwt, Options};
 
 /// etcd's time to live of signed tokens.
 const JWT_TTL: Duration = Duration::from_secs(300);
-/// etcd's defaults for the TTL of simple tokens and for the bcrypt cost. They are also used if a configured value is
-/// out of range.
+/// etcd's default TTL of simple tokens. Also used if the configured TTL is 0.
 const TTL: Duration = Duration::from_secs(300);
+/// etcd's default bcrypt cost. Also used if the configured cost is out of range.
 const BCRYPT_COST: u32 = 10;
 
 #[derive(Debug, Clone)]

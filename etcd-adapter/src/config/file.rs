@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
-/// The nested blocks of etcd's file. Each tuple has the block's name, the prefix that turns a setting in the block into
-/// a flag name, and the prefix that is used instead for `allowed-cn` and `allowed-hostname`.
+/// The nested blocks of etcd's file. A setting in a block stands for the flag with the same name plus a prefix:
+/// `cert-file` in `peer-transport-security` is `peer-cert-file`. Each tuple has the block's name, the prefix for most
+/// settings, and the prefix for `allowed-cn` and `allowed-hostname`.
 const BLOCKS: [(&str, &str, &str); 3] = [
     ("client-transport-security", "", "client-cert-"),
     ("peer-transport-security", "peer-", "peer-cert-"),
@@ -31,11 +32,14 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, String>, Vec<String>> {
 struct Reader {
     settings: BTreeMap<String, String>,
     problems: Vec<String>,
-    /// The last unindented name, if it had no value. It may begin a block.
+    /// The name of the last unindented setting, if it had no value. Indented settings that follow belong to the block
+    /// of this name.
     open: Option<String>,
-    /// The last name, if it had no value. A list with dashes may follow.
+    /// The flag name of the last setting, indented or not, if it had no value. Lines of the form `- item` that follow
+    /// are the items of this setting's list.
     bare: Option<String>,
-    /// A name and the part of its bracketed list that has been read so far. Set until the closing bracket.
+    /// The text so far of a setting whose list spans several lines, such as `name: [a, b,`. `None` again once the
+    /// closing bracket has been read.
     list: Option<String>,
 }
 

@@ -212,7 +212,7 @@ pub const FLAGS: &[Flag] = &[
     flag(LOGS, "metrics", "basic|extensive", "basic", "extensive adds histograms of gRPC call durations"),
 ];
 
-/// Former names of flags, which older manifests still use.
+/// Pairs of a flag's former name and its present name. Older manifests still use the former names.
 const FORMER: &[(&str, &str)] = &[
     ("experimental-warning-unary-request-duration", "warning-unary-request-duration"),
     ("experimental-watch-progress-notify-interval", "watch-progress-notify-interval"),
@@ -247,7 +247,7 @@ const IGNORED: &[&str] = &[
     "experimental-distributed-tracing-service-name",
     "experimental-downgrade-check-time",
     "experimental-enable-v2v3",
-    // The spelling in configuration files.
+    // Configuration files write `catch-up` in this name, whereas the flag has `catchup`.
     "experimental-snapshot-catch-up-entries",
     "experimental-snapshot-catchup-entries",
     "experimental-warning-apply-duration",
@@ -306,7 +306,7 @@ const IGNORED_YES_OR_NO: &[&str] = &[
     "peer-skip-client-san-verification",
     "pre-vote",
     "retry-interval",
-    // Only in configuration files.
+    // etcd has the next setting only in its configuration file, not as a flag.
     "skip-client-san-verification",
     "snapshot",
     "socket-reuse-address",
@@ -342,6 +342,7 @@ const REFUSED: &[(&str, bool, &str)] = &[
 
 /// The values that were given, by flag, variable or file.
 pub struct GivenValues {
+    /// For each flag name: the value's text, and where the value came from, for error messages.
     values: BTreeMap<&'static str, (String, String)>,
     /// Names of flags and variables that have no effect.
     pub ignored: Vec<String>,
@@ -447,9 +448,9 @@ impl GivenValues {
         let path = by_flag(FILE).or_else(|| environment.get(&variable(FILE)).cloned()).filter(|path| !path.is_empty());
         let file = path.map(|path| given.read_file(&path));
         for flag in FLAGS {
-            // As with etcd, a configuration file replaces flags and variables. Journal settings are the exception,
-            // because files written for etcd name no journal: a journal flag or variable is replaced only if the file
-            // has the same setting.
+            // As with etcd, flags and variables are ignored if there is a configuration file. Journal settings are the
+            // exception, because a file that was written for etcd names no journal. So a journal flag or variable still
+            // counts, unless the file has the same setting.
             let is_replaced = file.as_ref().is_some_and(|file| flag.heading != JOURNAL || file.contains_key(flag.name));
             if is_replaced && flag.name != FILE && by_flag(flag.name).is_some() {
                 given.ignored.push(format!("{} (overridden by config-file)", flag.name));

@@ -1,6 +1,6 @@
 //! The memory budget for clients, derived from the memory of this machine or container.
 
-/// Divisor: the budget is a quarter of the memory.
+/// The budget is the size of the memory divided by this number.
 const SHARE: usize = 4;
 /// The minimum budget in bytes. Also used if the size of the memory cannot be read.
 const BYTES_MIN: usize = 128 << 20;

@@ -31,8 +31,8 @@ pub const STORAGE_VERSION: &str = "3.7.0";
 
 /// The value of `quota-backend-bytes` when the flag is 0, in bytes.
 const QUOTA_DEFAULT: i64 = 2 << 30;
-/// If an adapter writes no journal entry for this long, the other adapters propose to record it as gone. Tests use a
-/// shorter time.
+/// If an adapter writes no journal entry for this long, the other adapters propose a command that records the silent
+/// adapter as gone. Tests use a shorter time.
 pub const SILENT_MAX: Duration = Duration::from_secs(30);
 /// How long compacted rows are kept for reads that are in progress. Tests use a shorter time.
 pub const FORGET_AFTER: Duration = Duration::from_secs(10);
@@ -43,7 +43,8 @@ const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(60);
 /// The value of `watch-progress-notify-interval` when the flag is 0.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// gRPC's default keepalive interval and timeout. etcd uses both defaults if either of its two flags is 0.
+/// gRPC's default keepalive interval and timeout. As in etcd, both defaults are used if either
+/// `grpc-keepalive-interval` or `grpc-keepalive-timeout` is 0.
 const KEEPALIVE: [Duration; 2] = [Duration::from_secs(2 * 3600), Duration::from_secs(20)];
 /// A journal entry may be this many bytes larger than the request that it contains.
 const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
@@ -68,15 +69,16 @@ pub struct Config {
     pub limits: Limits,
     pub compaction: AutoCompaction,
     pub auto_disarm: bool,
-    /// Minimum growth of the journal between two checkpoints, in bytes. A checkpoint is written earlier only if
-    /// replaying the new entries would take long. `None`: this adapter writes no checkpoints.
+    /// A checkpoint is written only after the journal has grown by at least this many bytes since the last one. The
+    /// exception is a smaller growth whose entries would take long to replay. `None`: this adapter writes no
+    /// checkpoints.
     pub checkpoint_tail_bytes: Option<u64>,
     /// Mean interval between checks whether a checkpoint is due. There is no flag for it.
     pub checkpoint_every: Duration,
     /// An unfinished checkpoint that has not grown for this long is replaced by a new one. There is no flag for it.
     pub checkpoint_idle: Duration,
-    /// Lets a disputed replay continue. The operator sets this to the position at which the replay's state hash differs
-    /// from the hashes that other adapters wrote into the journal.
+    /// A replay of the journal is disputed, and stops, if its state hash differs from the hashes that other adapters
+    /// wrote into the journal. To let the replay continue, the operator sets this to the position of that difference.
     pub accept_replay: Option<Position>,
     pub progress_interval: Duration,
     pub prompt_progress: bool,
@@ -85,8 +87,8 @@ pub struct Config {
     pub log: Log,
     /// Requests that take at least this long are logged.
     pub slow: Duration,
-    /// If an adapter writes no journal entry for this long, the other adapters propose to record it as gone. There is
-    /// no flag, because all adapters of a journal must use the same value.
+    /// If an adapter writes no journal entry for this long, the other adapters propose a command that records the
+    /// silent adapter as gone. There is no flag, because all adapters of a journal must use the same value.
     pub silence: Duration,
     /// How long compacted rows are kept for reads that are in progress. There is no flag for it.
     pub forget_after: Duration,
@@ -149,8 +151,9 @@ pub struct Transport {
 pub struct Http {
     /// Whether the JSON gateway is served.
     pub gateway: bool,
-    /// The allowed CORS origins, and the allowed `Host` values of requests without TLS. `*` allows all.
+    /// The allowed CORS origins. `*` allows all.
     pub origins: Vec<String>,
+    /// The allowed `Host` values of requests without TLS. `*` allows all.
     pub hosts: Vec<String>,
 }
 
@@ -168,7 +171,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The quota as etcd reports it. "No limit" is -1 rather than 0, because alerts divide by the quota.
+    /// The quota as etcd reports it. "No limit" is -1 rather than 0, because monitoring alerts divide the data's size
+    /// by the quota.
     pub fn reported_quota(&self) -> i64 {
         self.quota_bytes.map_or(-1, |quota| quota as i64)
     }
@@ -257,8 +261,9 @@ impl Config {
     }
 }
 
-/// Finds the path of the program, given the name under which it was started. Symbolic links in the path stay
-/// unresolved, because they may point to a newer program at the next start.
+/// Finds the path of this program, given the name under which it was started. The supervisor starts each adapter
+/// process from this path. Symbolic links stay unresolved, so that the next adapter process runs the new program if an
+/// upgrade has changed a link.
 pub fn program(name: &Path) -> io::Result<PathBuf> {
     if name.components().count() > 1 {
         return std::path::absolute(name);
@@ -271,7 +276,8 @@ pub fn program(name: &Path) -> io::Result<PathBuf> {
 fn build(mut given: GivenValues) -> Result<Config, LoadError> {
     let g = &mut given;
     let name = g.text("name").unwrap_or_default().to_owned();
-    // Apply refuses a `Hello` with an empty name, so the adapter would resend it forever.
+    // An adapter announces its name in a `Hello` entry, and resends that entry until it takes effect. With an empty
+    // name it would resend forever, because apply refuses such a `Hello`.
     if name.is_empty() && g.is_given("name") {
         g.problems.push("name: it must not be empty".into());
     }
@@ -360,7 +366,8 @@ fn build_peers(g: &mut GivenValues, name: &str, source: &Source, front: Option<&
     let options = front.map(|front| front.options.clone()).unwrap_or_default();
     let tls = tls::build_peers(g, listen.iter().any(|url| url.tls), options);
     // Whoever connects to the peer listener is served as a client. So the peer listener must be at least as strict as
-    // the client listeners.
+    // the client listeners: a peer URL without TLS is allowed only if some client URL already admits anyone over TCP.
+    // If the peer URL is reachable from other machines, that client URL must be too.
     let admits_all = |url: &Url| {
         let asks_nothing = !url.tls || front.is_some_and(|front| front.clients.is_none());
         asks_nothing && matches!(url.place, Place::Tcp(_))
@@ -382,8 +389,8 @@ fn build_transport(g: &mut GivenValues) -> Transport {
         .map(|name| g.get(name, values::duration).unwrap_or_default());
     let [keepalive_interval, keepalive_timeout] =
         if keepalive.contains(&Duration::ZERO) { KEEPALIVE } else { keepalive };
-    // 0 means no limit, as with etcd. A value of 2^30 or more also means no limit, because no connection can have that
-    // many streams: stream ids have 31 bits, and clients use only the odd ones.
+    // 0 means no limit, as with etcd. A value of 2^30 or more also means no limit, because a connection cannot exceed
+    // 2^30 streams anyway: stream ids have 31 bits, and clients use only the odd ones.
     let concurrent_streams = g.get("max-concurrent-streams", values::number).filter(|most| (1..1 << 30).contains(most));
     let keepalive_min_time = g.get("grpc-keepalive-min-time", values::duration).unwrap_or_default();
     Transport { concurrent_streams, keepalive_min_time, keepalive_interval, keepalive_timeout }
@@ -409,7 +416,7 @@ fn build_limits(g: &mut GivenValues) -> Limits {
     limits
 }
 
-/// Bytes of the largest request that fits into an entry of this size.
+/// The size in bytes of the largest request that fits into an entry of `entry_bytes_max` bytes.
 pub fn request_bytes_max(entry_bytes_max: u64) -> u64 {
     entry_bytes_max.saturating_sub(ENTRY_OVERHEAD_BYTES)
 }
@@ -497,7 +504,7 @@ fn log_level(text: &str) -> Result<String, String> {
     match text {
         "debug" | "info" | "warn" | "error" => Ok(text.into()),
         "dpanic" | "panic" | "fatal" => Ok("error".into()),
-        // Directives for parts of the program, as in `info,crate::replica::watch=debug`.
+        // Pass on a filter that sets levels for single modules, such as `info,crate::replica::watch=debug`.
         _ if text.contains('=') => Ok(text.into()),
         _ => Err("write debug, info, warn, error, panic or fatal".into()),
     }
@@ -513,7 +520,7 @@ fn log_format(text: &str) -> Result<bool, String> {
 
 fn log_output(text: &str) -> Result<Output, String> {
     Ok(match text {
-        // In a systemd unit, stderr goes to systemd's journal.
+        // `systemd/journal` means stderr too, because systemd sends a unit's stderr to its own log (journald).
         "default" | "stderr" | "systemd/journal" => Output::Stderr,
         "stdout" => Output::Stdout,
         path => Output::File(path.into()),

@@ -122,7 +122,8 @@ fn one_dash_equals_two_and_the_last_value_wins() {
     assert_eq!(config.name, "b");
 }
 
-/// The list has the flags of etcd 3.5.21, 3.6.5 and 3.7.3. Flags that need no value end in a question mark.
+/// `etcd-flags.txt` lists the flags of etcd 3.5.21, 3.6.5 and 3.7.3. A question mark after a name means that the flag
+/// needs no value.
 #[test]
 fn srv_5_every_flag_of_etcd_is_known() {
     for line in include_str!("etcd-flags.txt").lines() {
@@ -211,8 +212,8 @@ fn retention_is_parsed_by_its_mode() {
     assert_eq!(revisions, AutoCompaction::Revisions(1000));
 }
 
-/// A file with all settings of the sample file in etcd 3.7.3, plus all other settings that the sample's nested blocks
-/// allow.
+/// The text of a configuration file with every setting that the sample file of etcd 3.7.3 has. Its two
+/// `transport-security` blocks also have the settings that etcd allows there but that the sample omits.
 fn sample_file() -> String {
     let settings =
         |value: &str, names: &str| names.split(' ').map(|name| format!("{name}: {value}\n")).collect::<String>();

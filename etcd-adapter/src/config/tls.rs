@@ -10,8 +10,8 @@ use rustls::{ALL_VERSIONS, SupportedCipherSuite, SupportedProtocolVersion};
 use super::flags::GivenValues;
 use super::values;
 
-/// Cipher suites that etcd supports but that are too weak. They are skipped rather than refused, so that a
-/// configuration that lists them among others still works.
+/// Cipher suites that etcd supports but that are too weak. Naming one is not an error: it is skipped, so that a
+/// configuration that lists both weak and strong suites still works.
 const WEAK: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -66,14 +66,15 @@ pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Op
         }
         return None;
     };
-    // Refuse client-only certificates. A peer is trusted to name the user of each client that it forwards. An ordinary
-    // client must not get that trust, even if its certificate comes from the same CA.
+    // `servers_only` refuses certificates that are valid only for client authentication. That keeps ordinary clients
+    // out, even if their certificates come from the same CA as those of peers. They must stay out, because a peer is
+    // trusted to name the user of each client that it forwards.
     let clients = Some(Clients { ca, revoked, names, common_names, servers_only: true });
     Some(FrontTls { identity: Identity { cert, key }, clients, options })
 }
 
-/// The allowed subject alternative names (SANs) and the allowed common names. A certificate must have one of the listed
-/// names. As with etcd, only one of the two lists can be given.
+/// Reads two lists: the allowed subject alternative names (SANs), and the allowed common names. As with etcd, at most
+/// one of the two lists may be given. If one is given, a certificate must have a name from it.
 fn build_names(
     g: &mut GivenValues,
     names_flag: &'static str,
@@ -91,7 +92,8 @@ fn name(text: &str) -> Result<ServerName<'static>, String> {
     ServerName::try_from(text.to_owned()).map_err(|_| "write names or IP addresses".into())
 }
 
-/// Client certificates. As with etcd, a configured CA makes them mandatory.
+/// Reads the rules for client certificates. As with etcd, clients must present a certificate as soon as a CA is
+/// configured, even without `client-cert-auth`.
 fn build_clients(g: &mut GivenValues) -> Option<Clients> {
     let [ca, revoked] = ["trusted-ca-file", "client-crl-file"].map(|name| g.text(name).map(PathBuf::from));
     let (names, common_names) = build_names(g, "client-cert-allowed-hostname", "client-cert-allowed-cn");
@@ -143,7 +145,8 @@ fn version(text: &str) -> Result<Option<&'static SupportedProtocolVersion>, Stri
     }
 }
 
-/// The cipher suite of this name, or the name itself if the suite is too weak.
+/// Looks up a cipher suite by name. The outer error means that the name is unknown. The inner error holds the name of a
+/// suite that is too weak, which the caller skips.
 fn suite(text: &str) -> Result<Result<SupportedCipherSuite, String>, String> {
     let all = TlsOptions::default().suites;
     // Names that Go used before the suites were standardized.

@@ -2,9 +2,10 @@
 //! other than gRPC calls.
 //!
 //! Both limit what a web page can do to an adapter that is reachable from the browser's machine. CORS lists the origins
-//! whose pages may read responses. The host check prevents DNS rebinding, in which a page makes the browser mistake an
-//! adapter for the page's own server. TLS requests skip the host check, because the client has verified the server's
-//! name.
+//! whose pages may read responses. The host check prevents DNS rebinding, in which an attacker points the page's own
+//! host name at the adapter's address, so that the browser mistakes the adapter for the page's server. Such a request
+//! still has the attacker's host name in `Host`. TLS requests skip the host check, because the browser has already
+//! compared the host name with the adapter's certificate.
 
 use http::uri::Authority;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};

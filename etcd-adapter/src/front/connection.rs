@@ -36,10 +36,10 @@ use crate::process::tunnel;
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Timeout for receiving a client's first bytes.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
-/// Timeout for receiving the first bytes of a client that connected just as the drain began.
+/// Once the drain has begun, a client that has sent nothing yet gets only this long to send its first bytes.
 const PREFACE_MAX: Duration = Duration::from_secs(1);
-/// Calls that are still running this long after the drain began are cut off. The limit is longer than [`SPREAD`], the
-/// period during which the drain ends long-lived streams.
+/// Calls that are still running this long after the drain began are cut off. The drain itself ends long-lived streams
+/// over the period [`SPREAD`], so this limit is longer, to let the last of them end normally.
 const LEAVE_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(5));
 
 /// An accepted socket.
@@ -110,7 +110,9 @@ impl Front {
         let drain = standby_service.drain();
         match tunnel::receive(io, standby_service.clone(), drain.clone()).await {
             Ok(io) => {
-                // Without mutual TLS, any program could claim any name at the peer port.
+                // `io.name` is the common name of the forwarded client, as claimed by the other end of the tunnel.
+                // Trust it only if that end has presented a certificate, because otherwise any program could connect to
+                // the peer listener and claim any name.
                 let is_proven = self.tls.as_ref().is_some_and(|tls| tls.tls().clients.is_some());
                 let common_name = CommonName(io.name.clone().filter(|_| is_proven));
                 let client = Credentials { common_name, ..client };
@@ -136,8 +138,9 @@ impl Front {
                 biased;
                 begun = read_preface(&mut io) => begun?,
                 () = tokio::time::sleep(BEGIN_MAX) => return Err(io::ErrorKind::TimedOut.into()),
-                // During a drain, wait for the preface before closing. If the server closes without sending a byte, the
-                // client treats the connection as failed and backs off before it reconnects.
+                // When a drain begins, do not close at once, but give the client's first bytes a moment to arrive, so
+                // that the server can answer and close gracefully. If the server closed without sending a byte, the
+                // client would treat the connection as failed, and back off before it reconnects.
                 () = drain.left_for(PREFACE_MAX) => return Ok(()),
             };
             let leaving = drain.leaving().clone();
@@ -145,7 +148,8 @@ impl Front {
             match begun {
                 None => {
                     let connection = http2::connection::Connection::new(io, handler, transport, memory, leaving);
-                    // Turn off tokio's task budget, because the connection limits its own work per poll.
+                    // tokio normally forces a busy task to yield. Turn that off, because the connection limits its own
+                    // work per poll.
                     tokio::task::unconstrained(connection).await
                 }
                 Some(begun) => {
@@ -217,7 +221,8 @@ impl ConnectionHandler {
         if is_grpc(&request) {
             return services.call(request).await;
         }
-        // Skip the host check for a forwarded client, because it may have connected to its own adapter with TLS.
+        // Requests over TLS skip the check of the `Host` header. So do the requests of a forwarded client, because this
+        // adapter cannot tell whether that client connected to its own machine with TLS.
         if let Some(response) = access::answer(http, &request, tls.is_some() || standby_service.is_some()) {
             return response;
         }
@@ -256,7 +261,8 @@ impl http2::Handler for Arc<ConnectionHandler> {
     }
 }
 
-/// Reads the HTTP/2 preface. If the connection begins with something else, returns the bytes that were read.
+/// Reads the HTTP/2 preface, the fixed bytes with which an HTTP/2 client begins, and returns `None`. If the connection
+/// begins with something else, returns the bytes that were read, for the HTTP/1.1 server.
 async fn read_preface(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
     let mut begun = Vec::with_capacity(PREFACE.len());
     while begun.len() < PREFACE.len() {

@@ -57,8 +57,8 @@ impl Health {
                 let is_full =
                     has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() || shared.is_below_reserve();
                 let quota = shared.config.limits.quota_bytes;
-                // `NO_STANDBY` is reported only while the journal answers, because a standby adapter needs the journal
-                // to be ready.
+                // `NO_STANDBY` is reported only while the journal answers. Without the journal no standby adapter can
+                // be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
                 let has_journal = shared.has_leader();
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
@@ -98,8 +98,8 @@ impl HealthSource for Health {
                 }
                 None => Ok(()),
             },
-            // An adapter that agrees with the majority passes, because otherwise one corrupt replica would make all
-            // adapters fail this check.
+            // A differing state hash fails this check only if this adapter is `doubtful`, which means that no majority
+            // of the adapters shares its hash. Otherwise one corrupt adapter would make all adapters fail the check.
             Check::DataCorruption => match apply_status.disagrees.filter(|_| apply_status.doubtful) {
                 Some(position) => {
                     Err(format!("{}: another adapter has another state at {position}", Trouble::DISAGREES))
@@ -196,11 +196,12 @@ impl HealthSource for Health {
             let changes = counted.iter().filter(|(counted, _)| counted.starts_with(part));
             changes.map(|(_, count)| count).sum::<u64>()
         };
-        // One item of `usage` may have the prefix itself as its `part`. That item covers only the keys that the other
-        // items leave over, so their changes are subtracted from its count.
+        // One item of `usage` may have the prefix itself as its `part`. That item stands for the keys that belong to no
+        // other item. `below(prefix)` counts the changes of all items, so subtract those of the other items.
         let of_others: u64 = usage.iter().filter(|usage| usage.part != prefix).map(|usage| below(&usage.part)).sum();
         let changes = |usage: &Usage| below(&usage.part) - if usage.part == prefix { of_others } else { 0 };
-        // Changes are counted only by the first two path segments of the keys, so deeper prefixes have no counts.
+        // Changes are counted only by the first two path segments of the keys. Each item is one segment longer than the
+        // prefix, so the items have counts only if the prefix has at most one segment.
         let are_counted = prefix == leading_parts(&prefix, 1);
         let part = |usage: &Usage| {
             serde_json::json!({

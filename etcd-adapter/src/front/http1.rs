@@ -32,9 +32,10 @@ use crate::memory::answers::{PAYER, Payer};
 const HEADERS_MAX: Duration = Duration::from_secs(300);
 /// Limit on the headers of a request, and on buffered output, in bytes. Some clients send 80 KiB of metadata.
 const BUFFER_BYTES: usize = 128 << 10;
-/// If a handler stops reading a request body early, the rest is read and discarded, as in etcd. These constants limit
-/// how many bytes are discarded, and for how long. Beyond either limit the connection is closed.
+/// If a handler stops reading a request body early, the rest is read and discarded, as in etcd. If the rest has more
+/// than this many bytes, the connection is closed.
 const SKIP_BYTES_MAX: usize = 256 << 10;
+/// The connection is also closed if discarding the rest of a body takes longer than this.
 const SKIP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a connection until the client closes it. Once `leaving` is cancelled, the connection closes after the current
@@ -87,8 +88,8 @@ where
 }
 
 /// The body of a request, or `None` once it has been read to its end. If the body is dropped before its end, the rest
-/// is read and discarded. Otherwise hyper would close the connection without announcing that in the response, and the
-/// client's next request would fail.
+/// is read and discarded, to keep the connection usable. With an unread body, hyper would close the connection without
+/// saying so in the response, and the client's next request on that connection would fail.
 pub struct RequestBody(Option<Incoming>);
 
 impl http_body::Body for RequestBody {

@@ -38,21 +38,22 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// client whose host died is detected within minutes.
 const TCP_KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
 
-/// Number of attempts to bind an address that is in use, and the delay between them. Binding is retried because the
-/// previous process on this address may be about to exit.
+/// How often binding is retried if the address is in use, because the previous process on this address may be about to
+/// exit.
 const BIND_TRIES: u32 = 50;
+/// Delay between two attempts to bind.
 const BIND_RETRY_EVERY: Duration = Duration::from_millis(100);
 
-/// Maximum number of concurrent client connections, each of which uses a file descriptor. The remaining descriptors are
-/// reserved for the store, the journal and health checks, because an adapter must exit if its store cannot open a file.
-/// etcd reserves some, too.
+/// Maximum number of concurrent client connections: three quarters of the file descriptors, because each connection
+/// uses one. The last quarter is reserved for the store, the journal and health checks. Without that reserve, clients
+/// could keep the store from opening a file, and the adapter would have to exit. etcd keeps a reserve, too.
 pub fn connections_max() -> usize {
     // 1024 is what most systems allow by default.
     let files_max = rlimit::Resource::NOFILE.get_soft().unwrap_or(1024);
     usize::try_from(files_max / 4 * 3).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
 }
 
-/// Listeners that are open already. They replace those that the configuration names.
+/// Listeners that are open already. An adapter that is given these does not bind the client URLs of its configuration.
 pub type OpenListeners = Vec<ClientListener>;
 
 /// A bound listener.
@@ -116,7 +117,8 @@ impl ClientListener {
                         Ok(listener) => {
                             listeners.push(ClientListener { socket: Socket::Tcp(listener), url: url.clone() })
                         }
-                        // `localhost` may stand for an address family that this machine does not have.
+                        // Skip this address, because `localhost` may resolve to `::1` on a machine without IPv6. Fail
+                        // only if no address can be bound.
                         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => failed = Some(error),
                         Err(error) => return Err(error),
                     }
@@ -159,7 +161,7 @@ impl ClientListener {
     }
 
     /// A listener for connections that are accepted elsewhere, for example by a simulated network. These connections
-    /// stay on this runtime.
+    /// cannot move to another thread, so use this listener only without serving threads.
     pub fn given(connections: mpsc::Receiver<Box<dyn Io>>, url: Url) -> ClientListener {
         ClientListener { socket: Socket::Given(tokio::sync::Mutex::new(connections)), url }
     }
@@ -266,7 +268,7 @@ type AssignedConnection = (Limited<std_stream::Stream>, Front, Drain);
 pub struct Threads {
     queues: Vec<mpsc::Sender<AssignedConnection>>,
     next: AtomicUsize,
-    /// Connections that stay on this runtime.
+    /// Connections that stay on the runtime that accepted them. Used only if there are no serving threads.
     own: Connections,
     /// One permit for each additional connection that clients may open.
     permits: Arc<Semaphore>,
@@ -330,7 +332,8 @@ impl Threads {
             return self.own.spawn((stream, permit), front, drain);
         }
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        // Deregister the socket from this runtime, because its descriptor is bound to the runtime that registered it.
+        // A tokio socket works only with the runtime that registered it. So turn it into a plain socket here, and let
+        // the serving thread register it with its own runtime.
         let mut assigned = match std_stream::Stream::of(stream) {
             Ok(bare) => ((bare, permit), front, drain),
             Err(error) => return tracing::warn!("cannot move a connection to a serving thread: {error}"),
@@ -343,8 +346,8 @@ impl Threads {
     }
 }
 
-/// The thread with the shortest queue. Ties are broken round robin, starting at `turn`. So new clients avoid a thread
-/// that hangs.
+/// The shortest of the threads' queues. Ties are broken round robin, starting at `turn`. A thread that hangs does not
+/// empty its queue, so new clients go to the other threads.
 fn least_busy<T>(queues: &[mpsc::Sender<T>], turn: usize) -> &mpsc::Sender<T> {
     let in_turn = (0..queues.len()).map(|step| &queues[(turn + step) % queues.len()]);
     in_turn.min_by_key(|queue| queue.max_capacity() - queue.capacity()).expect("there are threads")

@@ -256,7 +256,7 @@ fn watchers_and_leases(page: &mut Page, shared: &Shared) {
     page.gauge("adapter_leases", &shared.view.with_state(|state| state.leases().len()));
 }
 
-/// Network metrics. The journal is this adapter's only peer.
+/// Network metrics. etcd's metrics about peers (the other Raft members) describe the connection to the journal here.
 fn network(page: &mut Page, shared: &Shared, member: u64) {
     let m = &*shared.metrics;
     page.counter("etcd_network_client_grpc_received_bytes_total", &m.clients.received.get());
@@ -386,8 +386,9 @@ fn tail_of(shared: &Shared, apply_status: &ApplyStatus) -> Position {
 fn process(page: &mut Page) {
     // A clock tick is 1/100 s and a page has 4 KiB on every Linux that this runs on.
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The command's name may contain blanks, so parse after its closing parenthesis. That drops the first two fields of
-    // proc_pid_stat(5); fields 14, 15 and 22 to 24 are needed.
+    // The second field is the command's name in parentheses, and may contain blanks. So split only the text after its
+    // closing parenthesis. That drops two fields, so field N of proc_pid_stat(5) is at index N - 3. The code needs
+    // fields 14 and 15 (CPU time) and 22 to 24 (start time, virtual size, resident pages).
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let fields: Vec<u64> = fields.split(' ').map(|field| field.trim().parse().unwrap_or(0)).collect();
     let boot = std::fs::read_to_string("/proc/stat").unwrap_or_default();

@@ -85,7 +85,8 @@ const READY: &[Check] = &[
 pub struct Pages {
     source: Arc<dyn HealthSource>,
     counts: Arc<PageCounts>,
-    /// Whether the listener serves only these pages, which means that it is meant for monitoring.
+    /// Whether the listener serves only these pages. Such a listener is meant for monitoring and not for clients, so
+    /// its `/metrics` shows user names even while authentication is enabled.
     alone: bool,
 }
 
@@ -211,8 +212,9 @@ impl Pages {
 #[derive(Default)]
 struct PageCounts {
     metrics: Count,
-    /// Healthy and unhealthy answers of `/health`.
+    /// Number of times that `/health` passed.
     healthy: Count,
+    /// Number of times that `/health` failed.
     unhealthy: Count,
     live: [CheckCounts; LIVE.len()],
     ready: [CheckCounts; READY.len()],
@@ -269,7 +271,7 @@ impl PageCounts {
             ("gauge", "etcd_server_healthcheck", checks.0),
             ("counter", "etcd_server_healthchecks_total", checks.1),
             ("counter", "promhttp_metric_handler_requests_total", scraped),
-            // The scrape that is being answered.
+            // Always 1, which counts the scrape that is being answered.
             (
                 "gauge",
                 "promhttp_metric_handler_requests_in_flight",
@@ -292,7 +294,8 @@ fn parse_query(query: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Go's `expvar` variables, which etcd publishes. Only those that have an equivalent here are included.
+/// The page `/debug/vars`, on which etcd publishes Go's `expvar` variables. Only the variables that have an equivalent
+/// here are included.
 fn variables() -> String {
     let files_max = rlimit::Resource::NOFILE.get_soft().unwrap_or_default();
     // The second number of proc_pid_statm(5) is the resident memory in pages of 4 KiB.

@@ -50,8 +50,9 @@ impl Host for StandbyService {
     }
 }
 
-/// Answers the health checks and scrapes that arrive through a tunnel. All checks fail, because the sender is asking
-/// about the adapter that failed over, and must not get this standby adapter's health instead.
+/// Answers the health checks and scrapes that arrive through a tunnel. Their sender is asking about the adapter that
+/// failed over, so all checks fail, whatever the health of this standby adapter. The string is this standby adapter's
+/// name, for the error message.
 pub struct TunnelPages(pub String);
 
 #[async_trait]

@@ -22,7 +22,8 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
 const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 const BASE64_URL: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 /// Bytes reserved for the length prefix of a nested message. The length is known only after the message is written, so
-/// the prefix has a fixed size: 35 bits, enough for any gRPC message. Protobuf allows padding a varint with zeros.
+/// the prefix has a fixed size and is filled in afterwards. Five varint bytes hold 35 bits, enough for any gRPC
+/// message. A smaller length is padded with zero bits, which protobuf allows.
 const LENGTH_BYTES: usize = 5;
 
 /// Appends the protobuf message that this JSON object stands for.
@@ -181,7 +182,7 @@ impl<'de> Visitor<'de> for Value<'_> {
         self.integer(value.into())
     }
 
-    /// Some clients write large integers with an exponent.
+    /// Accepts a float without a fraction as an integer, because some clients write large integers with an exponent.
     fn visit_f64<E: Error>(self, value: f64) -> Result<bool, E> {
         if value.fract() == 0.0 { self.integer(value as i128) } else { Err(self.invalid()) }
     }

@@ -32,8 +32,8 @@ pub fn corpus() -> Vec<Vec<u8>> {
     bodies.iter().map(|(name, body)| [&[number(name)], body.as_bytes()].concat()).collect()
 }
 
-/// Parses a body that arrives in chunks, and returns the outcome. A message that was parsed must keep its meaning when
-/// it is written as JSON and parsed again.
+/// The first byte of `input` selects the method, and the rest is the request body. Parses the body in small chunks, and
+/// returns a word for the outcome. Panics if a parsed message changes when it is written as JSON and parsed again.
 pub fn request(input: &[u8]) -> &'static str {
     let Some((number, text)) = input.split_first() else { return "empty" };
     let method = &METHODS[usize::from(*number) % METHODS.len()];

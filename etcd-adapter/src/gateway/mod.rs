@@ -53,8 +53,8 @@ where
     *call.method_mut() = Method::POST;
     *call.uri_mut() = Uri::from_static(method.path);
     *call.headers_mut() = metadata;
-    // Of the connection, pass on only the drain and the client's address, and leave out the client's certificate. As in
-    // etcd, the certificate's name does not authenticate gateway requests.
+    // The call gets the connection's drain and the client's address, but not the common name from the client's
+    // certificate. As in etcd, a certificate does not authenticate gateway requests.
     call.extensions_mut().insert(drain);
     call.extensions_mut().insert(Credentials { address, ..Credentials::default() });
     responses::translate(method, services.call(call).await).await

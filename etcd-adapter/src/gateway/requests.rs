@@ -53,10 +53,12 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
 
 /// The request body of a gRPC call, translated from a JSON body.
 ///
-/// For a client-streaming method, the body may contain several objects. Each is passed on once it is complete. After an
-/// invalid object, the call continues without further requests, as in etcd. If an object is too large, or there is no
-/// memory for it, the call fails, because the client would otherwise keep waiting for a response. Methods without
-/// client streaming use the first object and ignore the rest; an empty body is an empty request.
+/// For a client-streaming method, the body may contain several JSON objects. Each is passed on once it is complete. An
+/// invalid object ends the stream of requests, but the call continues, as in etcd. An object that is too large, or for
+/// which there is no memory, fails the whole call, because the client would otherwise keep waiting for a response.
+///
+/// Methods without client streaming use the first object and ignore the rest. For them, an empty body is an empty
+/// request.
 pub struct Requests<B> {
     body: B,
     method: &'static Method,
@@ -64,7 +66,8 @@ pub struct Requests<B> {
     text: BytesMut,
     object: Object,
     bytes_max: usize,
-    /// Accounts for the memory of `text`. Over HTTP/2 the connection also counts these bytes, until the call begins.
+    /// Charges the bytes of `text` to the memory budget. Over HTTP/2 they are charged twice until the call begins,
+    /// because the connection counts them too.
     memory: Account,
     /// Bytes of an oversized body that were discarded.
     skipped: usize,
@@ -209,8 +212,9 @@ impl Object {
         self.depth > 0
     }
 
-    /// The offset at which the object ends. `text` must begin with the object. On a repeated call, `text` must be the
-    /// same text as before, with any new bytes appended.
+    /// The offset at which the object ends, or `None` if it is not complete yet. `text` must begin with the object.
+    /// Each call resumes the scan where the last one stopped, so `text` must be the same text as before, with any new
+    /// bytes appended.
     fn end(&mut self, text: &[u8]) -> Result<Option<usize>, String> {
         for byte in &text[self.seen..] {
             self.seen += 1;

@@ -2,8 +2,8 @@
 //!
 //! A unary response is one message as JSON. A streamed response has one line for each message, `{"result":...}`, and
 //! ends with `{"error":...}` if the call failed. Large messages are written in pieces as the client reads, which
-//! provides backpressure. Their memory stays reserved by the [`ResponseMemory`](crate::memory::ResponseMemory) of the
-//! gRPC response.
+//! provides backpressure. Meanwhile the message stays charged to the memory budget, because the HTTP response takes
+//! over the [`ResponseMemory`](crate::memory::ResponseMemory) of the gRPC response.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,9 +22,9 @@ use super::to_json::Writer;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Bytes of JSON that are written at a time. A piece may exceed this by one value.
 const PIECE_BYTES: usize = 64 << 10;
-/// The piece size for a line of a stream, in bytes. Each piece is an HTTP chunk, and some clients (etcd3gw) assume that
-/// a chunk is a whole line. With this size, a whole watch response fits into one piece, as long as the events of each
-/// revision are no larger than the largest request.
+/// Replaces [`PIECE_BYTES`] for the lines of a streamed response. It is larger because each piece is sent as one HTTP
+/// chunk, and some clients (etcd3gw) assume that a chunk is a whole line. With this size, a whole watch response fits
+/// into one piece, as long as the events of each revision are no larger than the largest request.
 const LINE_BYTES: usize = 4 << 20;
 /// The longest unary message that is written in one piece, in bytes. Such a response has a `Content-Length`.
 const WHOLE_BYTES: usize = 16 << 10;
@@ -43,7 +43,7 @@ pub async fn translate(method: &'static Method, response: Response<Body>) -> Res
             let line = Line::new(method, message);
             Ok(success(Body::new(Answer { method, line: Some(line), messages: Some(messages) })))
         }
-        // The status comes after the message.
+        // A unary call. Read on to the gRPC status, which follows the message and may still be an error.
         Ok(Some(message)) => messages.next().await.transpose().and_then(|_| whole(method, message)),
         // The stream ended without any response.
         Ok(None) => Ok(Response::new(Body::empty())),
@@ -52,7 +52,7 @@ pub async fn translate(method: &'static Method, response: Response<Body>) -> Res
     let mut translated = translated.unwrap_or_else(|status| {
         if method.streams_responses { json(http_status(status.code()), line_of_error(&status)) } else { error(&status) }
     });
-    // The extensions include the memory reservation of the response.
+    // Move the extensions over, because they hold the response's share of the memory budget.
     *translated.extensions_mut() = parts.extensions;
     translated
 }
@@ -164,7 +164,8 @@ impl Messages {
                 None => return Poll::Ready(None),
                 Some(frame) => match frame?.into_data() {
                     Ok(data) if self.unread.is_empty() => self.unread = data,
-                    // This never copies much, because tonic yields whole messages.
+                    // Joining copies the bytes, but little is ever left in `unread`, because tonic yields whole
+                    // messages.
                     Ok(data) => self.unread = [&self.unread[..], &data[..]].concat().into(),
                     Err(frame) => {
                         let status = frame.into_trailers().ok().and_then(|trailers| Status::from_header_map(&trailers));

@@ -164,7 +164,8 @@ mod tests {
         }
     }
 
-    /// protobuf packs repeated numbers into one field, and the writer cannot read packed fields.
+    /// `Writer` cannot read packed fields, which is how protobuf encodes repeated numbers. So no response may have a
+    /// repeated number.
     #[test]
     fn no_response_has_repeated_numbers() {
         fn check(message: &Message, depth: usize) {

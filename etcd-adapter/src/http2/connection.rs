@@ -1,9 +1,9 @@
 //! One HTTP/2 connection: a socket, its session, and keepalive.
 //!
 //! Everything happens in one task, in rounds: read the available input, poll the calls that can make progress, and
-//! write all output at once. A round is bounded in bytes and in time, and a task with work left over yields to other
-//! tasks before it continues. So a client that sends without pause still gets its responses, and cannot starve other
-//! clients.
+//! write all output at once. The bytes of a round are limited, and so is the time for which the task runs (its time
+//! slice). If work is left over, the task yields to other tasks before it continues. So a client that sends without
+//! pause still gets its responses, and cannot starve other clients.
 
 use std::future::Future;
 use std::io;
@@ -24,15 +24,16 @@ use crate::memory::Account;
 const INPUT_BYTES: usize = 64 << 10;
 /// Maximum number of reads before the output is written. The input of each read is processed before the next read.
 const READS_MAX: usize = 2;
-/// Maximum number of rounds (reads, then a write) before the task yields to other tasks.
+/// Maximum number of rounds (reads, then a write) in one time slice. After them, the task yields to other tasks.
 const ROUNDS_MAX: usize = 2;
-/// Longest time for which reading is put off. The calls that were received are normally polled before more input is
-/// read. That delay is limited, because the unread input may cancel some of those calls.
+/// The connection normally polls the calls that it has received before it reads more input. This is the longest time
+/// for which it puts off reading, because the unread input may cancel some of those calls.
 const READ_WITHIN: Duration = Duration::from_millis(100);
-/// Keepalive interval for clients with calls in progress: after this much silence, the client gets a ping. Without the
-/// ping, a client that vanished would stay in the wait queue of a lock until the kernel times out the connection.
+/// Keepalive interval for clients with calls in progress: after this much silence, the client gets a ping. The ping
+/// detects a client that has vanished. Otherwise its calls would continue until the kernel times out the connection,
+/// and a call that waits for an etcd lock would keep its place in the lock's queue.
 const CALLS_INTERVAL: Duration = Duration::from_secs(30);
-/// Output buffers that grew beyond this many bytes are freed once they are empty.
+/// Once all output is written, the output buffer shrinks to at most this many bytes.
 const OUT_BYTES_KEPT: usize = 64 << 10;
 /// How long a client may take to read the last frames and to close its side.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
@@ -45,7 +46,7 @@ pub struct Connection<I, A: Handler> {
     filled: usize,
     /// Whether the last round ran out of time, so that `input` may still hold complete frames.
     has_unhandled_input: bool,
-    /// Bytes of the session's output that are written.
+    /// How many bytes of the session's output are already written to the socket.
     written: usize,
     flushed: bool,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -70,7 +71,8 @@ enum TimerPurpose {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
-    /// The caller must have read the client's preface. The connection ends gracefully once `stop` is cancelled.
+    /// The caller must already have read the HTTP/2 connection preface from `io`. The connection ends gracefully once
+    /// `stop` is cancelled.
     pub fn new(io: I, handler: A, transport: Transport, memory: Account, stop: CancellationToken) -> Self {
         let now = Instant::now();
         Connection {
@@ -140,8 +142,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         Poll::Ready(Ok(()))
     }
 
-    /// Closes our side, and waits until the client has closed its own. Meanwhile, input is still read and ignored. If
-    /// the socket were closed with unread input, the kernel would reset the connection and discard the unsent output.
+    /// Closes our side, and waits until the client has closed its own. Meanwhile, input is still read and ignored,
+    /// because closing a socket with unread input makes the kernel reset the connection and discard the unsent output.
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.io).poll_shutdown(context))?;
         for _ in 0..READS_MAX {
@@ -217,7 +219,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Future for Connection<I, A> 
             if written && this.session.is_finished() {
                 return this.poll_end(context);
             }
-            // The output buffer was full and is now written, so more responses can be produced.
+            // A full output buffer stops the session from producing responses. If it was full and is now written, the
+            // session can continue.
             more |= written && full;
             if !more {
                 return Poll::Pending;

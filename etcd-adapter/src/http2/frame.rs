@@ -4,10 +4,12 @@
 /// The connection preface, which a client sends before its first frame.
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const HEADER_BYTES: usize = 9;
-/// Longest payload of a frame in either direction, in bytes. The protocol's default, which neither side asks to raise.
+/// Longest payload of a frame in either direction, in bytes. This is the protocol's default. We do not raise it for the
+/// frames that we receive, and we send no longer frames even if the client allows them.
 pub const PAYLOAD_MAX: usize = 16 << 10;
-/// The initial size and the maximum of a flow-control window, in bytes.
+/// The initial size of a flow-control window, in bytes.
 pub const WINDOW_DEFAULT: u32 = 65_535;
+/// The largest size of a flow-control window, in bytes.
 pub const WINDOW_MAX: i64 = (1 << 31) - 1;
 
 pub mod kind {

@@ -43,7 +43,7 @@ struct Counts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     Echo,
-    /// Answers with the number of zero bytes that the request specifies.
+    /// The request holds a length, and the response consists of that many zero bytes.
     Large,
     Fail,
     /// Answers once the test releases it.
@@ -102,7 +102,8 @@ impl Handler for Echo {
         })
     }
 
-    /// Echoes streams piece by piece. A page does not wait for the end of its request.
+    /// Answers `/Page` with a page at once, without waiting for the end of the request. For any other path, echoes the
+    /// request body piece by piece.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             if request.uri().path() == "/Page" {
@@ -148,13 +149,13 @@ pub fn session(data: &[u8]) -> &'static str {
                 break;
             }
         }
-        // This loop must end, because a call that is polled wakes no other call.
+        // This loop always ends, because polling one of `Echo`'s calls never wakes another call.
         while session.run() && !session.is_output_full() {
             session.begin_round();
         }
         check_counts(&mut session);
-        // The output can exceed its limit only by the replies to one piece of input and by one response. Each byte of
-        // input causes at most two bytes of output, or one frame.
+        // The output can exceed its limit only by the replies to one piece of input and by one response. The bound
+        // allows two bytes of replies for each byte of input, and two full frames for the response.
         let most = REPLY_BYTES_MAX + 2 * (end - begin + step) + 2 * frame::PAYLOAD_MAX;
         assert!(session.out.len() <= most, "the output exceeds its limit");
         assert!(echo.in_flight() <= STREAMS_MAX, "more calls than streams");

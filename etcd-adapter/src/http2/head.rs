@@ -11,13 +11,13 @@ use super::hpack::{BadBlock, Decoder};
 /// Limit on the total size of the headers of a request, in bytes as RFC 9113 counts them. Some clients send 80 KiB of
 /// metadata.
 pub const LIST_BYTES_MAX: usize = 128 << 10;
-/// Maximum number of cached header blocks per connection, and maximum length of a cached block in bytes. A client
-/// usually sends only a few different blocks.
+/// Maximum number of cached header blocks per connection. A client usually sends only a few different blocks.
 const CACHED_MAX: usize = 8;
+/// Largest encoded size of a cached block, in bytes.
 const CACHED_BYTES_MAX: usize = 1 << 10;
 /// Largest decoded size of a cached block, in bytes. The limit is needed because a block of a few bytes can decode to
-/// many kilobytes. Ordinary headers stay below the limit, because they are rarely larger than the client's header
-/// table.
+/// many kilobytes. Ordinary headers stay below the limit, because they are rarely larger than the client's HPACK header
+/// table, which holds 4 KiB.
 const CACHED_SIZE_MAX: usize = 8 << 10;
 
 /// The headers of one request, in the order in which they came.
@@ -26,6 +26,7 @@ pub struct Fields {
     text: Vec<u8>,
     /// For each header, the end of its name and of its value in `text`.
     ends: Vec<(usize, usize)>,
+    /// The size of all headers as RFC 9113 counts it, including those that were not stored because of the limit.
     counted: usize,
 }
 
@@ -134,8 +135,8 @@ pub enum Head<C> {
     Malformed(Reason),
 }
 
-/// Decodes header blocks. Results are cached, because most calls of a client have the same headers. A cached result is
-/// used for an equal block as long as the header table is unchanged.
+/// Decodes header blocks. Results are cached, because most calls of a client have the same headers. A block may refer
+/// to entries of the HPACK header table, so a cached result is valid only until that table changes.
 pub struct Heads<C> {
     decoder: Decoder,
     cached: Vec<CachedHead<C>>,
@@ -209,7 +210,8 @@ mod tests {
         assert_eq!(request.headers().get_all("x").iter().count(), 2);
     }
 
-    /// If such blocks were cached, each connection could make the server keep a megabyte for a few kilobytes of input.
+    /// A short block can refer to one large table entry many times. If such blocks were cached, a few kilobytes of
+    /// input could make the server keep a megabyte for each connection.
     #[test]
     fn blocks_that_decode_to_very_long_headers_are_not_cached() {
         let (mut heads, echo) = (Heads::default(), fuzz::Echo::default());

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use super::huffman;
 
-/// Largest dynamic table of a peer, in bytes. The protocol's default, which our settings do not raise.
+/// Largest dynamic table of a peer, in bytes. This is the protocol's default, and our settings do not raise it.
 pub const TABLE_BYTES_MAX: usize = 4096;
 /// The instruction that sets the size of the sender's dynamic table to 0. It goes at the beginning of a block.
 pub const NO_TABLE: u8 = 0x20;
@@ -26,7 +26,7 @@ pub struct Decoder {
     /// Newest first.
     table: VecDeque<Entry>,
     bytes: usize,
-    /// The size that the peer has chosen, at most [`TABLE_BYTES_MAX`].
+    /// The table size that the peer has chosen, at most [`TABLE_BYTES_MAX`].
     limit: usize,
     generation: u64,
     /// Buffers for Huffman-decoded names and values.
@@ -64,8 +64,8 @@ impl Default for Decoder {
 
 impl Decoder {
     /// A counter that rises with every change of the table. While it stays the same, equal blocks decode to equal
-    /// headers. If decoding a block left the counter unchanged, decoding that block again also leaves the table
-    /// unchanged.
+    /// headers. If decoding a block left the counter unchanged, the block does not change the table. So a caller may
+    /// reuse the result for an equal block, and skip decoding it.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -177,7 +177,8 @@ fn read_text<'b: 't, 't>(block: &mut &'b [u8], decoded: &'t mut Vec<u8>) -> Resu
     Ok(decoded)
 }
 
-/// Writes an integer that begins in the last `bits` bits of its first byte, after the flags.
+/// Writes an HPACK integer. Its first byte holds `flags` in the high bits, and the beginning of the integer in the low
+/// `bits` bits.
 pub fn write_integer(flags: u8, bits: u32, value: usize, out: &mut Vec<u8>) {
     let most = (1usize << bits) - 1;
     if value < most {

@@ -1,7 +1,8 @@
 //! Huffman decoding of header strings (RFC 7541, appendix B).
 //!
-//! The decoder walks a prebuilt tree bit by bit. That is fast enough, because only the first headers of a connection
-//! and the headers that differ between calls are Huffman-coded, which is a few bytes per call.
+//! The decoder walks a prebuilt tree bit by bit. That is fast enough, because a client sends a repeated header as an
+//! index into the header table. So only the first headers of a connection and the headers that differ between calls are
+//! Huffman-coded, which is a few bytes per call.
 
 use std::sync::LazyLock;
 

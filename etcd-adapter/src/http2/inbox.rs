@@ -1,8 +1,8 @@
 //! The buffer that passes a request body from the connection that reads it to the handler that consumes it.
 //!
-//! Flow control bounds the buffer: the client's window grows only as the handler consumes bytes. All bytes are copied
-//! into one buffer, because with small frames, a buffer for each frame would take up to 50 times as much memory as the
-//! content.
+//! Flow control bounds the buffer: the client's window grows only as the handler consumes bytes. The bytes of all
+//! frames are copied into one buffer. With a separate buffer for each frame, small frames would take up to 50 times as
+//! much memory as their content.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ struct State {
     unread: BytesMut,
     /// The gRPC message that has not arrived completely. `None` if the body does not consist of gRPC messages.
     partial: Option<PartialMessage>,
-    /// Bytes that the handler consumed and the stream has not collected yet.
+    /// Bytes that the handler has consumed since [`Inbox::collect`] last took this count for a WINDOW_UPDATE.
     consumed: usize,
     end: Option<End>,
     reader: Option<Waker>,

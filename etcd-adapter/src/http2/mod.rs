@@ -6,8 +6,8 @@
 //! [`connection`] gives the session a socket, timers and the signal to drain. The meaning of requests is left to
 //! [`Handler`].
 //!
-//! Whatever a client sends, nothing here panics, no stream blocks another one, and every buffer is bounded by flow
-//! control, backpressure and rate limits: see the constants of [`session`].
+//! Whatever a client sends, nothing here panics, and no stream blocks another one. Flow control, backpressure and rate
+//! limits keep every buffer bounded: see the constants of [`session`].
 
 pub mod connection;
 pub mod frame;
@@ -58,10 +58,11 @@ fn is_untouched(status: &Status) -> bool {
 
 /// Answers the requests of a connection. Implemented by the services and, in tests, by an echo.
 pub trait Handler: Send + Unpin + 'static {
-    /// A unary gRPC call.
+    /// Identifies which unary gRPC call a request asks for. [`Handler::unary`] derives it from the headers.
     type Call: Clone + Send + Sync + Unpin;
 
-    /// Returns the unary call that these headers request, or `None` if [`Handler::answer`] does not handle the request.
+    /// Returns the unary call that these headers request. The request then goes to [`Handler::answer`]. If this returns
+    /// `None`, the request goes to [`Handler::serve`] instead.
     fn unary(&self, headers: &Fields) -> Option<Self::Call>;
 
     /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`], which refuses them.

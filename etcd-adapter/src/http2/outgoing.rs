@@ -2,8 +2,9 @@
 //! connection's.
 //!
 //! Each stream is in at most one queue, and remembers its place there, so it can be removed in logarithmic time. A
-//! change of the initial window does not iterate over the streams. The streams that such a change unblocks are found
-//! later, when the session sends.
+//! client can change the windows of all streams at once, through its setting for the initial window. Such a change does
+//! not iterate over the streams. Instead, the blocked streams are sorted by the initial window that they need, so
+//! [`Outgoing::pop`] finds the unblocked ones when the session next sends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum Place {
     #[default]
     Nowhere,
-    /// Waits for the connection's window, with this sequence number in the queue.
+    /// The stream waits for the connection's window. The number is its key in that queue, where the lowest goes first.
     Turn(u64),
-    /// Waits for its own window. Raising the initial window (a client setting) above this value would open the stream's
-    /// window.
+    /// The stream waits for its own window. That window also opens if the client raises its setting for the initial
+    /// window above this value.
     Closed(i64),
 }
 
@@ -27,8 +28,8 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Queues the stream that occupies this slot of the session. `credit` is the stream's window minus the initial
-    /// window.
+    /// Queues the stream that occupies this slot of the session. The stream's window is `credit + initial`, where
+    /// `initial` is the client's setting for the initial window.
     pub fn insert(&mut self, slot: usize, credit: i64, initial: i64) -> Place {
         if credit + initial <= 0 {
             self.closed.insert((-credit, slot));

@@ -38,17 +38,18 @@ impl<C> Stream<C> {
         }
     }
 
-    /// Bytes of the response that wait for the client's windows. Returns 0 if the memory budget for responses already
-    /// counts these bytes.
+    /// Memory that the connection is charged for response data that waits for the client's windows: the data, plus the
+    /// stream itself. Returns 0 if the separate memory budget for responses already counts the data.
     pub fn unsent(&self) -> usize {
         let is_counted = self.held.as_ref().is_some_and(ResponseMemory::is_counted);
         if self.pending.is_empty() || is_counted { 0 } else { self.pending.len() + size_of::<Self>() }
     }
 
-    /// The part of [`Stream::unsent`] that counts as parked. When too many bytes are parked, the connection stops
-    /// polling calls. Watches must never cause that stop, because a watch client may wait for the response to another
-    /// call before it continues to read. So a gRPC stream counts as 0 while the client is still sending on it. Any
-    /// other streamed gRPC response counts as one frame at most.
+    /// The part of [`Stream::unsent`] that counts as "parked". When too many bytes are parked, the connection stops
+    /// polling all its calls. A watch must never cause that stop, because its client may wait for the response to
+    /// another call before it continues to read the watch, and that response would never come. So a gRPC stream counts
+    /// as 0 if the client is still sending on it, or if it has a [`ResponseMemory`], as a watch does. Any other
+    /// streamed gRPC response counts as one frame at most.
     pub fn parked(&self) -> usize {
         match &self.work {
             _ if self.is_page => self.unsent(),
@@ -95,8 +96,8 @@ fn poll<C>(work: &mut Work<C>, context: &mut Context<'_>) -> Step {
 }
 
 impl<A: Handler> Session<A> {
-    /// Runs the stream in this slot: grows the client's window by the bytes that the handler consumed, and polls the
-    /// call.
+    /// Runs the stream in this slot: grows the stream's receive window by the request bytes that the handler consumed,
+    /// and polls the call.
     pub(super) fn poll_slot(&mut self, slot: usize) {
         for _ in 0..PIECES_MAX {
             let Some((stream, waker)) = self.streams.prepare_poll(slot) else { return };
@@ -158,8 +159,9 @@ impl<A: Handler> Session<A> {
         self.ready.push_back(slot);
     }
 
-    /// Refuses a call that another adapter can answer. Sends a GOAWAY frame first, because the client retries only
-    /// once, and that retry must use another connection.
+    /// Refuses a call that another adapter can answer. The client retries a refused call only once, so that retry must
+    /// not come back to this connection. Therefore this sends a GOAWAY frame first, which makes the client use another
+    /// connection.
     fn refuse_and_close(&mut self, id: u32) {
         self.close();
         self.reset(id, Reason::RefusedStream);
@@ -254,7 +256,8 @@ impl<A: Handler> Session<A> {
                 }
                 return;
             }
-            // Free the buffer now, because a large response must not be kept for the rest of the stream's life.
+            // `pending` is empty, but still refers to its buffer. Free that buffer now, so that a large one is not kept
+            // for the rest of the stream's life.
             stream.pending = Bytes::new();
         }
         match stream.last.take() {
@@ -284,8 +287,8 @@ impl<A: Handler> Session<A> {
             if self.streams.get(slot).is_some_and(|stream| stream.pending.is_empty()) {
                 self.ready.push_back(slot);
             }
-            // Checked after sending, so that each round sends at least one frame, even if receiving used up the round's
-            // time.
+            // Check the time only after sending, so that each time slice sends at least one frame, even if receiving
+            // has used up the slice.
             if self.is_time_up() {
                 break;
             }
@@ -305,8 +308,8 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Resets the streams whose responses were dropped for lack of memory. This must work even while the connection is
-    /// blocked.
+    /// Resets the streams whose responses were dropped for lack of memory. This is separate from polling the calls,
+    /// because no call is polled while the client does not read, and that is when responses get dropped.
     pub(super) fn reset_evicted(&mut self) {
         if !self.eviction.take() {
             return;
@@ -319,7 +322,8 @@ impl<A: Handler> Session<A> {
                 trouble = %Trouble::ANSWERS_DROPPED,
                 "ended a call whose client does not read, because others need the memory"
             );
-            // etcd's clients resume a watch that ended with an internal error.
+            // A stream on which the client is still sending may be a watch. It gets an internal error, because etcd's
+            // clients resume a watch after that error.
             self.reset(id, if receiving { Reason::Internal } else { Reason::EnhanceYourCalm });
         }
     }

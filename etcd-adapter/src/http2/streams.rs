@@ -1,4 +1,5 @@
-//! The open streams of a connection. Each has a slot, whose number and waker are reused.
+//! The open streams of a connection. Each stream occupies a slot of a table. Later streams reuse the slot's number and
+//! waker.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
@@ -19,8 +20,8 @@ use super::outgoing::Place;
 use super::wakes::{SlotWake, Wakes};
 use crate::memory::ResponseMemory;
 
-/// Maximum number of slots that are kept when no stream is open. Enough for busy clients. A larger table is freed,
-/// because no memory budget counts it.
+/// When the last stream ends, the table of slots is freed if it has more slots than this, because no memory budget
+/// counts the table. This many slots are enough for busy clients.
 const SLOTS_KEPT: usize = 1024;
 
 pub struct Stream<C> {
@@ -36,13 +37,14 @@ pub struct Stream<C> {
     pub receive_window: i64,
     /// Consumed bytes that no WINDOW_UPDATE has reported yet.
     pub unreported: usize,
-    /// Memory of the request in bytes. A unary request counts until its call begins. Any other request counts until its
-    /// handler ends.
+    /// Bytes of the request that count against the connection's memory. A unary request counts until its call begins.
+    /// Any other request counts until its handler ends.
     pub request_bytes: usize,
     /// Bytes of request body that a streaming call held when [`Stream::count_body`] last ran.
     pub body: usize,
-    /// Length of the request message once it is admitted, otherwise 0. Only a message longer than the initial window
-    /// needs admission, which grants a window for the whole message. Reset to 0 together with `request_bytes`.
+    /// A request message that is longer than the initial window must be admitted, that is, granted a window for its
+    /// whole length. This is that length once the message is admitted, and otherwise 0. Reset to 0 together with
+    /// `request_bytes`.
     pub admitted_bytes: usize,
     /// The bytes that the client's WINDOW_UPDATEs granted to this stream, minus the bytes sent. The stream's send
     /// window is this plus the client's initial window.
@@ -51,7 +53,7 @@ pub struct Stream<C> {
     pub pending: Bytes,
     /// How the stream ends after the pending data, once that is known.
     pub last: Option<Last>,
-    /// Whether some of the response was sent.
+    /// Whether some of the response's data was sent. Headers alone do not count.
     pub answered: bool,
     /// The memory of the response.
     pub held: Option<ResponseMemory>,
@@ -65,7 +67,7 @@ pub struct Stream<C> {
 
 /// The state of a call.
 pub enum Work<C> {
-    /// The message of a unary call is still incomplete.
+    /// The request message of a unary call has not arrived completely yet.
     Gathering {
         head: Arc<Head<C>>,
         call: C,

@@ -1,4 +1,5 @@
-//! Tracks which calls of a connection are ready. The connection's task polls a call only after that call was woken.
+//! Tracks which calls of a connection are ready. Each call occupies a numbered slot, which has its own waker. The
+//! connection's task polls a call only after its slot was woken.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +34,7 @@ impl Wakes {
     fn push(&self, slot: usize) {
         let mut state = self.0.lock();
         state.woken.push(slot);
-        // Wake the task only for the first slot in the list.
+        // Only the first slot in the list needs to wake the task, because the task then drains the whole list.
         let task = if state.woken.len() == 1 { state.task.clone() } else { None };
         drop(state);
         if let Some(task) = task {
@@ -42,8 +43,8 @@ impl Wakes {
     }
 }
 
-/// Wakes one slot, whichever call uses it now. A late wake for an earlier call only causes a spurious poll of the
-/// current call.
+/// The waker of one slot. Slots are reused, so a call that has ended may still wake its former slot. That is harmless:
+/// it only causes a spurious poll of the call that now occupies the slot.
 pub struct SlotWake {
     wakes: Arc<Wakes>,
     slot: usize,
@@ -55,8 +56,9 @@ impl SlotWake {
         Arc::new(SlotWake { wakes: wakes.clone(), slot, queued: AtomicBool::new(false) })
     }
 
-    /// Allows further wakes, because the slot is about to be polled. This uses a swap instead of a store, so that a
-    /// concurrent wake either sees the new value, or happened before the poll that follows.
+    /// Allows further wakes, because the slot is about to be polled. This uses a swap instead of a store, because a
+    /// swap synchronizes with a concurrent wake. Either that wake comes later, sees `false` and queues the slot again,
+    /// or it came earlier, and the coming poll sees its effects.
     pub fn rearm(&self) {
         self.queued.swap(false, Ordering::AcqRel);
     }

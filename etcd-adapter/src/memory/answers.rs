@@ -1,15 +1,15 @@
 //! Admission control for the memory of responses ("answers"): which response holds how much, and which ones wait.
 //!
 //! If there is no memory for a response, the partial response is discarded. Its call waits without holding memory, and
-//! builds the response again later. The memory is split into two lanes, each with its own queue. Small responses have
-//! one lane, with a quarter of the memory, so that they never wait for a large response. A response larger than its
-//! lane's memory is built only while it is the only large response. A response is refused if it is several times larger
-//! than the memory of both lanes together.
+//! builds the response again later. The memory is split into two lanes, each with its own queue. Small responses have a
+//! lane with a quarter of the memory, so that they never wait for a large response. Large responses use the other lane.
+//! A response larger than its lane's memory is built only while it is the only large response. A response is refused if
+//! it is several times larger than the memory of both lanes together.
 //!
 //! Backpressure: while other responses wait for memory, a client must keep reading its responses. A response is dropped
 //! if its client reads nothing for [`READ_TIMEOUT`], or reads much too slowly for the response's size. If a connection
-//! already holds responses, a further response must fit into the connection's fair share, which is half of the free
-//! memory. So unread responses delay only the calls of their own connection.
+//! already holds responses, it gets memory for another one only if all of them together fit into its fair share, which
+//! is half of the lane's free memory. So unread responses delay only the calls of their own connection.
 //!
 //! [`READ_TIMEOUT`]: super::READ_TIMEOUT
 
@@ -29,26 +29,28 @@ use crate::metrics::Count;
 
 /// The lane for small responses gets `1 / SMALL_SHARE` of the memory for responses.
 const SMALL_SHARE: usize = 4;
+/// A response of up to this many bytes uses the lane for small responses.
 const SMALL_BYTES: usize = 128 << 10;
-/// The largest response, as a multiple of the memory for all responses. Such a response is built only while no other
-/// large response exists.
+/// A single response may take this many times the memory for all responses. It then exceeds its lane, so it is built
+/// only while no other large response exists.
 const ALONE_TIMES: usize = 4;
-/// Upper limit for the largest response, in bytes. Clients accept messages up to 2 GiB, and a message takes twice its
-/// length while it is built.
+/// No response may take more bytes than this, however large the budget is. Clients accept messages up to 2 GiB, and a
+/// message takes twice its length while it is built.
 const ALONE_BYTES: usize = 2 * i32::MAX as usize;
 /// Interval at which waiting responses check whether it is their turn, and whether an unread response must be dropped.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// A waiting response is removed from the queue if its last check is this old. Its connection may have stopped polling
-/// the call because the output buffer is full.
+/// A waiting response is removed from the queue if it has not checked for its turn for this long, so that it does not
+/// block those behind it. That happens when its connection stops polling calls because the output buffer is full.
 const ABSENT_AFTER: Duration = Duration::from_secs(1);
 
 /// The connection to which the memory of a response is charged.
 pub type Payer = Arc<ConnectionUsage>;
 
-/// For each lane: the memory that the responses of one connection hold, and the connection's oldest waiting response.
-/// Changed only under the lock of `State`.
+/// How one connection uses the memory for responses. Each array has one element per lane. Changed only under the lock
+/// of `State`.
 #[derive(Default)]
 pub struct ConnectionUsage {
+    /// The bytes that the connection's responses hold.
     held: [AtomicUsize; 2],
     /// The ticket (queue number) of the oldest response that waits because the connection exceeds its fair share, or 0
     /// if there is none. Later responses of the connection wait behind that response, because a steady flow of later
@@ -93,7 +95,7 @@ struct Inner {
 struct State {
     /// One lane for responses up to [`SMALL_BYTES`], and one for all others.
     lanes: [Lane; 2],
-    /// Responses that hold memory, by number, each with its connection.
+    /// The responses that hold memory, each with its connection. The key is the `number` of the response's [`Share`].
     holders: BTreeMap<u64, (Arc<Sending>, Option<Payer>)>,
     next: u64,
     /// Time of the last search for responses whose clients read too slowly. One search serves all waiting responses.
@@ -118,7 +120,8 @@ impl Lane {
     }
 
     /// Whether a response fits into the lane. `own` is the bytes that the response already holds, and `paid` is the
-    /// bytes that its connection holds.
+    /// bytes that all responses of its connection hold in this lane. A response that is alone in the lane fits whatever
+    /// its size.
     fn fits(&self, bytes: usize, own: usize, paid: usize) -> bool {
         let others = self.held - own;
         self.is_fair(bytes, own, paid) && (others == 0 || others + bytes <= self.bytes_max)
@@ -214,8 +217,8 @@ impl AnswerMemory {
         true
     }
 
-    /// Reserves memory if it is this waiting response's turn. Otherwise the response stays in the queue, and `wake` is
-    /// notified later.
+    /// Reserves memory if it is this waiting response's turn. Otherwise returns `None`, and the caller must try again
+    /// later. If the response is in the queue, `wake` is notified when it may be its turn.
     pub(super) fn take_in_turn(
         &self,
         ticket: u64,
@@ -237,7 +240,8 @@ impl AnswerMemory {
             payer.first[number].store(if is_fair { 0 } else { ticket }, Ordering::Relaxed);
         }
         if !is_fair {
-            // The response must wait until its own client reads. It waits outside of the queue, so that it delays no
+            // The response's connection has used up its fair share, or has an older response that waits for that share.
+            // So the response must wait until its own client reads. It waits outside of the queue, so that it delays no
             // other connection.
             lane.queue.remove(&ticket);
             lane.wake_first();
@@ -281,8 +285,9 @@ impl AnswerMemory {
         share
     }
 
-    /// Drops responses that their clients do not read, if other responses wait for the memory. A response that waits
-    /// only for its connection's fair share causes drops in that connection alone.
+    /// Drops responses that their clients do not read, if other responses wait for the memory. A response that waits in
+    /// a lane's queue can cause drops in any connection. One that waits only because its connection exceeds its fair
+    /// share causes drops in that connection alone.
     pub(super) fn drop_overdue(&self) {
         let now = Instant::now();
         let overdue: Vec<_> = {

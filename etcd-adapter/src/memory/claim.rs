@@ -27,7 +27,8 @@ pub enum NoMemory {
 /// the response again.
 pub struct Claim {
     answers: Option<AnswerMemory>,
-    /// Created once the response is large enough to be counted.
+    /// Tracks how the client reads the response. Created once the response exceeds [`TINY_BYTES`], unless the response
+    /// is streamed and already has one.
     sending: Option<Arc<Sending>>,
     bytes: usize,
     share: Option<Share>,
@@ -68,7 +69,8 @@ impl Claim {
         self.refused
     }
 
-    /// Resets the count, because the response is built again from the beginning.
+    /// Resets the requested bytes to 0 and forgets a refusal, so that the response can be built again from the
+    /// beginning.
     pub fn restart(&mut self) {
         (self.bytes, self.refused) = (0, false);
     }
@@ -91,7 +93,8 @@ impl Claim {
                 return Ok(());
             }
             answers.drop_overdue();
-            // An earlier piece of the same response may have been dropped, which ends the response.
+            // All pieces of a streamed response share `sending`. If an earlier piece was dropped because the client did
+            // not read it, the whole response has failed, so stop waiting.
             if sending.is_lost() || Instant::now() >= until {
                 return Err(NoMemory::Timeout);
             }
@@ -236,7 +239,7 @@ mod tests {
         assert!(futures::poll!(&mut never_polled_again).is_pending());
         drop(first);
         other.wait(Instant::now() + 2 * READ_TIMEOUT).await.unwrap();
-        // The response that was passed over keeps its ticket.
+        // The response that was passed over has not failed. It rejoins the queue with its old ticket when it is polled.
         assert!(futures::poll!(&mut never_polled_again).is_pending());
         drop(other);
         never_polled_again.await.unwrap();
@@ -259,7 +262,9 @@ mod tests {
         drop((unread, others));
     }
 
-    /// Even a client that reads promptly may make so many calls that its connection always holds some responses.
+    /// Later responses of a connection wait behind a large one that exceeds the connection's fair share. Otherwise the
+    /// large one could starve, because even a client that reads promptly may make so many calls that its connection
+    /// always holds some responses.
     #[tokio::test(start_paused = true)]
     async fn a_large_answer_goes_before_later_ones_of_its_connection() {
         let answers = AnswerMemory::new(40 * MIB);

@@ -1,18 +1,18 @@
 //! Memory budget for everything that clients can make this process hold: one [`Budget`] for all connections, in three
 //! fixed parts, so that no kind of use starves another. When a part is full, clients get backpressure.
 //!
-//! - **Connections** (a quarter): data that a connection buffers. A request counts until its call begins. A large read
-//!   request counts until it is answered. A message of a request stream counts until it has arrived completely. Small
-//!   responses and non-gRPC responses count until they are sent. Each connection has an [`Account`] with a fair share,
-//!   see [`Pool::share`]. While a connection exceeds its share, its new requests are refused; the other connections are
-//!   not affected.
+//! - **Connections** (a quarter): data that a connection buffers. A request counts until its call begins, except that a
+//!   large read request counts until it is answered. In a call that streams its requests, each message counts until it
+//!   has arrived completely. Small responses and non-gRPC responses count until they are sent. Each connection has an
+//!   [`Account`] with a fair share, see [`Pool::share`]. While a connection exceeds its share, its new requests are
+//!   refused; the other connections are not affected.
 //! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`Claim`] before it is built,
 //!   and waits if none is free. A [`ResponseMemory`] then holds the reservation until the client has read the response,
 //!   or until the unread response is dropped to free memory for waiting responses. See [`answers`].
-//! - **Watches** (a quarter): events that any watch stream still holds, each counted once. Above the limit, the streams
-//!   that are furthest behind drop their queued events, and read them again from the store. The watchers themselves
-//!   count, too, and may use only half of this part, so that they leave memory for events. The watchers of one stream
-//!   are limited to a fair share of that half.
+//! - **Watches** (a quarter): events that watch streams still hold. An event counts once, however many streams hold it.
+//!   Above the limit, the streams that are furthest behind drop their queued events, and read them again from the
+//!   store. The state of each watcher also counts. Watchers may use only half of this part, so that they leave memory
+//!   for events. The watchers of one stream are limited to a fair share of that half.
 //!
 //! Not counted: buffers of a fixed size, of which each connection has a few.
 
@@ -34,8 +34,8 @@ pub struct Budget {
     pub connections: Arc<Pool>,
     pub answers: AnswerMemory,
     pub watches: Arc<Pool>,
-    /// The half of `watches` that watchers may use. This pool counts no events, so that a client can still create a
-    /// watcher while other clients' events fill the memory.
+    /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted by this one alone.
+    /// This pool counts no events, so a client can still create a watcher while other clients' events fill `watches`.
     pub watchers: Arc<Pool>,
 }
 

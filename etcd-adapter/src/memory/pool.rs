@@ -8,7 +8,8 @@ use super::answers::Payer;
 use crate::metrics::Count;
 
 /// An account updates its pool only when its usage has changed by this many bytes, so that connections do not contend
-/// for the pool's counter on each call. Each connection may always hold this much.
+/// for the pool's counter on each call. This is also the amount that each connection may always hold, however full the
+/// pool is.
 const STEP_BYTES: usize = 64 << 10;
 
 /// One part of the memory budget, shared by all threads.
@@ -36,8 +37,9 @@ impl Pool {
         self.held() >= self.bytes_max
     }
 
-    /// The fair share of one connection: a quarter of what is free. So one connection gets at most a fifth of the pool,
-    /// and ten greedy connections together leave a tenth free.
+    /// The fair share of one connection: a quarter of what is free. What the connection takes is no longer free, so one
+    /// connection gets at most a fifth of the pool (a quarter of the other four fifths), and ten greedy connections
+    /// together leave a tenth free.
     pub fn share(&self) -> usize {
         self.bytes_max.saturating_sub(self.held()) / 4
     }
@@ -116,7 +118,7 @@ impl Account {
         self.pool.refused.add(1);
     }
 
-    /// Whether all connections together hold more than the pool allows.
+    /// Whether all connections together have reached the limit of the pool.
     pub fn is_pool_full(&self) -> bool {
         self.pool.is_full()
     }

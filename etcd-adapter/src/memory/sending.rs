@@ -15,14 +15,16 @@ use super::answers::Share;
 pub const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum read rate in bytes per second. A slower client is treated as if it read nothing.
 const RATE_MIN: u64 = 256 << 10;
-/// A client that would need more than this many seconds for its whole response is also treated as if it read nothing.
+/// A client must also read fast enough to finish its whole response within this many seconds. For a large response,
+/// this raises the required rate above [`RATE_MIN`].
 const WHOLE_WITHIN_S: u64 = 20;
 
 /// The progress of sending a response.
 #[derive(Default)]
 pub struct Sending {
-    /// The time after which the response is overdue. Each byte that the client reads moves this time later. `None`
-    /// while the response is being built.
+    /// The time after which the response is overdue, and may be dropped if other responses wait for memory. Each byte
+    /// that the client reads moves this time later, but at most to [`READ_TIMEOUT`] from now. `None` while the response
+    /// is being built.
     until: Mutex<Option<Instant>>,
     /// Bytes per second that the client must read while other responses wait.
     rate: AtomicU64,
@@ -51,7 +53,8 @@ impl Sending {
         self.until.lock().is_some_and(|until| until < now)
     }
 
-    /// Drops the response, unless its client has read some of it meanwhile. Returns whether this call dropped it.
+    /// Drops the response if it is still overdue. The client may have read some of it since the caller checked. Returns
+    /// whether this call dropped it.
     pub(super) fn lose(&self, now: Instant) -> bool {
         // The lock orders this with a concurrent `sent`.
         let until = self.until.lock();
@@ -112,7 +115,8 @@ impl ResponseMemory {
         ResponseMemory { sending: sending.clone(), _share: None, counted: true }
     }
 
-    /// For a streamed response whose pieces count against the response budget only until their sending begins.
+    /// For a streamed response, such as a watch, whose pieces count against the response budget only until their
+    /// sending begins. From then on, a piece counts as memory of the connection.
     pub fn uncounted(sending: &Arc<Sending>) -> ResponseMemory {
         ResponseMemory { counted: false, ..ResponseMemory::by_pieces(sending) }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use journal_client::tls::{CertificateStatus, PresentsCertificate};
 use parking_lot::Mutex;
 
-/// Interval at which changed certificate files are reloaded. The same as on a journal node.
+/// Interval at which changed certificate files are reloaded. Journal nodes use the same interval.
 const RELOAD_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -31,8 +31,8 @@ impl Certificates {
         self.0.lock().iter().filter_map(|certificate| Some((certificate.flag, certificate.status?))).collect()
     }
 
-    /// Reloads changed certificate files periodically, without waiting for a new connection, so that errors in the
-    /// files are logged promptly and the metrics stay current. Never returns.
+    /// Reloads changed certificate files periodically. Otherwise only a new connection would trigger a reload, so
+    /// errors in the files would be logged late and the metrics would be stale. Never returns.
     pub async fn keep_reading(&self) {
         loop {
             tokio::time::sleep(RELOAD_EVERY).await;

@@ -1,11 +1,13 @@
-//! Changes of keys, by the first two parts of their paths: `/registry/pods/`, for instance.
+//! Counts the changes of keys for each key prefix. The prefix is the first two parts of a key's path, such as
+//! `/registry/pods/`.
 
 use std::collections::HashMap;
 
 use etcd_state::mvcc::{Applied, leading_parts};
 use parking_lot::Mutex;
 
-/// Maximum number of key prefixes with their own counter. All further prefixes share one counter.
+/// Maximum number of key prefixes with their own counter. All further prefixes are counted together, under the empty
+/// prefix.
 const PARTS_MAX: usize = 200;
 
 #[derive(Default)]

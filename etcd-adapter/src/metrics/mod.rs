@@ -39,7 +39,7 @@ const TTLS: &[f64] = &doubles::<24>(1.0);
 pub const DEFRAGMENTATIONS: &[f64] = &doubles::<13>(0.1);
 const SNAPSHOTS: &[f64] = &doubles::<17>(0.01);
 pub const TRANSFERS: &[f64] = &doubles::<10>(0.1);
-/// In milliseconds.
+/// The bounds of `PAUSES` and `COMPACTIONS` are in milliseconds.
 const PAUSES: &[f64] = &doubles::<13>(1.0);
 const COMPACTIONS: &[f64] = &doubles::<14>(100.0);
 /// Prometheus's default buckets, which the gRPC servers of etcd use.
@@ -48,7 +48,8 @@ pub const CALLS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 /// The mean apply time is meaningful only after this many entries have been applied.
 const MEASURED_ENTRIES: u64 = 100_000;
-/// A request for the journal's tail that takes longer counts as a slow read, as in etcd.
+/// Linearizable reads ask the journal for its tail. If such a request takes longer than this, it counts as a slow read,
+/// as in etcd.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
 /// A histogram of durations.
@@ -125,7 +126,7 @@ pub struct Traffic {
     pub sent: Count,
 }
 
-/// The kinds of requests whose duration is measured, under etcd's names: proposals and reads.
+/// The kinds of proposals and reads whose duration is measured. The names are etcd's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Range,
@@ -197,19 +198,20 @@ pub struct Metrics {
     pub hash_kv: Histogram,
     /// Snapshots that were sent to clients.
     pub snapshots: Histogram,
-    /// Duration of one step of a compaction. A step either holds the index exclusively, or deletes a piece of the
-    /// store's history.
+    /// Duration of one step of a compaction. A step either removes old versions from the index, which it locks
+    /// exclusively, or deletes a part of the old rows from the store.
     pub compaction_pause: Histogram,
     /// Total duration of a compaction, from its first step to its last, pauses included.
     pub compaction: Histogram,
     /// Unix time in seconds at which the last compaction ended; 0 if none has since the start.
     pub compacted_at: AtomicU64,
-    /// Duration of one round in which a watch stream sent events for all its watchers. `watch_event` is that duration
-    /// divided by the number of events.
+    /// Duration of one round in which a watch stream sent events for all its watchers.
     pub watch_turn: Histogram,
+    /// Duration of such a round, divided by the number of events that it sent.
     pub watch_event: Histogram,
-    /// Time to send the response to a watcher's creation or cancellation, and time to send one progress notification.
+    /// Time to send the response to a watcher's creation or cancellation.
     pub watch_control: Histogram,
+    /// Time to send one progress notification.
     pub watch_progress: Histogram,
     pub watch_receive_failures: Count,
     pub keep_alive_receive_failures: Count,
@@ -343,7 +345,8 @@ impl Metrics {
         self.compacted_at.store(now.as_secs(), Ordering::Relaxed);
     }
 
-    /// Records a request for the journal's tail, which confirmed `readers` reads.
+    /// Records a request for the journal's tail. `readers` is the number of linearizable reads that its answer
+    /// confirmed.
     pub fn observe_tail_request(&self, took: Duration, readers: usize) {
         self.round_trip.observe(took);
         self.tail_requests.add(1);
@@ -351,7 +354,8 @@ impl Metrics {
         self.slow_reads.add(u64::from(took > SLOW_READ));
     }
 
-    /// The mean number of entries applied per second. `None` if too few entries have been applied for a reliable mean.
+    /// The speed of apply: entries per second of the time spent applying. `None` if too few entries have been applied
+    /// for a reliable mean.
     pub fn entries_per_second(&self) -> Option<f64> {
         let entries = self.entries.get();
         (entries >= MEASURED_ENTRIES).then(|| entries as f64 / self.apply.sum().as_secs_f64().max(0.001))

@@ -1,7 +1,7 @@
 //! Logs slow requests as etcd does, because operators search the log for these lines first.
 //!
 //! The log has a rate limit of one line per second, because slow requests usually come in large numbers. Each line
-//! reports how many requests were not logged.
+//! reports how many slow requests were left out since the previous line.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -32,7 +32,7 @@ struct LogLimit {
 }
 
 impl Slow {
-    /// Logs requests that take at least this long.
+    /// Creates a log for the requests that take at least the time `from`.
     pub fn new(from: Duration) -> Slow {
         Slow { from, limit: Mutex::default() }
     }

@@ -19,7 +19,8 @@ pub struct CountingIo<I> {
 }
 
 impl<I> CountingIo<I> {
-    /// `traffic` selects the counters.
+    /// `traffic` selects which counters of `metrics` this connection adds to: those for clients, or those for the
+    /// journal.
     pub fn new(io: I, metrics: Arc<Metrics>, traffic: fn(&Metrics) -> &Traffic) -> Self {
         CountingIo { io, metrics, traffic }
     }

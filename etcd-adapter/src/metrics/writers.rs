@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// Maximum number of clients with their own counters, and the maximum length of a client's name. All further clients
-/// share one set of counters, so that memory use and the number of metrics stay small.
+/// Maximum number of clients with their own counters. All further clients are counted together as [`OTHER`], so that
+/// memory use and the number of metrics stay small.
 const CLIENTS_MAX: usize = 100;
+/// A client with a longer name is also counted as [`OTHER`].
 const NAME_BYTES_MAX: usize = 128;
 const OTHER: &str = "other";
 
@@ -14,7 +15,7 @@ const OTHER: &str = "other";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteCounts {
     pub writes: u64,
-    /// Length of the requests.
+    /// Total size of the write requests.
     pub bytes: u64,
 }
 

@@ -11,16 +11,16 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// Time over which long streams are ended. The last one ends this long after the drain began.
+/// Long-lived streams end at different moments within this time after the drain began.
 pub const SPREAD: Duration = Duration::from_secs(10);
 
 /// The drain of a set of connections. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Drain {
     leaving: CancellationToken,
-    /// Cancelled at shutdown: close now.
+    /// Cancelled at shutdown, when connections must close at once instead of draining.
     over: CancellationToken,
-    /// Long streams that have been ended so far.
+    /// Number of long-lived streams that have been assigned a time to end.
     turns: Arc<AtomicU32>,
 }
 
@@ -56,8 +56,9 @@ impl Drain {
     /// Returns when it is time to end the caller's long-lived stream.
     pub async fn stream_ends(&self) {
         self.leaving.cancelled().await;
-        // Use the fractional parts of multiples of the golden ratio, because they spread evenly for any number of
-        // streams.
+        // The n-th stream waits for a share of `SPREAD`: the fractional part of n times the golden ratio. These shares
+        // are spread evenly for any number of streams. The constant is the ratio's fractional part times 2^32, so the
+        // wrapping multiplication keeps only the fractional part of the product.
         let turn = self.turns.fetch_add(1, Ordering::Relaxed).wrapping_mul(2_654_435_769);
         let share = f64::from(turn) / f64::from(u32::MAX);
         self.over.run_until_cancelled(sleep(SPREAD.mul_f64(share))).await;

@@ -1,10 +1,10 @@
 //! Liveness: whether this process makes progress. The supervisor kills a process that does not.
 //!
 //! A thread that runs a loop is alive if the loop keeps iterating, or if a long computation on the thread reports
-//! progress ([`advanced`]). Apply is alive as long as it keeps processing the keys of its current entry ([`Work`]). An
-//! entry has no time limit, because a restart would not help: the new process would have to apply the same entry again.
-//! But a single step that makes no progress for 300 s counts as stuck (`HUNG` in `api/readiness.rs`). A journal outage
-//! affects none of these signals.
+//! progress ([`advanced`]). The apply task, which executes the journal's entries, is alive as long as it keeps
+//! processing the keys of its current entry ([`Work`]). An entry has no time limit, because a restart would not help:
+//! the new process would have to apply the same entry again. But apply counts as stuck if it finishes no key of the
+//! entry for 300 s (`HUNG` in `api/readiness.rs`). A journal outage affects none of these signals.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 /// Interval between checks of all loops. Also the longest interval between two iterations of a healthy loop.
 pub const EVERY: Duration = Duration::from_secs(1);
-/// Consecutive checks without progress after which a loop counts as stuck. Checks are counted instead of seconds,
-/// because the loops cannot run while the whole machine is paused.
+/// Consecutive checks without progress after which a loop counts as stuck. The limit counts checks instead of seconds,
+/// so that a pause of the whole machine does not make the loops look stuck: such a pause stops the checks, too.
 const STUCK_CHECKS: u32 = 10;
 
 /// The watched loops of a process, and the progress of apply. Cheap to clone.
@@ -52,7 +52,8 @@ pub fn advanced() {
 }
 
 impl Liveness {
-    /// Watches the calling loop for as long as the loop polls this future. `name` is for logs.
+    /// Registers the calling thread's loop for the checks of [`Liveness::find_stuck`]. The future never completes. It
+    /// reports progress each time that the loop polls it, and the checks end when it is dropped. `name` is for logs.
     pub async fn watch(self, name: String) {
         let own = Arc::new(Loop { name, moved: AtomicBool::new(true) });
         self.loops.lock().push(WatchedTask { one: Arc::downgrade(&own), still: 0 });
@@ -86,10 +87,12 @@ pub struct Work(Arc<Mutex<Option<Progress>>>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     pub position: Position,
-    /// Keys changed, written or handed to watchers. A deleted key counts once for each of these.
+    /// Number of keys processed so far. A key counts once when it is changed or deleted in the state, and again when
+    /// that change is written to the store.
     pub keys: u64,
-    /// When the entry began, and when its last step ended.
+    /// When apply began the entry.
     pub since: Instant,
+    /// When apply last reported progress within the entry.
     pub advanced: Instant,
 }
 
@@ -144,7 +147,8 @@ mod tests {
         moving.abort();
     }
 
-    /// The loop cannot iterate until the work is done.
+    /// The test stops yielding, so the watched loop cannot iterate, as during a long computation. Only the calls of
+    /// `advanced` show that the loop is alive.
     #[tokio::test(start_paused = true)]
     async fn long_work_that_reports_progress_is_alive() {
         let liveness = Liveness::default();

@@ -23,7 +23,7 @@ where
         event.record(&mut fields);
         write!(writer, r#"{{"level":"{}","ts":""#, metadata.level().as_str().to_ascii_lowercase())?;
         SystemTime.format_time(&mut writer)?;
-        // The file with its folder, as etcd writes it.
+        // Keep only the last folder and the file name of the source path, as etcd does.
         let file = metadata.file().unwrap_or_default();
         let file = file.rmatch_indices('/').nth(1).map_or(file, |(slash, _)| &file[slash + 1..]);
         let caller = format!("{file}:{}", metadata.line().unwrap_or_default());

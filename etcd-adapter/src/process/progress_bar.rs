@@ -6,8 +6,8 @@ use std::time::Duration;
 
 /// Time between two updates.
 pub const UPDATE_EVERY: Duration = Duration::from_millis(200);
-/// Width of the bar itself, in columns. It keeps the whole line within 80 columns and shorter than a log line, so a log
-/// line overwrites the bar's line completely.
+/// Width of the bar itself, in columns. With this width, the whole progress line fits in 80 columns and is shorter than
+/// a log line. So a log line that is printed over it leaves nothing of it visible.
 const COLUMNS: u64 = 12;
 
 /// The progress of one step of a long operation.
@@ -18,7 +18,8 @@ pub struct ProgressLine {
     /// The total amount of work, which may be an estimate. 0 if unknown.
     pub total: u64,
     pub took: Duration,
-    /// The name and the size of the unit in which the rate is shown.
+    /// The unit in which the rate is shown: its name, and how much of `done` makes one unit. For example,
+    /// `("MB", 1_000_000)`.
     pub unit: (&'static str, u64),
 }
 

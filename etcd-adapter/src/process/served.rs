@@ -2,7 +2,7 @@
 //!
 //! The position is written to a file before clients can see the state at that position, and the file outlives the
 //! process. The adapter that serves these clients next, on this machine or on another, first catches up to that
-//! position. So reads never go back after a failover.
+//! position. So after a failover, a read never returns an older state than the clients have already seen.
 //!
 //! The file has two records, because two processes write to it. The adapter process records the highest position that
 //! its own responses may reflect. The supervisor records the same for the responses that standby adapters send to
@@ -25,7 +25,8 @@ pub enum Writer {
 }
 
 impl Writer {
-    /// The offset of this writer's record in the file. A record is the journal's key and the position, 8 bytes each.
+    /// The offset of this writer's record in the file. A record has two fields of 8 bytes: the journal's key (a hash
+    /// that identifies the journal) and the position.
     fn place(self) -> u64 {
         16 * self as u64
     }
@@ -40,7 +41,8 @@ pub struct ServedPosition {
 }
 
 impl ServedPosition {
-    /// Continues from the position that an earlier process left, if that position belongs to the same journal.
+    /// Opens the record of `writer`. Keeps the position that an earlier process recorded there, unless that position
+    /// belongs to a different journal.
     pub fn open(dir: &Path, journal: u64, writer: Writer) -> io::Result<ServedPosition> {
         let file = File::options().create(true).truncate(false).read(true).write(true).open(dir.join(FILE))?;
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
@@ -51,7 +53,8 @@ impl ServedPosition {
     }
 
     /// Records a new served position. Must be called before clients can see the entries below `position`. A position
-    /// below the recorded one is ignored, because a restarted adapter passes such positions until it has caught up.
+    /// below the recorded one is ignored, because a restarted adapter applies older entries again, and calls this with
+    /// their positions until it has caught up.
     pub fn advance(&mut self, position: Position) -> io::Result<()> {
         if position > self.position {
             self.position = position;
@@ -60,7 +63,8 @@ impl ServedPosition {
         Ok(())
     }
 
-    /// The record lies within one page, so that no reader sees half of it.
+    /// Writes the record with a single call. The record lies within one page of the file, so no reader sees it half
+    /// written.
     fn write(&self) -> io::Result<()> {
         let record = [self.journal.to_le_bytes(), self.position.0.to_le_bytes()].concat();
         self.file.write_all_at(&record, self.writer.place())

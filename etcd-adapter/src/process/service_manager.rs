@@ -9,8 +9,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::pin::pin;
 use std::time::Duration;
 
-/// Time between two requests for a longer start timeout. Each request asks for 60 seconds, so that a delayed request
-/// does no harm.
+/// Time between two requests for a longer start timeout. Each request asks for 60 more seconds, so the timeout does not
+/// expire even if the next request is late.
 pub const STARTING_EVERY: Duration = Duration::from_secs(10);
 const STARTING: &str = "EXTEND_TIMEOUT_USEC=60000000";
 /// How long sending a notification may block.
@@ -20,8 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub struct ServiceManager(pub Option<String>);
 
 impl ServiceManager {
-    /// Awaits `start` and keeps extending the start timeout meanwhile, because a start takes as long as the journal's
-    /// replay.
+    /// Awaits `start` and keeps extending the start timeout meanwhile, because a start has to replay the journal, which
+    /// can take any length of time.
     pub async fn extend_timeout_during<T>(&self, start: impl Future<Output = T>) -> T {
         let mut start = pin!(start);
         loop {

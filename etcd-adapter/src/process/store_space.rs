@@ -1,24 +1,25 @@
 //! Disk space of the store: when writes must stop, and how much space is kept in reserve.
 //!
-//! Replicas hold the same data, so a write that fills one replica's disk fills all their disks. When the free space
-//! falls below a reserve, the adapter raises the NOSPACE alarm through the journal, long before a full disk would stop
-//! the adapter. Deletes and compactions continue within the reserve. A preallocated file, the ballast, holds back
-//! further space. The ballast is deleted whenever the store is opened. So even after the disk has filled up, the
-//! adapter has room to replay the journal until it reaches the deletes that free space again.
+//! All adapters hold the same data, so a write that fills one adapter's disk fills the disks of all. When the free
+//! space falls below a reserve, the adapter raises the NOSPACE alarm through the journal, long before a full disk would
+//! stop the adapter. Deletes and compactions are still accepted then, and use the reserve. A preallocated file, the
+//! ballast, holds back further space. The ballast is deleted whenever the store is opened. So even after the disk has
+//! filled up, the adapter has room to replay the journal until it reaches the deletes that free space again.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The reserve, in percent of the file system. The reserve is larger if a compaction needs more.
+/// The reserve, in percent of the file system. [`reserve`] returns more if a RocksDB compaction needs more.
 const RESERVE_PERCENT: u64 = 15;
 /// Upper limit in bytes for the reserve that [`RESERVE_PERCENT`] gives, because deletes and compactions need no more
 /// space on a larger disk.
 const RESERVE_MAX: u64 = 4 << 30;
-/// The size of the ballast, in percent of the file system, and its upper limit in bytes. The limit suffices because no
-/// more than that is ever replayed at once.
+/// The size of the ballast, in percent of the file system.
 const BALLAST_PERCENT: u64 = 5;
+/// Upper limit for the ballast, in bytes. It suffices because a restart replays the entries that the store had not
+/// flushed, and the store is flushed whenever this much is unflushed.
 const BALLAST_MAX: u64 = 64 << 20;
 const BALLAST: &str = "ballast";
 
@@ -67,8 +68,8 @@ impl StoreSpace {
         Ok(below_reserve)
     }
 
-    /// Whether the free space is below the reserve divided by `part`. Does not change [`StoreSpace::is_below_reserve`],
-    /// so this check alone never stops writes.
+    /// Whether the free space is below the reserve divided by `part`. Unlike [`StoreSpace::refresh`], this does not
+    /// update [`StoreSpace::is_below_reserve`], the flag that stops writes.
     pub fn falls_short(&self, part: u64) -> io::Result<bool> {
         let space = (self.measure)(&self.dir)?;
         Ok(space.free < reserve(space, self.biggest_file()?) / part)
@@ -104,7 +105,7 @@ impl StoreSpace {
         };
         let mut biggest = 0;
         for entry in entries {
-            // A file that a compaction has just deleted has no size.
+            // Ignore errors, because a compaction may have deleted the file since it was listed.
             if let Ok(metadata) = entry?.metadata() {
                 biggest = biggest.max(metadata.len());
             }
@@ -131,7 +132,7 @@ mod tests {
         Ok(Space { total: 1_000_000, free: 900_000 })
     }
 
-    /// More than the reserve, but less than reserve and ballast.
+    /// The free space covers the reserve, but not the reserve plus the ballast.
     fn little(_: &Path) -> io::Result<Space> {
         Ok(Space { total: 1_000_000, free: 160_000 })
     }

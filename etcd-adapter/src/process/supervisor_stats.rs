@@ -9,17 +9,19 @@ use serde::{Deserialize, Serialize};
 /// Time without statistics after which the supervisor counts as hung. It normally sends them twice a second.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
-/// The supervisor's counters. A supervisor of an older release sends fewer fields.
+/// The supervisor's counters. Missing fields default to 0, because a supervisor of an older release sends fewer fields.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct SupervisorStats {
+    /// Adapter processes that the supervisor has started.
     pub children: u64,
     /// Consecutive adapter processes that exited without advancing in the journal.
     pub at_one_place: u64,
     /// Standby adapters that are ready.
     pub standby_adapters: u64,
-    /// Number of clients that are currently forwarded to standby adapters, and the total since the start.
+    /// Clients that are currently forwarded to standby adapters.
     pub forwarded: u64,
+    /// Clients that have been forwarded since the supervisor started.
     pub forwarded_total: u64,
 }
 

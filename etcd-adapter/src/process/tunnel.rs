@@ -8,13 +8,14 @@
 //!    now.
 //! 2. Once a client has connected, the supervisor sends the served position of its own adapter, and the name in the
 //!    client's verified certificate. The standby adapter sends no response until it has applied the journal up to that
-//!    position, so that the client's reads never go back. The standby adapter trusts the name only if the supervisor
-//!    has proved its identity.
-//! 3. From then on, the client's bytes are sent in length-prefixed pieces. With a piece of length zero, the supervisor
-//!    recalls the client to the supervisor's own adapter: the standby adapter lets the client's calls finish, and
-//!    closes the client's connection. Responses come back in pieces, too, each with the position that the standby
-//!    adapter has applied. The supervisor records that position before the client sees the piece, so that reads do not
-//!    go back after the next failover, either.
+//!    position, so that the client never reads an older state than it has already seen. The standby adapter trusts the
+//!    name only if the supervisor has proved its identity.
+//! 3. From then on, the client's bytes are sent in length-prefixed pieces. When its own adapter can serve again, the
+//!    supervisor recalls the client by sending a piece of length zero. The standby adapter then lets the client's calls
+//!    finish and closes the connection, so that the client reconnects. Responses come back in pieces, too, each with
+//!    the position that the standby adapter has applied. The supervisor records that position as served before it
+//!    passes the piece to the client. So after another failover, the next adapter also catches up to everything that
+//!    the client has seen.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -50,8 +51,8 @@ const FOLLOW_EVERY: Duration = Duration::from_millis(5);
 /// reached only if that adapter is faulty.
 const RECALL_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(10));
 
-/// A supervisor's request that a standby adapter serve its clients. Names the journal and the supervisor's adapter,
-/// each by a hash.
+/// The message with which a supervisor asks a standby adapter to serve the supervisor's clients. It identifies the
+/// journal and the supervisor's own adapter, each by a hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelRequest {
     pub journal: u64,
@@ -112,9 +113,10 @@ impl Tunnel {
         let _ = self.0.read_u8().await;
     }
 
-    /// Forwards a client until either side closes. The client sees a state that is at least as new as the position
-    /// `served`, and `advance` is called before the client sees a newer state. When `recall` is cancelled, the
-    /// supervisor recalls the client, which then has `RECALL_MAX` to finish.
+    /// Forwards a client until either side closes. The standby adapter first catches up to the position `served`.
+    /// Before each response piece goes to the client, `advance` is called with the standby adapter's applied position,
+    /// so that the caller can record it. When `recall` is cancelled, the client is recalled, and has `RECALL_MAX` to
+    /// finish its calls.
     pub async fn forward(
         self,
         client: Client,
@@ -189,8 +191,8 @@ pub trait Host {
     fn applied(&self) -> Position;
 }
 
-/// Accepts a tunnel. Returns the client's connection once the client may be served. `drain` is triggered when the
-/// supervisor recalls the client.
+/// Accepts a tunnel. Returns the client's connection once a client has connected and `host` has caught up to that
+/// client's served position. `drain` begins when the supervisor recalls the client.
 pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
     io: I,
     host: H,
@@ -241,13 +243,15 @@ pub struct ForwardedConnection<I, H> {
     drain: Drain,
     /// The name that the client proved with its certificate, according to the supervisor.
     pub name: Option<Arc<str>>,
-    /// The length prefix of the next piece, and how many bytes of the prefix have arrived.
+    /// The length prefix of the next piece.
     length: [u8; 4],
+    /// Bytes of `length` that have arrived.
     known: usize,
     /// Bytes of the present piece that have not arrived yet.
     left: usize,
-    /// The last response piece with its header, and how many of its bytes have been sent.
+    /// The last response piece, with its header.
     unsent: Vec<u8>,
+    /// Bytes of `unsent` that have been sent.
     sent: usize,
 }
 
@@ -297,7 +301,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, H: Host + Unpin> AsyncWrite for Forwarde
         let this = self.get_mut();
         ready!(this.poll_rest(context))?;
         let length = bytes.len().min(PIECE_BYTES);
-        // These bytes were made from the state that is published now, or from an older one.
+        // The response was built from the current state or an older one, so the current applied position covers
+        // everything that it shows the client.
         let applied = this.host.applied().0;
         this.unsent.clear();
         this.unsent.reserve(ANSWER_HEAD_BYTES + length);
@@ -305,7 +310,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, H: Host + Unpin> AsyncWrite for Forwarde
         this.unsent.extend_from_slice(&applied.to_be_bytes());
         this.unsent.extend_from_slice(&bytes[..length]);
         this.sent = 0;
-        // The bytes count as written, whether or not they can be sent at once.
+        // Report the bytes as written even if the send is still pending, because they are buffered in `unsent`. The
+        // next write or flush sends the rest.
         let _ = this.poll_rest(context)?;
         Poll::Ready(Ok(length))
     }

@@ -1,15 +1,17 @@
 //! Compares this adapter's state hashes with those of the other adapters, and decides which adapter rebuilds its store.
 //!
-//! Equal positions must have equal hashes. Every status report contains its adapter's state hash at a position, and
-//! this replica remembers its own recent hashes. An adapter in the minority drops its store and replays the journal. In
-//! a tie, the oldest adapter does so at once, and the others follow only if the disagreement persists.
+//! All adapters must have the same state hash at the same position. Every status report contains its adapter's state
+//! hash at a position, and this adapter compares it with its own recent hashes. An adapter in the minority rebuilds its
+//! store: it drops the store and replays the journal. In a tie, the oldest adapter (the one whose producer began first)
+//! rebuilds at once, and the others rebuild only if the disagreement persists.
 //!
 //! State hashes do not cover old versions of keys, which stay readable after an overwrite or a delete. The content
 //! hashes that adapters report for each checkpoint cover these versions. Content hashes are compared in the same way,
-//! and a producer agrees only if its last state hash and its last content hash both match this replica's.
+//! and another adapter agrees only if its last state hash and its last content hash both match this adapter's.
 //!
-//! Pure: time is an argument, and the applier acts on the verdict. A report cannot be compared if its position is older
-//! than the remembered hashes. Such a report must count neither as agreement nor as disagreement.
+//! This module does no I/O and reads no clock: the applier passes in the time, and acts on the verdict. A report cannot
+//! be compared if its position is older than the remembered hashes. Such a report counts neither as agreement nor as
+//! disagreement.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,25 +21,26 @@ use tokio::time::Instant;
 
 use etcd_state::command::StatusReport;
 
-/// Number of this replica's state hashes that are remembered. Status reports about older positions cannot be compared.
+/// Number of this adapter's state hashes that are remembered. Status reports about older positions cannot be compared.
 const HASHES_MAX: usize = 1 << 16;
 /// In a tie, the oldest adapter rebuilds its store at once. Any other adapter waits until the disagreement has lasted
 /// this long.
 const TIE_WAIT: Duration = Duration::from_secs(30);
 
-/// The result of comparing another adapter's report with this replica's state.
+/// The result of comparing another adapter's report with this adapter's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The report is about a position whose hash is not remembered.
     Unknown,
     /// The other adapter has the same state.
     Agrees,
-    /// The other adapter has a different state. If `rebuild`, this replica's store must be dropped and the journal
-    /// replayed.
+    /// The other adapter has a different state. If `rebuild` is set, this adapter must drop its store and replay the
+    /// journal.
     Disagrees { rebuild: bool },
 }
 
-/// This replica's last state hashes, and how the live producers compare with this replica.
+/// This adapter's recent state hashes, and the last comparisons with each other live adapter. Another adapter is
+/// identified by its producer, which is the position of its `Hello`.
 pub struct Agreement {
     hashes: VecDeque<(Position, u128)>,
     compared: BTreeMap<Position, LastComparison>,
@@ -47,7 +50,7 @@ pub struct Agreement {
 struct LastComparison {
     state: bool,
     content: bool,
-    /// When the producer last changed between agreeing (both hashes match) and disagreeing, or was first compared.
+    /// Since when the producer has agreed (both hashes match) or disagreed without a change.
     since: Instant,
 }
 
@@ -63,7 +66,7 @@ impl Agreement {
         Agreement { hashes: VecDeque::from([(applied, hash)]), compared: BTreeMap::new() }
     }
 
-    /// Remembers that the state below `applied` has this hash.
+    /// Remembers `hash` as the state hash after all entries below `applied`.
     pub fn record_hash(&mut self, applied: Position, hash: u128) {
         if self.hashes.back().is_some_and(|(last, _)| *last >= applied) {
             return;
@@ -79,7 +82,7 @@ impl Agreement {
         self.compared.retain(|producer, _| is_live(*producer));
     }
 
-    /// Whether the state hash in a status report equals this replica's hash at the same position. `None` if the
+    /// Whether the state hash in a status report equals this adapter's hash at the same position. `None` if the
     /// position is not remembered any more.
     pub fn agrees(&self, status_report: StatusReport) -> Option<bool> {
         // Positions without an entry change nothing, so use the last remembered hash at or below the reported position.
@@ -100,7 +103,7 @@ impl Agreement {
         self.classify(own, reporter, now, |compared| compared.state = agrees)
     }
 
-    /// Records whether producer `reporter` has the same content hash for a checkpoint as this replica.
+    /// Records whether producer `reporter` has the same content hash for a checkpoint as this adapter.
     pub fn compare_content(
         &mut self,
         own: Option<Position>,
@@ -130,6 +133,7 @@ impl Agreement {
             return Verdict::Agrees;
         }
         let (with_us, against) = self.votes();
+        // A producer is the position of its `Hello`, so the oldest adapter has the lowest producer.
         let first = own.is_some_and(|own| self.compared.keys().all(|other| own < *other));
         let our_turn = first || now.saturating_duration_since(since) > TIE_WAIT;
         Verdict::Disagrees { rebuild: against > with_us || (against == with_us && our_turn) }
@@ -140,20 +144,20 @@ impl Agreement {
         self.compared.len()
     }
 
-    /// Whether all adapters that were compared have this replica's state.
+    /// Whether all adapters that were compared have this adapter's state.
     pub fn is_unanimous(&self) -> bool {
         self.votes().1 == 0
     }
 
-    /// Whether at most half of the compared adapters, this one included, have this replica's state. Then this replica
+    /// Whether this adapter's state lacks a majority among the compared adapters, counting this one. Then this adapter
     /// may be the wrong one, and should not serve clients.
     pub fn is_doubtful(&self) -> bool {
         let (with_us, against) = self.votes();
         against >= with_us
     }
 
-    /// Counts the adapters that have this replica's state, itself included, and the adapters that have a different
-    /// state.
+    /// Returns two counts: the adapters that have this adapter's state, including this one, and the adapters that have
+    /// a different state.
     fn votes(&self) -> (usize, usize) {
         let against = self.compared.values().filter(|compared| !compared.agrees()).count();
         (1 + self.compared.len() - against, against)
@@ -181,7 +185,7 @@ mod tests {
         }
     }
 
-    /// This replica at position 20, with the hash 200 there and 100 at 10.
+    /// An adapter whose state hash was 100 at position 10, and is 200 at its current position, 20.
     fn replica() -> Agreement {
         let mut agreement = Agreement::new(Position(10), 100);
         agreement.record_hash(Position(20), 200);
@@ -245,7 +249,8 @@ mod tests {
         let now = Instant::now();
         let mut corrupt = replica();
         assert_eq!(corrupt.compare(Some(OWN), OLDER, status_report(20, 7), now), Verdict::Disagrees { rebuild: false });
-        // The older adapter has rebuilt its store. It has a new producer now, which makes it the younger of the two.
+        // The other adapter has rebuilt its store and come back with a new producer. So `corrupt` is now the older of
+        // the two, and must rebuild in the tie.
         corrupt.retain(|producer| producer != OLDER);
         let verdict = corrupt.compare(Some(OWN), YOUNGER, status_report(20, 7), at(3, now));
         assert_eq!(verdict, Verdict::Disagrees { rebuild: true });

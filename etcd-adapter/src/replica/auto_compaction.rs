@@ -4,7 +4,8 @@
 //! if that is shorter, it compacts to the newest sample that is at least as old as the retention. By revision: every
 //! five minutes, it compacts to a fixed number of revisions below the current one.
 //!
-//! Pure: time is an argument. The caller decides whether this adapter is the one to propose the compaction.
+//! This module reads no clock: the caller passes in the time. The caller decides whether this adapter is the one to
+//! propose the compaction.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use etcd_state::mvcc::Revision;
 const EVERY_MAX: Duration = Duration::from_secs(3600);
 /// Interval between two compactions by revision.
 const EVERY_BY_REVISION: Duration = Duration::from_secs(300);
-/// Samples of the revision in one retention. With ten samples, a compaction keeps at most a tenth more history than the
-/// retention.
+/// How often the revision is sampled in one retention period. A compaction can only go to a sampled revision, so with
+/// ten samples it keeps up to a tenth more history than the retention requires.
 const SAMPLES_PER_RETENTION: u32 = 10;
 
 /// The samples of the revision, and when the last compaction was due.
@@ -65,8 +66,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Asks the schedule at intervals of `every` seconds, while the revision rises by one a second. Returns what was
-    /// due, and when.
+    /// Asks the schedule at intervals of `every` seconds, while the revision rises by one a second. Returns the second
+    /// and the target revision of each compaction that was due.
     fn compactions_due(mode: AutoCompaction, every: u64, until: u64) -> Vec<(u64, Revision)> {
         let begin = Instant::now();
         let mut schedule = Schedule::new(mode, begin);

@@ -16,7 +16,7 @@ use crate::process::liveness::Liveness;
 use crate::replica::name::Identity;
 use crate::replica::store::{Memory, Store, StoreError};
 
-/// The environment of an adapter. A field that is `None` means the real facility of the machine.
+/// The environment of an adapter. Where a field is `None`, the adapter behaves as in production.
 #[derive(Clone, Default)]
 pub struct Env {
     /// How nodes are reached, instead of TCP.
@@ -46,8 +46,8 @@ pub trait DataDirectory: Send + Sync {
     fn replace(&self) -> io::Result<()>;
     /// Deletes any existing store.
     fn discard(&self) -> io::Result<()>;
-    /// The identity that an earlier process left beside the store. If there is none, saves and returns `drawn`. The
-    /// default implementation saves nothing.
+    /// The identity that an earlier process left beside the store. If there is none, saves and returns `drawn`, a new
+    /// random identity. The default implementation saves nothing.
     fn identity(&self, drawn: Identity) -> io::Result<Identity> {
         Ok(drawn)
     }
@@ -111,7 +111,8 @@ impl DataDirectory for InMemory {
     }
 }
 
-/// The only source of random numbers. In production they cannot be guessed, because tokens are made of them.
+/// The only source of random numbers. In production they must be impossible to guess, because users' auth tokens are
+/// made of them.
 #[derive(Clone)]
 pub struct Random(Arc<dyn Fn() -> u64 + Send + Sync>);
 
@@ -161,12 +162,13 @@ impl Default for WallClock {
 }
 
 /// How many times this process has replayed the journal because its state differed from that of other adapters. Counts
-/// only the replays since all adapters last agreed. Each replay replaces the running adapter, but the count survives.
+/// only the replays since all adapters last agreed. Each replay builds the adapter anew within the same process. The
+/// count is part of [`Env`], so it survives that.
 #[derive(Clone, Debug, Default)]
 pub struct Replays(Arc<AtomicU32>);
 
 impl Replays {
-    /// Counts another replay and returns true, unless there were `most` already.
+    /// Counts another replay and returns true, or returns false if the count has reached `most`.
     pub fn begin(&self, most: u32) -> bool {
         let another = |replays: u32| (replays < most).then_some(replays + 1);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, another).is_ok()

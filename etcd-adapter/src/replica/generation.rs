@@ -3,7 +3,8 @@
 //! A restore may lose the newest entries, and with them revisions that clients have seen. If the adapters continued
 //! from the last remaining revision, they would reuse revisions, and clients would mistake new objects for old ones. So
 //! each restore raises the journal's generation, and the first entry after it raises the revision far above the old
-//! ones and compacts the past ([`Command::Restored`](etcd_state::command::Command::Restored)). Clients then relist.
+//! ones and compacts all earlier revisions ([`Command::Restored`](etcd_state::command::Command::Restored)). Clients
+//! that ask for an old revision get an error, and list their keys again.
 //!
 //! If an adapter's state belongs to an older generation, the adapter appends that entry before it serves. Every such
 //! adapter does so, because it cannot know whether another adapter has appended the entry already. Only the first of
@@ -14,11 +15,13 @@ use journal_client::{AppendError, Entry, Journal};
 use etcd_state::command::{EntryBody, encode};
 use etcd_state::mvcc::Revision;
 
-/// How far the revision rises at least: more than a cluster writes in the time that a restore can lose.
+/// A restore raises the revision by at least this much. A cluster writes fewer revisions than this in the period whose
+/// entries a restore can lose.
 const RAISE: u64 = 1_000_000_000;
-/// The new revision is at least this number times the milliseconds since 1970. No cluster writes that fast, so the new
-/// revision is also above every revision that clients saw after an earlier restore of the same data. The result has 14
-/// digits, the most that Lua clients print exactly.
+/// The new revision is also at least this number times the milliseconds since 1970. This matters if the same data is
+/// restored twice, because adding `RAISE` alone would give the same revision both times. No cluster writes this many
+/// revisions per millisecond, so the second restore starts above every revision that clients saw after the first. The
+/// factor is no larger, because the result has 14 digits already, and Lua clients print no more digits exactly.
 const REVISIONS_PER_MS: u64 = 10;
 
 /// Appends the first entry of a generation. Returns false if the journal did not acknowledge it.

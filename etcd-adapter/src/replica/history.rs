@@ -1,20 +1,22 @@
 //! Detects a disputed replay: one that does not reach the state that adapters had when the entries were new.
 //!
-//! If this release interprets an old entry differently from the release that first applied it, a replay renumbers
-//! revisions. Clients would not notice, and would continue from revisions that now mean other changes. The journal has
-//! the evidence, because each status report contains its adapter's state hash at a position.
+//! If this release interprets an old entry differently from the release that first applied it, a replay may give later
+//! changes different revisions than they had. Clients would not notice, and would continue from revisions that now mean
+//! other changes. The journal has the evidence, because each status report contains its adapter's state hash at a
+//! position.
 //!
-//! Status reports count as votes and not as proof, because an adapter with a wrong state also reported its hash. So a
-//! replay is disputed only if it differs from a majority of the producers that were live then. A producer counts once
-//! two of its reports in a row differ. The dispute ends once a majority agrees with the replay, again in two reports in
-//! a row. Such agreement means that the adapters that differed have replayed the journal too, or that an operator has
-//! accepted this replay on one of them.
+//! Status reports count as votes and not as proof, because the adapter that wrote a report may itself have had a wrong
+//! state. So a replay is disputed only if it differs from a majority of the producers that were live then. A producer
+//! votes against the replay once two of its reports in a row differ from the replay's hashes. The dispute ends once a
+//! majority agrees with the replay, again in two reports in a row. Such agreement means that those adapters have
+//! reached this replay's state by replaying the journal themselves, or that an operator has accepted the same result on
+//! one of them.
 //!
 //! State hashes leave out past versions: those that were overwritten or deleted, but can still be read. Registered
 //! checkpoints cover these versions. At the position of such a checkpoint, a replay must have the content hash that the
 //! adapters confirmed then.
 //!
-//! Pure: the applier passes in what it reads, and acts on the result.
+//! This module does no I/O. The applier passes in what it reads, and acts on the result.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,7 +33,8 @@ pub struct Dispute {
     pub agreed: Position,
     /// The first known position with different states.
     pub differs: Position,
-    /// The difference was found in the content of a checkpoint, so equal state hashes do not end the dispute.
+    /// True if the replay differs from a checkpoint's content hash. The difference may then be in past versions, which
+    /// state hashes do not cover, so equal state hashes do not end the dispute.
     pub past: bool,
 }
 
@@ -53,9 +56,9 @@ impl fmt::Display for Dispute {
 struct Vote {
     agrees: bool,
     in_a_row: u32,
-    /// The last position at which the producer agreed with the replay, and the first later position at which it
-    /// differed.
+    /// The last position at which the producer agreed with the replay.
     agreed: Position,
+    /// The first position after `agreed` at which the producer differed. Meaningful only while `agrees` is false.
     differs: Position,
 }
 
@@ -64,13 +67,13 @@ struct Vote {
 pub struct History {
     began: Position,
     live: BTreeMap<Position, Option<Vote>>,
-    /// The last registered checkpoint whose content hash the replay matched.
+    /// The position of the last registered checkpoint whose content hash the replay matched.
     confirmed: Position,
     dispute: Option<Dispute>,
 }
 
 impl History {
-    /// `began` is where the replay begins, and `live` are the producers that live there.
+    /// `began` is where the replay begins, and `live` are the producers that are live at that position.
     pub fn new(began: Position, live: impl IntoIterator<Item = Position>) -> History {
         let live = live.into_iter().map(|producer| (producer, None)).collect();
         History { began, live, confirmed: Position::NONE, dispute: None }
@@ -100,8 +103,9 @@ impl History {
         if self.dispute.is_some_and(|dispute| !dispute.past) && is_majority(true) {
             self.dispute = None;
         } else if self.dispute.is_none() && is_majority(false) {
-            // The states were equal when the last of these producers still agreed, and different when the first one
-            // differed.
+            // Narrow down where the difference began, using the producers that vote against the replay. It began after
+            // the latest position at which any of them agreed, and no later than the earliest position at which any of
+            // them differed.
             let agreed = votes(false).map(|vote| vote.agreed).max().unwrap_or(self.began);
             let differs = votes(false).map(|vote| vote.differs).min().unwrap_or(position);
             let agreed = agreed.min(Position(differs.0.saturating_sub(1)));
@@ -125,8 +129,8 @@ impl History {
         self.dispute
     }
 
-    /// Restores the dispute of an earlier part of the replay, or clears it because an operator has accepted the
-    /// replay.
+    /// Sets the dispute. The caller passes the dispute that was saved in the store when it continues a replay, or
+    /// `None` when an operator has accepted the replay.
     pub fn resume(&mut self, dispute: Option<Dispute>) {
         self.dispute = dispute;
     }
@@ -160,7 +164,7 @@ mod tests {
         assert!(!dispute.contains(Position(11)) && !dispute.contains(Position(21)));
     }
 
-    /// The adapter that differs may have been wrong then.
+    /// Only a majority disputes a replay, because an adapter that differs may itself have had the wrong state.
     #[test]
     fn a_minority_or_a_half_is_ignored() {
         let against = |producer| [(producer, 10, false), (producer, 20, false), (producer, 30, false)];
@@ -187,8 +191,8 @@ mod tests {
         assert!(report(&mut history, &[(TWO, 40, false)]).is_some());
     }
 
-    /// Either the adapters that differed have replayed the journal too, or an operator accepted this replay on another
-    /// adapter.
+    /// A majority comes to agree if those adapters have replayed the journal too, or if an operator has accepted the
+    /// same result on another adapter.
     #[test]
     fn a_dispute_ends_once_a_majority_agrees_in_two_reports_in_a_row() {
         let dispute = Some(Dispute { agreed: ONE, differs: TWO, past: false });
@@ -200,7 +204,8 @@ mod tests {
         assert_eq!(report(&mut history, &[(TWO, 20, true)]), None);
     }
 
-    /// State hashes do not cover the versions that differ.
+    /// Only a matching checkpoint ends this dispute. Matching status reports do not, because the difference may be in
+    /// past versions, which state hashes do not cover.
     #[test]
     fn a_checkpoint_dispute_ends_with_the_next_agreement() {
         let mut history = History::new(ONE, [ONE]);

@@ -1,5 +1,5 @@
 //! Lease clock: decides when this adapter proposes that a lease has expired, that a silent adapter is gone, or that the
-//! leader is silent (failure detection).
+//! leader of the adapters is silent (failure detection).
 //!
 //! The journal has no clock, and apply reads none. Instead, an adapter may propose that a lease has expired once a
 //! full TTL has passed on *its own* lease clock since it applied the last renewal. Apply drops the proposal if the
@@ -9,11 +9,12 @@
 //!
 //! An **interruption** is either a change of the journal's leader, or two seconds or more in which none of this
 //! adapter's entries gets into the journal. It is counted from the moment when this adapter sent the last entry that
-//! did get in. It ends when this adapter applies its own next entry, or the new leader's first entry. Meanwhile,
-//! renewals may be lost at every adapter. So the expiry of a lease is proposed only if
+//! did get in. It ends when this adapter applies its own next entry, or the new leader's first entry. During an
+//! interruption, renewals may be lost at every adapter. So the expiry of a lease is proposed only if
 //!
 //! 1. a full TTL has passed since the last renewal, not counting the interruptions in between, and
-//! 2. the last interruption ended at least [`GRACE`] ago, so that an owner whose renewal was lost has sent another one.
+//! 2. the last interruption ended at least [`GRACE`] ago, so that a lease's owner has had time to repeat a lost
+//!    renewal.
 //!
 //! So an interruption delays an expiry by at most the interruption's length plus [`GRACE`]. A lease of an hour still
 //! ends if the journal stalls every few minutes. Only a journal that stalls more often than every [`GRACE`] keeps all
@@ -22,14 +23,16 @@
 //! *Proof.* An *own entry* is an entry that this adapter sent. The clock runs while the last applied own entry was sent
 //! less than two seconds ago. `confirmed` is the clock's reading at the moment when that entry was sent. An expiry is
 //! proposed only for a lease that ends at or before `confirmed`. At an interruption the clock is set back to
-//! `confirmed`, so that no part of the interruption counts (1). The clock then proposes nothing until `confirmed` has
-//! risen by [`GRACE`] (2). Setting the clock back can only lengthen a lease that was renewed before, and never shorten
-//! it. A tick counts at most a second, so that time in which the process was paused does not count, either.
+//! `confirmed`, so that no part of the interruption counts (condition 1). The clock then proposes nothing until
+//! `confirmed` has risen by [`GRACE`] (condition 2). Each lease ends at a fixed reading, so setting the clock back can
+//! only make it last longer. A tick counts at most a second, so that time in which the process was paused does not
+//! count, either.
 //!
-//! An idle adapter writes an entry once a second. If a proposal is due by the clock's reading, but not yet by
-//! `confirmed`, the clock asks for an extra entry, which advances `confirmed`.
+//! An idle adapter writes an entry only once a second, so `confirmed` may lag a second behind the clock. If a proposal
+//! is due by the clock's reading, but not yet by `confirmed`, the clock asks for an extra entry, which advances
+//! `confirmed`.
 //!
-//! Pure: time is an argument.
+//! This module does no I/O. The caller passes in the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,8 +44,8 @@ use etcd_state::command::Command;
 
 /// Interval between two ticks.
 pub const TICK: Duration = Duration::from_millis(100);
-/// The clock stops when this adapter's last applied entry is this old, because then renewals may also fail to reach the
-/// journal.
+/// The clock stops once the last applied own entry was sent this long ago. If this adapter's entries do not reach the
+/// journal, renewals may not reach it either.
 const OWN_ENTRY_WITHIN: Duration = Duration::from_secs(2);
 /// Time that one tick adds at most, however late it comes.
 const TICK_COUNTS_MAX: Duration = Duration::from_secs(1);
@@ -65,7 +68,8 @@ struct Timer {
     ttl: Duration,
     renewed_at: Position,
     ends: Duration,
-    /// The lease's key in `LeaseClock::order`.
+    /// The reading at which the expiry is proposed next: first `ends`, and later the time of each retry. The lease is
+    /// listed under this reading in `LeaseClock::order`.
     due: Duration,
 }
 
@@ -78,7 +82,7 @@ struct Contact {
 
 /// Times the leases, and the silence of producers, by this adapter's own clock.
 pub struct LeaseClock {
-    /// The reading at the last tick.
+    /// The clock's reading at the last tick. A reading is the time that this clock has counted since it was created.
     now: Duration,
     last_tick: Instant,
     /// The reading at the moment when this adapter sent the last of its entries that it has applied.
@@ -92,7 +96,8 @@ pub struct LeaseClock {
     order: BTreeSet<(Duration, i64)>,
     contacts: BTreeMap<Position, Contact>,
     silent_max: Duration,
-    /// The leader's producer (`None` if this adapter leads), and the reading when the clock noticed that leader.
+    /// The producer that leads the adapters (`None` if this adapter leads), and the reading at which the clock noticed
+    /// that leader or the last interruption ended.
     leader: (Option<Position>, Duration),
 }
 
@@ -149,7 +154,7 @@ impl LeaseClock {
         self.contacts.insert(producer, Contact { last_entry, since: self.reading(now), has_written: true });
     }
 
-    /// This producer is known, but this process has applied no entry of it.
+    /// Starts to time the silence of a producer that the state lists, but from which this clock has seen no entry yet.
     pub fn expect_producer(&mut self, producer: Position, last_entry: Position) {
         self.contacts.insert(producer, Contact { last_entry, since: self.now, has_written: false });
     }
@@ -184,12 +189,13 @@ impl LeaseClock {
         self.leases.range(from..).take(most).map(|(id, timer)| (timer.ends, *id)).collect()
     }
 
-    /// Advances the clock, and returns what is due. `last_own_entry` is when this adapter sent the last of its entries
-    /// that it has applied. `leader` is the producer that leads, or `None` if this adapter does.
+    /// Advances the clock, and returns what is due. `last_own_entry` is the time at which the last applied own entry
+    /// was sent. `leader` is the producer that leads, or `None` if this adapter does.
     pub fn tick(&mut self, now: Instant, last_own_entry: Option<Instant>, leader: Option<Position>) -> DueActions {
         let elapsed = now.saturating_duration_since(self.last_tick).min(TICK_COUNTS_MAX);
         self.last_tick = now;
-        // The clock stands still until this adapter has applied its first entry, so every lease keeps its full TTL.
+        // The clock stands still until this adapter has applied one of its own entries, so every lease keeps its full
+        // TTL.
         let Some(last_own_entry) = last_own_entry else { return DueActions::default() };
         let age = now.saturating_duration_since(last_own_entry);
         if age >= OWN_ENTRY_WITHIN {
@@ -215,8 +221,8 @@ impl LeaseClock {
         DueActions { proposals, leader_is_silent, needs_entry }
     }
 
-    /// Called when an interruption has ended: an outage is over, or another node leads the journal now. Does no work
-    /// per lease, because apply waits for this call.
+    /// Called when an interruption has ended: an outage is over, or another node leads the journal now. Sets the clock
+    /// back instead of extending each lease, because apply waits for this call, and there may be many leases.
     pub fn on_interruption(&mut self, now: Instant) {
         (self.now, self.last_tick) = (self.confirmed, now);
         self.quiet_until = self.now + GRACE;
@@ -233,8 +239,8 @@ impl LeaseClock {
     fn leader_silent_at(&self) -> Option<Duration> {
         let (leader, since) = self.leader;
         let last = self.contacts.get(&leader?)?.since;
-        // Count from the change of leader at the earliest, because the new leader may have written its last entry a
-        // second before that change.
+        // Count the silence from the leader's last entry, or from when it became leader if that is later. Before it
+        // led, it had to write only once a second, so its last entry may already be older than `LEADER_SILENT_MAX`.
         Some(last.max(since) + LEADER_SILENT_MAX)
     }
 
@@ -257,7 +263,8 @@ impl LeaseClock {
         for (producer, contact) in &mut self.contacts {
             if confirmed.saturating_sub(contact.since) >= silent_max {
                 proposals.push(Command::Gone { producer: *producer, last_entry: contact.last_entry });
-                // Propose `Gone` again after `PROPOSE_AGAIN`, if the producer still exists then.
+                // Move `since` so that the silence reaches `silent_max` again after `PROPOSE_AGAIN`. `Gone` is then
+                // proposed again, if the producer still exists.
                 contact.since = (confirmed + PROPOSE_AGAIN).saturating_sub(silent_max);
             }
         }
@@ -289,7 +296,7 @@ mod tests {
             world
         }
 
-        /// Ticks while own entries get in.
+        /// Ticks for this long, while this adapter's entries reach the journal.
         fn advance(&mut self, seconds: f64) -> Vec<Command> {
             self.run(seconds, true)
         }
@@ -347,8 +354,8 @@ mod tests {
         assert!(world.clock.remaining(1, world.time).unwrap() <= 0);
     }
 
-    /// This must hold at whatever moment the renewal comes, relative to the ticks and to the entries of an idle
-    /// adapter.
+    /// The loop varies the moment of the renewal, because the limit must hold wherever the renewal falls between two
+    /// ticks, and between two entries of an idle adapter.
     #[tokio::test]
     async fn ls_8_a_lease_of_two_seconds_ends_within_two_and_a_half() {
         let mut world = World::new();
@@ -361,7 +368,7 @@ mod tests {
         }
     }
 
-    /// Because of the delay, only the leader proposes most expiries.
+    /// The delay lets the leader go first, so that most expiries are proposed only once.
     #[tokio::test]
     async fn followers_propose_an_expiry_a_second_later() {
         let mut world = World::new();
@@ -401,7 +408,8 @@ mod tests {
         assert_between(world.lived(renewed), 2.0 * MINUTE, 2.0 * MINUTE + 1.5);
     }
 
-    /// Events of Kubernetes live for an hour, and would otherwise fill the store.
+    /// Kubernetes gives its Event objects leases of an hour. If frequent stalls kept these leases alive, the events
+    /// would fill the store.
     #[tokio::test]
     async fn a_long_lease_ends_although_the_journal_stalls_often() {
         let mut world = World::new();
@@ -411,7 +419,8 @@ mod tests {
         assert_between(lived(&world), 3600.0, 3630.0);
     }
 
-    /// A failover may be over before the clock stops, while an owner's renewal waits at another adapter.
+    /// A failover shorter than two seconds does not stop the clock. It must still count as an interruption, because it
+    /// may have held up a renewal at another adapter.
     #[tokio::test]
     async fn no_lease_expires_right_after_a_journal_failover() {
         let mut world = World::new();
@@ -432,7 +441,8 @@ mod tests {
         assert_eq!(world.advance(7.0), []);
     }
 
-    /// All pods of a Kubernetes node may end at once, and other clients write meanwhile.
+    /// Many leases may end at once, for example with all pods of a Kubernetes node. The rate of expiries is limited, so
+    /// that other clients can write meanwhile.
     #[tokio::test]
     async fn ls_8_a_thousand_leases_expire_in_a_second() {
         let mut world = World::new();
@@ -491,7 +501,8 @@ mod tests {
         assert_between(silent_after(&mut world), 0.7, 0.95);
     }
 
-    /// When the journal returns, every adapter's next entry takes a moment.
+    /// After an outage, every adapter needs a moment to write its next entry. The leader must not count as silent in
+    /// that moment.
     #[tokio::test]
     async fn a_journal_outage_silences_no_leader() {
         let mut world = World::new();

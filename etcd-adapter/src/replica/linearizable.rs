@@ -1,12 +1,12 @@
-//! Linearizable reads (ReadIndex): one request to the journal confirms all the reads that wait. Each read is answered
-//! once this adapter has applied everything up to the confirmed tail.
+//! Linearizable reads (ReadIndex): this adapter asks the journal for its tail, and answers a read once it has applied
+//! everything up to that tail. One such request confirms all the reads that wait.
 //!
-//! An answer counts only for reads that arrived before its request was sent. No clock decides anything: the leader
-//! confirms its leadership by a quorum round for every request.
+//! The journal's answer counts only for reads that arrived before the request was sent. Correctness depends on no
+//! clock, because the journal's leader has a quorum confirm its leadership for every request.
 //!
-//! If commands wait to be sent, this adapter's next entry confirms the read instead ([`Proposer::confirm_read`]). That
-//! entry is first sent after the read arrived, so it follows every write that was acknowledged before the read. If the
-//! entry is not applied within 50 ms, the read falls back to a request.
+//! If commands wait to be sent, a read needs no request: it waits until this adapter's next entry is applied
+//! ([`Proposer::confirm_read`]). That entry is first sent after the read arrived, so it follows every write that was
+//! acknowledged before the read. If the entry is not applied within 50 ms, the read falls back to a request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use crate::replica::proposal::Proposer;
 const IDLE_EVERY: Duration = Duration::from_secs(1);
 /// Pause after a request that failed.
 const RETRY: Duration = Duration::from_millis(50);
-/// Longest time between two answers of a reachable journal. After a longer silence, the lag is counted from zero.
+/// If two answers of the journal are further apart than this, the time between them counts as an outage. The lag
+/// ([`ReadConfirmation::behind_for`]) then starts again from zero.
 const OUTAGE: Duration = Duration::from_secs(3);
 /// Time after which a read that waits for an entry sends a request of its own.
 const ENTRY_WAIT_MAX: Duration = Duration::from_millis(50);
@@ -77,7 +78,8 @@ struct State {
     /// Reads that wait for apply to reach their confirmed tail, in ascending order of tails.
     due: VecDeque<(Position, Vec<oneshot::Sender<()>>)>,
     applied: Position,
-    /// The oldest reported tail that is not applied yet, and when it was reported.
+    /// A tail that the journal has reported and that apply has not reached yet, and the time of that report. The lag is
+    /// measured from that time. Once apply reaches this tail, the journal's latest answer takes its place.
     behind: Option<(Position, Instant)>,
     last_answer: Option<JournalAnswer>,
     stopped: bool,
@@ -121,7 +123,7 @@ impl ReadConfirmation {
         }
     }
 
-    /// Returns once everything acknowledged before the call is applied here and visible.
+    /// Returns once this adapter has applied every write that was acknowledged before the call, and reads can see it.
     pub async fn confirm(&self) -> Result<(), Unconfirmed> {
         let deadline = Instant::now() + self.shared.timeout;
         if let Some(arrived) = self.proposer.confirm_read()
@@ -248,7 +250,8 @@ impl ReadConfirmation {
         let mut state = self.shared.state.lock();
         let now = Instant::now();
         let term = state.last_answer.map_or(0, |answer| answer.term).max(answer.term);
-        // While the journal was unreachable, or this process was paused, nothing could be applied.
+        // A long pause between two answers means that the journal was unreachable, or that this process was paused.
+        // Reset the lag, because nothing could be applied in that time.
         if state.last_answer.is_some_and(|answer| now.duration_since(answer.at) > OUTAGE) {
             state.behind = None;
         }
@@ -256,7 +259,8 @@ impl ReadConfirmation {
         if answer.tail > state.applied {
             state.behind.get_or_insert((answer.tail, now));
             if !readers.is_empty() {
-                // The oldest reads time out first. Drop them, so that only live ones stay while apply is stalled.
+                // Drop the reads that have timed out, so that they do not pile up while apply is stalled. They are at
+                // the front, because the oldest reads time out first.
                 while state.due.front().is_some_and(|(_, readers)| readers.iter().all(oneshot::Sender::is_closed)) {
                     state.due.pop_front();
                 }

@@ -1,11 +1,12 @@
 //! This adapter's copy of the journal's state.
 //!
-//! A start opens a store ([`boot`]), applies what the store lacks ([`replay`], checked by [`history`]), notices a
-//! restored journal ([`generation`]), and takes the adapter's [`name`]. It reports its [`progress`] meanwhile.
+//! At its start, an adapter opens a store ([`boot`]), applies the entries that the store lacks ([`replay`], checked by
+//! [`history`]), notices a restored journal ([`generation`]), and takes its [`name`]. It reports its [`progress`]
+//! meanwhile.
 //!
 //! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the [`store`]. Reads use
-//! the [`view`], after a ReadIndex if they are [`linearizable`]. Watchers get new changes from [`watch`] and older ones
-//! from [`past`]. Long readers hold a [`snapshot`].
+//! the [`view`]. A [`linearizable`] read first waits until this adapter has applied the journal up to its tail.
+//! Watchers get new changes from [`watch`] and older ones from [`past`]. Long readers hold a [`snapshot`].
 //!
 //! In the background, [`lease_clock`] decides when leases expire, [`auto_compaction`] when to compact, [`checkpoint`]
 //! writes checkpoints, and [`agreement`] compares state hashes. [`mod@env`] is what the simulation replaces.

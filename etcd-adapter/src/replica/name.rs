@@ -5,9 +5,10 @@
 //! runs. So the data directory has an [`Identity`], which is part of every `Hello`. A process that finds its own
 //! identity in the journal is a restart of the same adapter, and takes the name at once. A process that finds another
 //! identity first waits for a sign of life from the name's holder. The sign is a status report which shows that the
-//! holder has applied an entry written after the waiting process started. Delayed entries of a dead process cannot show
-//! that. Silence frees the name only if the journal kept its leader meanwhile, because a failover of the journal
-//! silences every adapter.
+//! holder has applied an entry written after the waiting process started. A mere entry of the holder is not enough,
+//! because the entries of a dead process may reach the journal late. If no sign comes, the waiting process takes the
+//! name. But if the journal's leader changed meanwhile, the process waits again, because no adapter can write during a
+//! failover of the journal.
 //!
 //! A process exits if it finds the holder alive, or if another process takes its name later. The supervisor does not
 //! restart it (`is_for_good` in `adapter.rs`).
@@ -21,16 +22,17 @@ use tokio::time::{sleep, timeout};
 
 use etcd_state::command::{self, Command};
 
-/// How long another process waits for a sign of life before it takes the name. This is long enough for two status
-/// reports, because an adapter writes one at least every second. Two are needed, because only the second is sure to
-/// cover an entry that was written during the wait.
+/// How long a process waits for a sign of life from the name's holder before it takes the name. This is long enough for
+/// two status reports, because an adapter writes one at least every second. Two are needed, because the holder may
+/// write the first before it has applied any new entry. By the second, it has applied at least that first report.
 const SILENT_MAX: Duration = Duration::from_millis(3500);
-/// Longest time for the journal's answer. Silence proves nothing while the journal is unreachable.
+/// Longest wait for the journal to report its term. Without an answer the name stays taken, because the holder's
+/// silence proves nothing while the journal is unreachable.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Drawn when a data directory is first used. The chance that two directories get the same identity is one in four
-/// billion.
+/// A random number that identifies a data directory. It is drawn when the directory is first used. The chance that two
+/// directories get the same identity is one in four billion.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Identity(pub u32);
 
@@ -84,7 +86,8 @@ async fn sign_of_life(name: &str, journal: &dyn Journal, tail: Position, holder:
                 from = run.to;
                 for entry in run.entries {
                     let Ok(body) = command::decode(entry.payload) else { continue };
-                    // A running adapter begins another producer after an outage of the journal.
+                    // Watch every new producer of this name too, because a running holder begins a new producer after
+                    // an outage of the journal.
                     if matches!(&body.commands[..], [Command::Hello(hello)] if hello.name == name) {
                         producers.push(entry.position);
                     }
@@ -136,7 +139,8 @@ mod tests {
         }
     }
 
-    /// Otherwise a second process would end an adapter that runs.
+    /// A running adapter cannot write during a failover. If that silence freed its name, a second process would take
+    /// the name, and the running adapter would exit.
     #[tokio::test(start_paused = true)]
     async fn silence_during_a_journal_failover_frees_no_name() {
         let journal = MemoryJournal::new("names");

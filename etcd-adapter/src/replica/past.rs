@@ -1,11 +1,13 @@
-//! Past changes, for watchers: the rows of the log in their order, and the versions that they replaced.
+//! Reads past changes for watchers: the store's rows in the order of their revisions, and the versions that these rows
+//! replaced.
 
 use super::view::{ReadError, View};
 use etcd_state::mvcc::{At, Revision, Row, State, Version};
 
 /// Maximum number of rows in one piece of history.
 const HISTORY_ROWS: usize = 4096;
-/// Rows whose previous versions are looked up while the index is locked. Small, because apply waits for that lock.
+/// Number of rows whose previous versions are looked up each time the index is locked. Small, because apply waits for
+/// that lock.
 const STEP_ROWS: usize = 1000;
 
 /// A piece of history.
@@ -67,9 +69,9 @@ impl View {
         }
     }
 
-    /// Like [`View::previous`], for many rows in one read of the store. The rows lie close together, and so do the
-    /// versions before them. The result is cut short if it would exceed `bytes_max`, but it always covers the first
-    /// row.
+    /// Like [`View::previous`], for many rows in one read of the store. One read pays off because the rows are close
+    /// together in the history, and so are their previous versions. The result is cut short if it would exceed
+    /// `bytes_max`, but it always covers the first row.
     pub fn all_previous(&self, rows: &[&Row], bytes_max: usize) -> Result<Vec<Option<Row>>, ReadError> {
         let (mut places, mut bytes) = (Vec::with_capacity(rows.len()), 0);
         for some in rows.chunks(STEP_ROWS) {
@@ -93,7 +95,8 @@ impl View {
                 let mut found = found.into_iter();
                 Ok(places.into_iter().map(|place| place.and_then(|_| found.next())).collect())
             }
-            // Some versions may be deleted by now, so read each on its own.
+            // The read fails as a whole if a compaction has deleted one of the versions meanwhile. So read each on its
+            // own, which gives `None` for a deleted version.
             Err(_) => rows[..places.len()].iter().map(|row| self.previous(row)).collect(),
         }
     }

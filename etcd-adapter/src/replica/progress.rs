@@ -1,5 +1,5 @@
-//! The progress of a start: its present step, the rate, and what is left. A start may take long, and no client is
-//! served meanwhile. The log, `/readyz` and `/metrics` all take the progress from here.
+//! The progress of an adapter's start: its present step, the rate, and what is left. A start may take long, and no
+//! client is served meanwhile. The log, `/readyz` and `/metrics` all take the progress from here.
 
 use std::fmt;
 use std::pin::pin;
@@ -45,7 +45,8 @@ impl Progress {
         *self.0.lock() = step;
     }
 
-    /// Waits for the end of a step. Meanwhile its progress is logged, or drawn if the log goes to a terminal.
+    /// Enters `step`, and runs `work` to its end. Meanwhile logs the progress, or draws a progress bar if the log goes
+    /// to a terminal.
     pub async fn follow<T>(&self, step: Step, work: impl Future<Output = T>) -> T {
         self.enter(step);
         let mut work = pin!(work);
@@ -103,8 +104,9 @@ impl fmt::Display for Step {
 pub struct Loading {
     position: Position,
     began: Instant,
-    /// Bytes of all pieces. `loaded` counts the bytes that are loaded so far.
+    /// Total size of the checkpoint's pieces.
     pub bytes: u64,
+    /// Bytes that are loaded so far.
     loaded: AtomicU64,
     rows: AtomicU64,
 }
@@ -186,7 +188,7 @@ impl Replay {
         self.began.elapsed()
     }
 
-    /// Whether the replayed state differs from the journal's history.
+    /// Whether the replayed state differs from the state that adapters had when they first applied these entries.
     pub fn is_disputed(&self) -> bool {
         self.apply_status.lock().dispute.is_some()
     }

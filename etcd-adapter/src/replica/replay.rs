@@ -1,11 +1,12 @@
 //! Replay: applies the journal from where the store ends up to the tail that the journal had when the adapter started.
 //! No client is served before the end of the replay, which may take long ([`super::progress`]).
 //!
-//! The result is compared with the journal's own history ([`super::history`]). If the result differs, the replay is
-//! repeated once, because this machine's memory may be to blame. If the result still differs, the adapter is not ready
-//! and proposes nothing, because its own status reports would count as votes for a state that may be wrong. The adapter
-//! keeps applying entries. It becomes ready once an operator has accepted the replay, here or on another adapter, or
-//! once it can load a checkpoint from after the position where the states began to differ.
+//! The result is compared with the journal's history: the hashes that adapters reported when they first applied these
+//! entries ([`super::history`]). If the result differs, the replay is repeated once, because a fault in this machine's
+//! memory may have caused the difference. If the result still differs, the adapter is not ready and proposes nothing,
+//! because its own status reports would count as votes for a state that may be wrong. The adapter keeps applying
+//! entries. It becomes ready once an operator has accepted the replay, here or on another adapter, or once it can load
+//! a checkpoint from after the position where the states began to differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +30,11 @@ use etcd_state::mvcc::State;
 
 /// Maximum number of times that a replay restarts because the journal was trimmed past the replay's position.
 const GAPS_MAX: u32 = 5;
-/// While a replay is disputed: the interval between two checks whether other adapters agree with it now, and the
-/// interval between two log lines about the dispute.
+/// Interval between two checks whether other adapters have come to agree with a disputed replay.
 const DISPUTED_EVERY: Duration = Duration::from_secs(1);
+/// Interval between two log lines about a disputed replay.
 const DISPUTED_LOG_EVERY: Duration = Duration::from_secs(60);
-/// Pause before the first entry of a generation is appended again.
+/// Pause after a failed attempt to append the entry that raises the revision of a restored journal.
 const RESTORED_AGAIN: Duration = Duration::from_secs(1);
 
 /// A replica that has applied everything that the journal held when the replay began.
@@ -44,11 +45,12 @@ pub struct ReplayedReplica {
     pub cluster_id: u64,
     pub store_space: Option<StoreSpace>,
     pub tail: Tail,
-    /// The journal, as apply reads it.
+    /// The same journal, for apply to read. In production it is a [`JournalSource`], which passes the entries to
+    /// apply's thread.
     pub entries: Arc<dyn Journal>,
 }
 
-/// Opens the store and applies the entries after it, until the state matches the journal's history.
+/// Opens the store and applies the entries that it lacks, until the state matches the journal's history.
 pub async fn replay(
     config: &Config,
     env: &Env,
@@ -73,7 +75,8 @@ pub async fn replay(
         applier.served_position = served_position;
         applier.resume(dispute);
         applier.replays = env.replays.clone();
-        // Describe the journal again, because a newer checkpoint may have been loaded.
+        // Fetch the list of checkpoints again, because `boot` may have loaded a checkpoint that is newer than
+        // `description`.
         applier.check_against(&journal.describe().await.unwrap_or_else(|_| description.clone()));
         applier.work = env.liveness.work.clone();
         applier.work.rest();
@@ -143,8 +146,8 @@ async fn enter_generation(
     Ok((applier, tail))
 }
 
-/// Applies the journal up to its tail, and keeps applying new entries while the result is disputed. Returns the dispute
-/// as the inner error if another replay may lead to a different state.
+/// Applies the journal up to its tail, and keeps applying new entries while the result is disputed. Returns
+/// `Ok(Err(dispute))` if the caller should drop the store and replay again, because that may lead to a different state.
 async fn catch_up_until_undisputed(
     applier: Applier,
     config: &Config,
@@ -173,9 +176,9 @@ async fn catch_up_until_undisputed(
             applier.resume(None);
             break;
         }
-        // Replay once more, to find out whether this machine's memory was to blame. Allow a second extra replay if
-        // there is a checkpoint at or after the difference. That replay starts from the checkpoint, whose state most
-        // adapters confirmed.
+        // Replay once more, to find out whether a fault in this machine's memory caused the difference. Allow a second
+        // extra replay if the newest checkpoint is at or after `dispute.differs`. That replay skips the disputed
+        // entries, because it starts from the checkpoint, whose state most adapters confirmed.
         if let Some(newest) = boot::newest(&**journal).await.ok().flatten()
             && env.replays.begin(if newest < dispute.differs { 1 } else { 2 })
         {

@@ -1,14 +1,15 @@
 //! Snapshots: everything that can be read at one position, for readers that take long (checkpoints, backups, hashes).
 //!
-//! Opening a snapshot copies nothing. Apply opens it between two batches: apply records the position, revisions and
-//! hashes, and makes the store keep its present content, whatever is dropped later. A walk of the index then lists the
-//! versions that belong to the snapshot. The list is exact although apply continues, because the index is versioned and
-//! drops no compacted versions during the walk. The walk is a part of opening, so a slow reader cannot delay the
-//! index's cleanup. No sweep (deletion of compacted rows) begins while a snapshot is open, because the snapshot would
-//! keep the old files beside the rewritten ones.
+//! Opening a snapshot copies nothing. Apply opens it between two batches of entries: it notes the position, revisions
+//! and hashes, and makes the store keep its present rows, even if they are deleted later. A walk of the index then
+//! lists the versions that belong to the snapshot. The list is exact although apply continues, because the walk ignores
+//! newer versions, and the index drops no compacted versions during a walk. The walk ends before the reader gets the
+//! snapshot, so a slow reader cannot delay the index's cleanup. No sweep (deletion of compacted rows) begins while a
+//! snapshot is open. A sweep rewrites the store's files, and the snapshot would keep the old files on disk beside the
+//! new ones.
 //!
-//! A snapshot takes space, so it can be revoked: the oldest is closed when the store runs short of space, and its
-//! reader gets an error. Short reads and watchers never hold a snapshot.
+//! An open snapshot keeps disk space in use. So when the store runs short of space, the oldest snapshot is revoked
+//! (closed), and its reader gets an error. Short reads and watchers never hold a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,10 +24,11 @@ use crate::replica::store::{EngineSnapshot, StoreError};
 use crate::replica::view::View;
 use etcd_state::mvcc::{At, Key, Revision, Row, etcd_row};
 
-/// Keys that one step visits while it locks the index.
+/// Number of keys that a walk visits each time it locks the index.
 const STEP_KEYS: usize = 1000;
-/// Maximum rows, and bytes, of one piece. Small, because a reader keeps a core busy for some milliseconds with each
-/// piece, and rests between them. Pieces of 4 MiB doubled the 99th percentile of puts on two cores.
+/// Limits on one piece, which is what one call of [`Snapshot::rows`] reads. They are small, because a reader rests only
+/// between pieces, and keeps a core busy for some milliseconds with each. Pieces of 4 MiB doubled the 99th percentile
+/// of put latency on a machine with two cores.
 const PIECE_ROWS: usize = 1024;
 pub const PIECE_BYTES: usize = 1 << 20;
 
@@ -66,7 +68,7 @@ struct Request {
 #[derive(Clone, Default)]
 pub struct IndexHold(Arc<()>);
 
-/// The engine's snapshot, or `None` once it is revoked.
+/// The storage engine's snapshot of the rows and records, or `None` once it is revoked.
 type Content = Arc<Mutex<Option<Box<dyn EngineSnapshot>>>>;
 
 impl Snapshots {
@@ -75,8 +77,9 @@ impl Snapshots {
         self.request(None).await
     }
 
-    /// Opens a snapshot of the state after the marker of a checkpoint. The request is made by the call, and not when
-    /// the future is first polled, so call this before the marker is proposed.
+    /// Opens a snapshot of the state after the marker of a checkpoint. Call this before the marker is proposed, because
+    /// apply must have the request when it reaches the marker. The call itself makes the request, so the future may be
+    /// polled later.
     pub fn open_after_marker(&self, checkpoint: JournalId) -> impl Future<Output = Result<Snapshot, Closed>> + use<> {
         self.request(Some(checkpoint))
     }
@@ -107,7 +110,7 @@ impl Snapshots {
                 next.map(|next| registry.requests.swap_remove(next))
             };
             let Some(request) = request else { return Ok(()) };
-            // If the requester has just gone, this drops the snapshot and so closes it.
+            // If the requester has just gone, the send fails, which drops the snapshot and so closes it.
             let _ = request.opened.send((self.open_now(view)?, self.walk()));
         }
     }
@@ -155,7 +158,7 @@ impl Snapshots {
     /// Closes the oldest snapshot, whose reader gets an error. Returns whether there was one.
     pub fn revoke_oldest(&self) -> bool {
         let oldest = self.0.lock().open.pop_first();
-        // This waits for a piece that is being read.
+        // If the reader is reading a piece, `content.lock()` waits until it has finished.
         oldest.map(|(_, content)| content.lock().take()).is_some()
     }
 
@@ -175,7 +178,8 @@ struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        // Dropped after the lock is released, because freeing the content may take long.
+        // The variable keeps the content alive until the registry's lock is released, because freeing the content may
+        // take long.
         let _content = self.snapshots.0.lock().open.remove(&self.number);
     }
 }
@@ -185,7 +189,7 @@ impl Drop for Registration {
 pub struct Place {
     main: Revision,
     sub: u32,
-    /// [`etcd_row::length`]
+    /// The row's length in etcd's encoding ([`etcd_row::length`]).
     length: u32,
 }
 
@@ -205,16 +209,19 @@ pub struct Snapshot {
     /// [`State::records_hash`](etcd_state::mvcc::State::records_hash)
     pub records_hash: u128,
     content: Content,
-    /// The versions that belong to the snapshot, whether they are in order, and how many of them are read.
+    /// The versions that belong to the snapshot.
     places: Vec<Place>,
+    /// Whether `places` is sorted yet.
     is_sorted: bool,
+    /// How many of `places` have been read.
     read: usize,
     _registration: Registration,
     view: View,
 }
 
 impl Snapshot {
-    /// Lists the versions that the snapshot has: those that a content hash covers.
+    /// Walks the index, and fills `places` with every version that can be read from the compact revision up to the
+    /// snapshot's revision. A content hash covers the same versions.
     async fn list(&mut self) {
         let (floor, bound) = (self.compact_revision, At::end_of(self.revision));
         // Reserved exactly, because a growing list could take twice the memory.
@@ -246,7 +253,8 @@ impl Snapshot {
         self.places.len()
     }
 
-    /// The length in etcd's encoding of each version, in the order of their places. Blocks while they are sorted.
+    /// The length of each version in etcd's encoding, in the order of the history. The first call may block, because it
+    /// sorts the versions.
     pub fn lengths(&mut self) -> impl Iterator<Item = usize> {
         self.sort();
         self.places.iter().map(|place| place.length as usize)
@@ -270,7 +278,8 @@ impl Snapshot {
             }
             let places = &self.places;
             let read = &mut self.read;
-            // The rows and the places are sorted, and every place has its row.
+            // Keep only the rows that `places` lists, because the store may still hold compacted rows. It is enough to
+            // compare each row with the next unread place, because both are sorted, and every place has its row.
             rows.retain(|row| {
                 let belongs = places.get(*read).is_some_and(|place| place.at() == row.at);
                 *read += usize::from(belongs);

@@ -1,8 +1,9 @@
 //! The read path: range reads and read-only Txns at the published revision (MVCC snapshot reads).
 //!
-//! Apply may be ahead in the index, but a read never returns anything above the published revision. A long read runs
-//! in steps. Between steps it releases the index lock and yields, so that other connections of the same thread are
-//! served. Afterwards it checks that no compaction deleted what it was reading.
+//! Apply updates the in-memory index first, then writes the changes to the store, and then publishes their revision. So
+//! the index may hold newer revisions, but a read never returns anything above the published one. A long read runs in
+//! steps. Between steps it releases the index lock and yields, so that other connections of the same thread are served.
+//! Afterwards it checks that no compaction deleted what it was reading.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -26,23 +27,25 @@ use etcd_state::mvcc::{
 /// Maximum number of keys that one step of a read visits while it holds the index lock. Small, because apply waits
 /// for that lock.
 const STEP_KEYS: usize = 1000;
-/// Maximum number of values, and about the maximum bytes of keys and values, that a read fetches before it yields.
+/// Maximum number of values that a read fetches before it yields.
 const FETCH_ROWS: usize = 1000;
+/// A read also yields once it has fetched about this many bytes of keys and values.
 const FETCH_BYTES: usize = 4 << 20;
 /// Memory overhead in bytes for each key of a response that is being built. It covers the index entry that was found,
 /// the message and its envelope, but not the key and value themselves.
 const KEY_BYTES: usize = 224;
-/// Maximum number of key counts that are cached for the next pages of paginated reads.
+/// Each page of a paginated read reports how many keys remain in the range. That count is cached for the next page, so
+/// that the keys need not be counted again. The cache holds at most this many counts.
 const PAGES_MAX: usize = 4096;
-/// Longest keys, in bytes, for which a count is cached. Limited because clients choose the keys, and the cache holds
-/// [`PAGES_MAX`] of them.
+/// A count is cached only if the start and end keys of its range together have at most this many bytes. This bounds the
+/// cache's memory, because clients choose the keys, and the cache stores them with each of [`PAGES_MAX`] counts.
 const PAGE_KEY_BYTES_MAX: usize = 4 << 10;
 
 /// Interval at which a reader checks whether the applied entries are published yet. Publishing takes one write to the
 /// store.
 const PUBLISHED_EVERY: Duration = Duration::from_millis(1);
-/// Longest wait until applied entries are published. The wait can be long, because an entry that is slow to apply also
-/// delays publishing the entries just before it.
+/// Longest wait until applied entries are published. Entries are published in batches, so an entry that is slow to
+/// apply also delays the earlier entries of its batch. Without this limit, the wait could be long.
 const PUBLISHED_MAX: Duration = Duration::from_secs(1);
 
 /// Yields between two steps of a long read, so that other connections of this thread are served.
@@ -96,7 +99,7 @@ pub struct Published {
     pub learners: bool,
     /// Authentication is enabled.
     pub auth: bool,
-    /// [`State::term`]
+    /// The term of the adapters' leader: [`State::term`].
     pub term: u64,
 }
 
@@ -129,9 +132,9 @@ struct Inner {
     learners: AtomicBool,
     auth: AtomicBool,
     term: AtomicU64,
-    /// A version may be deleted already if only reads below this revision can see it.
+    /// Reads below this revision are unsafe, because the versions that only they can see may be deleted already.
     forgotten: AtomicI64,
-    /// Cached key counts for pagination: how many keys remain from a key on, at a revision.
+    /// Cached counts for pagination: the number of keys in the rest of a range, by revision, start key and range end.
     pages: Mutex<Pages>,
     /// The first store error, if there was any.
     broken: Mutex<Option<String>>,
@@ -182,8 +185,9 @@ impl View {
         self.0.applied.store(published.applied.0, Ordering::Release);
     }
 
-    /// Announces the deletion of the versions that only reads below `floor` can see. Call it before deleting them,
-    /// because reads check this floor to tell a deleted version from a lost one.
+    /// Announces that the versions which are visible only below revision `floor` will be deleted. Call it before
+    /// deleting them, because a read that misses a version checks this floor to tell whether the version was deleted on
+    /// purpose or the store is broken.
     pub fn will_forget(&self, floor: Revision) {
         self.0.forgotten.fetch_max(floor, Ordering::AcqRel);
     }
@@ -236,9 +240,9 @@ impl View {
         inspect(&self.0.state.read())
     }
 
-    /// Like [`View::with_state`], but returns only once what was read is published, or after a second at most.
-    /// Otherwise a client could see data beyond the recorded served position, and a standby adapter might lack that
-    /// data after a failover.
+    /// Like [`View::with_state`], but returns only once what was read is published, or after a second at most. The wait
+    /// matters for a failover: a standby adapter catches up only to the served position, which covers what is
+    /// published. A client that had seen unpublished data might not find it on the standby adapter.
     pub async fn published<T>(&self, inspect: impl FnOnce(&State) -> T) -> T {
         let (seen, applied) = self.with_state(|state| (inspect(state), state.applied()));
         let is_published = async {
@@ -304,15 +308,17 @@ impl View {
             self.expect_next_page(request, revision, &selection);
             Ok(Page { revision: published, kvs, more: selection.more, count: selection.count })
         };
-        // A compaction during the read fails the read only once the versions are deleted, which is much later. If every
-        // compaction failed it, a client that compacts all the time would keep every long read from finishing.
+        // The read fails only if its versions may be deleted by now, which happens long after the compaction itself. If
+        // the read failed as soon as its revision was compacted, a client that compacts all the time would keep every
+        // long read from finishing.
         match self.in_time(At::end_of(revision), page.await) {
             Err(ReadError::Late) => Err(Refusal::Compacted.into()),
             page => page,
         }
     }
 
-    /// Reads a range that was part of an applied Txn, as of its place within the Txn's revision.
+    /// Reads a range that was part of an applied Txn. `bound` is the range's place within the Txn's revision, so the
+    /// read sees the Txn's earlier writes but not its later ones.
     pub async fn range_in_txn(&self, request: Range, bound: At, claim: &mut Claim) -> Result<Page, ReadError> {
         let keys_only = request.keys_only;
         let page = async {
@@ -333,7 +339,8 @@ impl View {
         }
     }
 
-    /// Answers a read-only Txn, all of it at one revision. If the claim is refused, its pages have no keys.
+    /// Answers a read-only Txn, all of it at one revision. If `claim` is refused the memory for the response, the pages
+    /// lack their keys.
     pub async fn txn(&self, txn: &Txn, claim: &mut Claim) -> Result<TxnRead, ReadError> {
         loop {
             claim.restart();
@@ -386,7 +393,8 @@ impl View {
             let last = comparison.step(self.0.state.read().index(), STEP_KEYS);
             let places = comparison.wanted();
             self.0.store.visit(&places, &mut |_, row| comparison.compare_value(row.value))?;
-            // Continue even if this step found no live key, because all the keys that it visited may be deleted ones.
+            // An empty `places` does not mean that the range has ended, because this step may have visited only deleted
+            // keys. So stop only after the last step, or once the comparison has failed.
             if last || comparison.has_failed() {
                 return Ok(comparison.holds());
             }
@@ -401,19 +409,20 @@ impl View {
         revision: Revision,
         claim: &mut Claim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
-        // A write that replaced nothing may have no revision of its own, so the check for deleted versions does not
-        // apply.
+        // Return before the `in_time` check below, which assumes that the write created `revision`. A write that
+        // replaced nothing may have created no revision.
         if places.is_empty() {
             return Ok(Vec::new());
         }
         // Claim the memory before allocating it, because a delete may have replaced millions of versions. If the claim
-        // is refused, the rows are only counted.
+        // is refused, the loop below keeps no rows. It only adds their sizes to the claim, so that the caller knows how
+        // much memory to wait for.
         let len = if claim.grow(KEY_BYTES * places.len()) { places.len() } else { 0 };
         // Filled by index, because the store visits the places in an order of its own.
         let mut kvs = vec![mvccpb::KeyValue::default(); len];
         for (number, part) in places.chunks(FETCH_ROWS).enumerate() {
-            // Counted twice, because the bytes are in memory as a row and again as they are sent. Claimed here, because
-            // the size is known only from the row.
+            // Claim twice the row's size, because the bytes are in memory as a row and again as they are sent. This
+            // cannot be claimed in advance, because the size is known only once the row is read.
             let mut visitor = |i: usize, row: RowRef<'_>| {
                 if claim.grow(2 * (row.key.len() + row.value.len())) {
                     kvs[number * FETCH_ROWS + i] = key_value(&row.to_row(part[i]));
@@ -479,7 +488,8 @@ impl View {
         claim: &mut Claim,
     ) -> Result<Vec<mvccpb::KeyValue>, ReadError> {
         let value = |found: &Found| if keys_only { 0 } else { found.version.size as usize };
-        // Counted twice, because the bytes are in memory as they are read and again as they are sent.
+        // Claim twice the size of each key and value, because the bytes are in memory as they are read and again as
+        // they are sent.
         let cost = |found: &Found| 2 * (found.key.len() + value(found)) + KEY_BYTES;
         if !claim.grow(found.iter().map(cost).sum()) {
             return Ok(Vec::new());
@@ -556,8 +566,8 @@ impl View {
     }
 }
 
-/// Values that were read ahead in steps. The sort then asks for all of them in one call, in the order in which they
-/// were read.
+/// The values for a sort by value, which were read beforehand in steps. `values` can ignore its `places`, because the
+/// sort asks for all values in one call, in the order in which they were read.
 struct ValuesRead(Cell<Vec<Bytes>>);
 
 impl Values for ValuesRead {

@@ -22,8 +22,8 @@ use crate::front::listen::{ClientListener, connections_max};
 use crate::process::served::{self, ServedPosition, Writer};
 use crate::process::tunnel::{Client, Tunnel};
 
-/// How long an open tunnel may wait for a client before it is replaced, because the standby adapter may not be ready
-/// any more.
+/// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel is replaced, because
+/// its standby adapter may not be ready any more.
 const TUNNEL_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// Forwards clients to standby adapters.
@@ -35,10 +35,11 @@ pub struct Failover {
     data_dir: PathBuf,
     /// The position up to which standby adapters have served the forwarded clients.
     served_position: Mutex<Option<ServedPosition>>,
-    /// Number of clients that are currently forwarded, and the total since the start.
+    /// Number of clients that are currently forwarded.
     forwarded: AtomicU64,
+    /// Number of clients that were forwarded since the supervisor started.
     forwarded_total: AtomicU64,
-    /// One permit for each additional client that may be forwarded.
+    /// Limits how many clients are forwarded at once. Each forwarded client holds one permit.
     permits: Arc<Semaphore>,
 }
 
@@ -69,8 +70,8 @@ impl Failover {
             served_position: Mutex::default(),
             forwarded: AtomicU64::new(0),
             forwarded_total: AtomicU64::new(0),
-            // Each forwarded client uses two connections, and the supervisor needs spare file descriptors to start the
-            // next adapter process.
+            // Half the connection limit, because each forwarded client uses two connections: its own and the tunnel.
+            // Staying within the limit leaves the file descriptors for starting the next adapter process.
             permits: Arc::new(Semaphore::new(connections_max() / 2)),
         }))
     }

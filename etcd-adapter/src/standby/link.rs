@@ -1,6 +1,6 @@
 //! The link between the supervisor and its adapter process: a socket that is the adapter process's standard input.
-//! First the supervisor passes the listening sockets, then both send messages, one JSON line each. When one end
-//! closes, the other one notices.
+//! First the supervisor passes the listening sockets, then both send messages, one JSON line each. When one process
+//! closes its end or exits, the other process notices.
 //!
 //! The two processes may be of different releases, because a reload can start an upgraded program under the running
 //! supervisor. So fields may be absent or unknown, and unknown messages are ignored.
@@ -49,7 +49,8 @@ pub enum Order {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct Report {
-    /// Number of `Accept` and `SendAway` orders executed so far.
+    /// Number of `Accept` and `SendAway` orders executed so far. The supervisor compares it with the number that it
+    /// sent, to tell whether this report already reflects its last order.
     pub orders: u64,
     /// The adapter process accepts clients.
     pub accepts: bool,
@@ -77,7 +78,7 @@ pub struct Inside {
 pub struct Link<Message> {
     lines: Lines<BufReader<tokio::net::UnixStream>>,
     out: UnixStream,
-    /// The rest of the last message, if the socket's buffer was full.
+    /// The part of the last message that did not fit into the socket's buffer.
     unsent: Vec<u8>,
     message_type: PhantomData<Message>,
 }
@@ -90,8 +91,9 @@ impl<Message: DeserializeOwned> Link<Message> {
         Ok(Link { lines, out, unsent: Vec::new(), message_type: PhantomData })
     }
 
-    /// Sends a message without blocking. If the socket's buffer is full, the message is dropped, because a peer with
-    /// that much unread data has stopped reading. A partly written message is always completed before the next one.
+    /// Sends a message without blocking. What does not fit into the socket's buffer is kept, and the next call sends it
+    /// first. If it still does not fit then, that call drops its own message and returns `WouldBlock`, because a peer
+    /// with that much unread data has stopped reading.
     pub fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
         self.send_rest()?;
         serde_json::to_writer(&mut self.unsent, message)?;
@@ -116,7 +118,8 @@ impl<Message: DeserializeOwned> Link<Message> {
             let line = self.lines.next_line().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             match serde_json::from_str(&line) {
                 Ok(message) => return Ok(message),
-                // Ignore the message instead of failing, because a restarted process would receive the same message.
+                // Ignore the message. An error would lead to a restart of the adapter process, which would not help,
+                // because the two releases would still differ.
                 Err(error) => tracing::debug!("ignoring a message of another release: {error}"),
             }
         }

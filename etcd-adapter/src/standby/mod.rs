@@ -5,9 +5,9 @@
 //! Only one of the two processes accepts clients at a time, except during the handover. The adapter process accepts
 //! them while it is ready. While the adapter process is starting, dead, or cut off from the journal, the supervisor
 //! accepts the clients and forwards them to a standby adapter on another machine. This is the failover; see
-//! [`tunnel`](crate::process::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues. The
-//! exception is an adapter process that is merely cut off from the journal: it keeps serving the requests that work
-//! without the journal. `policy` makes these decisions.
+//! [`tunnel`](crate::process::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues. But
+//! if the adapter process is merely cut off from the journal, and no standby adapter is ready, it keeps its clients and
+//! serves the requests that work without the journal. `policy` makes these decisions.
 //!
 //! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although entries
 //! are waiting. It is not killed for a journal outage or for an entry that takes long
@@ -46,8 +46,8 @@ use policy::{Restarts, Step, SupervisionPolicy};
 
 /// Time between two checks of the adapter process.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How long the adapter process may take to stop before it is killed. Longer than its grace period for calls in
-/// progress.
+/// How long the adapter process may take to stop before it is killed. This is longer than the time that the process
+/// gives its calls in progress to finish.
 const STOP_MAX: Duration = Duration::from_secs(15);
 /// How long forwarded clients may take to finish their calls when the supervisor stops.
 const FORWARDED_MAX: Duration = Duration::from_secs(5);
@@ -95,7 +95,7 @@ struct Signals {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SignalRequest {
     Stop,
-    /// A planned restart, with the present program and configuration file.
+    /// A planned restart of the adapter process, with the program and the configuration file that are on disk now.
     Renew,
 }
 
@@ -132,13 +132,14 @@ struct Supervisor {
     manager: ServiceManager,
     /// An adapter process has been ready since the supervisor started.
     was_ready: bool,
+    /// How often the supervisor has tried to start an adapter process.
     children: u64,
     restarts: Restarts,
     /// The entry that is taking long to apply, with its progress at the time of the last log line about it.
     inside: Option<Inside>,
 }
 
-/// The highest served position of any process of this adapter.
+/// How far this adapter has got in the journal: the highest served position that any of its processes has recorded.
 fn reached(config: &Config) -> Position {
     served::read(&config.data_dir).map_or(Position::NONE, |(_, position)| position)
 }
@@ -168,9 +169,9 @@ impl Supervisor {
                 Next::After(why) => why,
             };
             let code = why.downcast_ref().map_or(Some(0), |AdapterExited(status)| status.code());
-            // Give up if the process exits before any adapter process has been ready, because an operator has to
-            // correct the problem that the process logged. A process that was killed by a signal has no exit code, and
-            // is restarted.
+            // Give up if the exit code forbids a restart. Also give up if the process exited with a code, or could not
+            // be started, before any adapter process has been ready, because an operator has to correct the logged
+            // problem first. A process that was killed by a signal has no exit code, and is restarted.
             if code == Some(FOR_GOOD.into()) || (code.is_some() && !self.was_ready) {
                 return Err(why);
             }
@@ -312,7 +313,7 @@ impl Supervisor {
                 biased;
                 request = signals.next(), if !stopping => match request {
                     SignalRequest::Stop => stopping = true,
-                    // The next process gets the configuration.
+                    // This process is ending anyway, so only read the configuration for the next one.
                     SignalRequest::Renew => {
                         self.reload();
                     }
@@ -323,7 +324,8 @@ impl Supervisor {
                     killed = true;
                 }
             }
-            // A process that hangs in the kernel may never end.
+            // If the supervisor is to stop, do not wait for the killed process, because a process that hangs in the
+            // kernel may never end.
             if stopping && killed {
                 return Ok(None);
             }
@@ -418,8 +420,8 @@ mod tests {
 
     use super::*;
 
-    /// The pause may take five minutes. An operator who has installed another program or corrected the configuration
-    /// file should not have to wait that long.
+    /// The pause before a restart may take five minutes. An operator who has installed another program or corrected the
+    /// configuration file should not have to wait that long.
     #[tokio::test]
     async fn a_reload_ends_the_pause_before_a_restart() {
         let listen = "--listen-client-urls=http://127.0.0.1:0";

@@ -23,17 +23,20 @@ use crate::process::tunnel::{Answer, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Intervals between probes of all standby adapters. The shorter interval applies while a standby adapter is needed.
+/// Interval between probes of all standby adapters, while none is needed.
 const PROBE_EVERY_IDLE: Duration = Duration::from_secs(30);
+/// Interval between probes while a standby adapter is needed, or while one has failed fewer than [`WARN_AFTER`] probes
+/// in a row and may still be starting.
 const PROBE_EVERY_NEEDED: Duration = Duration::from_secs(1);
 /// Failures in a row after which a standby adapter is logged as unusable. Fewer may only mean that it is starting.
 const WARN_AFTER: u32 = 5;
 
 /// All standby adapters that are known.
 pub struct StandbyAdapters {
-    /// This adapter's name and data directory. The file with the served position, in that directory, tells which
-    /// journal the adapter belongs to.
+    /// This adapter's name.
     name: String,
+    /// This adapter's data directory. It holds the file with the served position, which also tells which journal the
+    /// adapter belongs to.
     data_dir: PathBuf,
     secured: Option<TcpConnector>,
     plain: TcpConnector,
@@ -49,8 +52,8 @@ struct StandbyState {
 }
 
 impl StandbyAdapters {
-    /// Connections between adapters use TLS if the URL requires it. If a client connected with TLS, its tunnel to
-    /// another machine must use TLS, too.
+    /// A tunnel uses TLS if the standby adapter's URL requires it. If any listener for clients uses TLS, plain tunnels
+    /// to other machines are refused, so that the clients' traffic stays encrypted.
     pub fn new(config: &Config) -> Result<StandbyAdapters, TlsError> {
         let clients_have_tls = config.listen_client.iter().any(|url| url.tls);
         let client_tls = |tls: &FrontTls| {
@@ -156,7 +159,8 @@ impl StandbyAdapters {
             Err(why) => {
                 state.ready = None;
                 state.failures = state.failures.saturating_add(1);
-                // Log only broken standby adapters. One that answers "not ready" is working.
+                // Warn only about a broken standby adapter. One that answers "not ready" is reachable, so it does not
+                // count as broken.
                 let is_only_unready = why.get_ref().and_then(|why| why.downcast_ref()) == Some(&Answer::NotReady);
                 if state.failures == WARN_AFTER && !is_only_unready {
                     tracing::warn!(

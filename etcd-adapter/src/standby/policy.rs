@@ -2,8 +2,9 @@
 //! adapter process and of other adapters. Pure: the caller passes the time.
 //!
 //! When the journal changes its leader, no adapter is ready for some seconds, and then all become ready almost at once.
-//! So an adapter fails its clients over only if it stays unready while other adapters answer "ready" twice, some time
-//! apart. Otherwise all adapters would push their clients to each other.
+//! A single "ready" answer may thus only mean that another adapter recovered a moment earlier. So an adapter fails its
+//! clients over only if it stays unready while other adapters answer "ready" twice, some time apart. Otherwise all
+//! adapters would push their clients to each other.
 
 use std::time::Duration;
 
@@ -13,15 +14,17 @@ use tokio::time::Instant;
 use super::link::Report;
 use crate::process::drain::SPREAD;
 
-/// Consecutive checks without a report after which the adapter process counts as dead: ten seconds. Checks are counted
-/// instead of seconds, so that a pause of the whole machine does not count as silence. The supervisor cannot receive
-/// reports during such a pause.
+/// Consecutive checks without a report after which the adapter process counts as dead: ten seconds. The supervisor
+/// counts checks instead of seconds because the whole machine may be paused. No reports arrive during such a pause, but
+/// no checks run either, so the pause does not count as silence.
 const SILENT_CHECKS_MAX: u32 = 20;
-/// How long the adapter process may be unready before its clients are sent to a ready adapter. Short enough that the
-/// clients leave before streams that require a leader fail with "no leader".
+/// How long the adapter process may be unready before its clients are sent to a ready adapter. An adapter that stays
+/// unready ends the streams that require a leader, with the error "no leader". This time is short enough that the
+/// clients leave before then.
 const SEND_AWAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum time between the first and the last "ready" answer from other adapters before the clients are failed over.
-/// Longer than the time that it takes all adapters to notice that the journal answers again.
+/// After an outage of the journal, all adapters notice within less than this time that it is back. So an adapter that
+/// is still unready by then has a problem of its own.
 const READY_TWICE: Duration = Duration::from_millis(500);
 /// How long the adapter process must be ready after a failover before it gets its clients back. The supervisor waits
 /// because the process may be about to fail again.
@@ -35,13 +38,13 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Nothing,
-    /// The adapter process accepts clients, and the supervisor does not.
+    /// Order the adapter process to accept clients, in place of the supervisor.
     Accept,
-    /// The adapter process sends its clients to another adapter.
+    /// Order the adapter process to send its clients to another adapter.
     SendAway,
     /// The supervisor accepts clients and forwards them to a standby adapter.
     Forward,
-    /// The adapter process stops gracefully.
+    /// Order the adapter process to stop gracefully.
     End,
     /// Kill the adapter process, for this reason.
     Kill(String),
@@ -54,6 +57,7 @@ pub struct SupervisionPolicy {
     since: Instant,
     /// The time since which other adapters have been continuously ready while this adapter was not.
     others_since: Option<Instant>,
+    /// Number of checks since the last report.
     silent: u32,
     /// Number of `Accept` and `SendAway` orders sent so far.
     orders: u64,
@@ -110,7 +114,8 @@ impl SupervisionPolicy {
         if self.silent > SILENT_CHECKS_MAX {
             return Step::Kill("it reports nothing any more".into());
         }
-        // A long entry is no reason to kill the process, because the next process would have to apply the same entry.
+        // Only `stuck` gets the process killed. An entry that merely takes long to apply (`report.inside`) does not,
+        // because the next process would have to apply the same entry.
         if let Some(stuck) = &self.report.stuck {
             return Step::Kill(format!("its work does not advance: {stuck}"));
         }
@@ -163,8 +168,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Longest pause between restarts when processes keep exiting at the same position of the journal. It is long because
 /// each restart costs the journal a replay, and an operator has to investigate anyway.
 const PAUSE_AT_ONE_PLACE_MAX: Duration = Duration::from_secs(300);
-/// Uptime after which the backoff is reset, because a process that ran this long probably died of a different cause
-/// than its predecessor.
+/// The backoff is reset if a process ran for this long and got further in the journal than its predecessor, because it
+/// then probably died of a different cause.
 const LIVED_LONG: Duration = Duration::from_secs(60);
 
 /// The backoff between restarts.
@@ -275,7 +280,7 @@ mod tests {
 
     /// In each case, this adapter becomes unready after one second, because the journal changes its leader or because
     /// the adapter itself fails. Each moment lists the time, whether this adapter is ready, and when another adapter
-    /// last answered "ready".
+    /// last answered "ready". The last field of a case says whether the clients must be sent away.
     #[test]
     fn clients_leave_only_to_adapters_that_stay_ready() {
         type Moment = (u64, bool, Option<u64>);
@@ -374,7 +379,7 @@ mod tests {
         assert!(matches!(scene.at(102_000, true), Step::Kill(why) if why.ends_with("serve-1")));
     }
 
-    /// The next process would have to begin with the same entry.
+    /// Killing the process would not help, because the next process would have to apply the same entry.
     #[test]
     fn a_long_entry_never_gets_the_process_killed() {
         let mut scene = Scene::serving();

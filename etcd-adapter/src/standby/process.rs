@@ -1,5 +1,5 @@
-//! The adapter process, as its supervisor sees it: started, connected by a link, and killed by the kernel when the
-//! supervisor dies.
+//! The supervisor's handle on its child, the adapter process. The supervisor starts the child, and exchanges orders and
+//! reports with it over a Unix socket (the link). If the supervisor dies, the kernel kills the child.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -26,7 +26,8 @@ pub struct Launch {
     /// A path, not an open file, so that a restart runs a program that was upgraded meanwhile.
     program: PathBuf,
     args: Vec<OsString>,
-    /// The configuration file as it was read. Edits take effect only when a signal asks for a planned restart.
+    /// An in-memory copy of the configuration file, which adapter processes read instead of the file on disk. So edits
+    /// on disk take effect only when a signal asks for a planned restart, which renews the copy.
     file: Option<File>,
 }
 
@@ -79,7 +80,8 @@ impl AdapterProcess {
 
     pub fn send(&mut self, order: Order) {
         if let Err(error) = self.link.send(&order) {
-            // The task that waits for reports notices that the process has ended or is silent.
+            // Logging is enough, because the task that waits for this process's reports will notice that the process
+            // has ended or is silent.
             tracing::debug!(?order, "the adapter process cannot receive this: {error}");
         }
     }

@@ -49,8 +49,9 @@ impl Destination {
     }
 
     /// Creates the journal with this content. On failure, no journal is left behind. Set `raise` if clients may
-    /// remember revisions above those of the content. The first adapter then raises the revision above the remembered
-    /// ones, so that clients list their keys again.
+    /// remember revisions above those of the content. The journal then gets a higher generation than the content, which
+    /// marks it as restored. The first adapter that sees this raises the revision above the remembered ones, so that
+    /// clients list their keys again.
     pub async fn fill(&self, content: &mut Content, raise: bool) -> anyhow::Result<()> {
         let (name, admin) = (&self.name, self.cluster.admin());
         let generation = content.state().generation() + u64::from(raise);

@@ -8,11 +8,11 @@ use crate::process::progress_bar::{ProgressBar, ProgressLine, UPDATE_EVERY};
 /// Time between two lines of progress, unless stderr is a terminal.
 const PRINT_EVERY: Duration = Duration::from_secs(2);
 
-/// Prints the progress of one step to stderr: as a bar if that is a terminal, else line by line.
+/// Prints the progress of one step to stderr: as a bar if stderr is a terminal, else line by line.
 pub struct Line<W: Write = Stderr> {
     step: &'static str,
-    /// The estimated total. It is inexact because a file contains more than its rows, and etcd's write-ahead log adds
-    /// further rows.
+    /// An estimate of the bytes of all rows. When the step reads etcd's files, the estimate is inexact, because the
+    /// database file contains more than rows, and etcd's write-ahead log adds further rows.
     total_bytes: u64,
     began: Instant,
     printed: Instant,

@@ -2,11 +2,13 @@
 //! Clients find their keys with the same revisions, versions and leases.
 //!
 //! 1. [`Content::read`] reads an etcd database, and applies the newer commands from the etcd member's write-ahead log.
-//!    These commands get the same revisions as in etcd. [`Content::replay`] replays a journal, and compares the result
-//!    with the journal's history. The target is not touched until the whole source has been read.
-//! 2. [`Content::write`] writes the result as a checkpoint, and registers the checkpoint as its last step. The journal
-//!    begins after the checkpoint ([`FIRST`]), so an adapter that starts too early finds no initial state, and fails.
-//!    [`Content::write_file`] writes an etcd database instead.
+//!    These commands get the same revisions as in etcd. If the source is a journal, [`Content::replay`] replays it
+//!    instead, and checks the result against the hashes that the journal's adapters reported. The target is not touched
+//!    until the whole source has been read.
+//! 2. [`Content::write`] writes the result as a checkpoint of the new journal, and registers the checkpoint as its last
+//!    step. The journal begins at [`FIRST`], so its entries alone do not give a state. An adapter that starts before
+//!    the checkpoint is registered therefore finds no initial state, and fails. [`Content::write_file`] writes an etcd
+//!    database instead.
 //!
 //! Memory use is bounded by the size of the index, because the values are kept in a store during the transfer. The
 //! calling task is blocked for milliseconds at a time.
@@ -38,14 +40,15 @@ use crate::replica::replay::replay_once;
 use crate::replica::store::{Batch, Origin, Staged, Store};
 
 /// The first position of the new journal. It must be above 1, because an adapter assumes that a journal that begins at
-/// 1 holds the complete history. It is far above 1, because a later restore creates a journal that begins up to 64
-/// positions earlier than the original.
+/// 1 holds the complete history. It is far above 1 to leave room for a later restore of this journal: the restored
+/// journal begins up to 64 positions earlier than the original.
 pub const FIRST: Position = Position(1000);
 
 /// Bytes of keys and values that are written to the store at once.
 const PART_BYTES: usize = 32 << 20;
-/// Rows, and bytes, that are read from the store at once.
+/// Maximum number of rows in one read from the store.
 const PIECE_ROWS: usize = 4096;
+/// Limit on the bytes of one read from the store.
 const PIECE_BYTES: usize = 4 << 20;
 
 /// Called with the number of rows that are done, and the bytes of their keys and values.
@@ -98,8 +101,9 @@ impl Content {
         Ok(content)
     }
 
-    /// Applies the commands of a log. Each command is wrapped in an entry of a temporary producer that exists only
-    /// during the import.
+    /// Applies the commands of etcd's write-ahead log. The state machine accepts such commands only in the entries of a
+    /// producer (an adapter's session as a writer). So this function begins a temporary producer with a `Hello`, and
+    /// wraps each command in an entry of that producer.
     async fn follow<R: Read>(
         &mut self,
         log: &mut Tail<R>,
@@ -119,8 +123,9 @@ impl Content {
             let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
             let position = state.applied();
             let applied = apply(state, position, &body, &Staged { store, batch: &batch })?;
-            // etcd never refuses a command for these two reasons. So if one of them occurs here, etcd has applied the
-            // command, and the states would differ.
+            // Most refusals are harmless, because etcd refused the same command. But etcd has no counterpart of the two
+            // refusals below. If one of them occurs, etcd has applied the command, and the imported state would differ
+            // from etcd's.
             let differs = |refusal: &&Refusal| matches!(refusal, Refusal::Panicked(_) | Refusal::TooManyKeys);
             let refusal = applied.replies.iter().find_map(|reply| reply.result.as_ref().err().filter(differs));
             ensure!(
@@ -160,7 +165,8 @@ impl Content {
         let mut rows = self.store.scan(*from, At::end_of(self.state.revision()), PIECE_ROWS, PIECE_BYTES)?;
         let Some(last) = rows.last() else { return Ok(None) };
         *from = At { main: last.at.main, sub: last.at.sub + 1 };
-        // Drop the rows that were compacted, either by a compaction in the log or by one that etcd had not finished.
+        // The store may still hold compacted rows, which the index has forgotten. They exist if etcd's write-ahead log
+        // contained a compaction, or if etcd had not finished an earlier one.
         rows.retain(|row| self.state.index().knows(&row.key, row.at));
         Ok(Some(rows))
     }

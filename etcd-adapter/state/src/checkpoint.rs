@@ -1,5 +1,5 @@
-//! The format of a checkpoint: a state as a stream of bytes, with everything that can be read at or above its compact
-//! revision.
+//! The format of a checkpoint: an adapter's state as a stream of bytes. It holds everything that can be read at or
+//! above the state's compact revision.
 //!
 //! The stream begins with the records, in any order: leases, members and the other parts of the state that have no
 //! revisions ([`MetaKey`]). The rows follow: the versions of keys, sorted by main and sub revision ([`At`]). The stream
@@ -34,7 +34,8 @@ const COMPRESSION_LEVEL: i32 = 1;
 /// Limit on one record or row when reading, in bytes. Every valid row is below this limit, because a row comes from a
 /// journal entry, and entries are shorter.
 const ITEM_BYTES_MAX: usize = 256 << 20;
-/// Approximate number of bytes that one step decompresses. Limited because a small piece may expand to very many bytes.
+/// Approximate number of bytes that the decoder decompresses before it parses them. It does not decompress a whole
+/// piece at once, because a small piece may expand to very many bytes.
 const STEP_BYTES: usize = 256 << 10;
 
 const PART: u8 = 1;
@@ -51,9 +52,10 @@ const FORMAT: u8 = 1;
 /// The last piece of a checkpoint: its position, and the counts and hashes of its content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// The last entry that the checkpoint covers, and the checksum of its payload. An imported state has no such entry:
-    /// the journal begins after this position, and the checksum is 0.
+    /// The position of the last entry that the checkpoint covers. An imported state has no such entry, and its journal
+    /// begins right after this position.
     pub position: Position,
+    /// The checksum of that entry's payload; 0 for an imported state.
     pub checksum: u32,
     pub revision: Revision,
     pub compact_revision: Revision,
@@ -163,7 +165,8 @@ impl Encoder {
     }
 }
 
-/// Cuts a piece off the front of `written`. The piece and the rest both begin with the tag `PART`.
+/// Cuts a piece off the front of `written`, which begins with the tag `PART`. The rest gets the same tag in front,
+/// because it will become the next piece.
 fn cut(written: &mut Vec<u8>, piece_bytes: usize) -> Bytes {
     let mut rest = vec![PART];
     rest.extend_from_slice(&written[written.len().min(piece_bytes)..]);

@@ -24,11 +24,13 @@ use tonic::{Code, Status};
 use crate::world::{World, bytes, config};
 
 const MIB: usize = 1 << 20;
-/// The metric of the answer memory in use. Answers may use half of the adapter's total memory budget.
+/// The metric of the answer memory in use.
 const ANSWERS: &str = "adapter_memory_bytes{part=\"answers\"}";
 /// Bytes of all values under `big/`.
 const BIG: usize = 8 * MIB;
 
+/// Starts an adapter with `answer_bytes` of answer memory. Its total memory budget is twice that, because answers may
+/// use half of the total.
 async fn world(answer_bytes: usize) -> World {
     let mut world = World::of(Config { memory_bytes: 2 * answer_bytes, ..config(&[], "http://127.0.0.1:0") }).await;
     for number in 0..BIG / MIB {
@@ -57,7 +59,7 @@ async fn until_nonzero(world: &World, name: &str) {
     }
 }
 
-/// Keeps a call open whose answer is not read.
+/// A call whose answer the client does not read. The call stays open until this value is dropped.
 type Unread = Box<dyn std::any::Any + Send>;
 
 /// Like `ask_and_do_not_read`, over the JSON gateway. The client reads at most the beginning of the answer.
@@ -171,13 +173,14 @@ async fn the_keys_of_a_lease_are_listed_within_the_budget() {
     assert_eq!(asked.await.unwrap().unwrap().keys.len(), KEYS);
 }
 
-/// A client may grant millions of leases, and ask for their list again and again.
+/// The list must count towards the answer memory, because a client may grant millions of leases, and ask for their list
+/// again and again.
 #[tokio::test]
 async fn the_list_of_all_leases_takes_memory_of_the_budget() {
     const LEASES: i64 = 2500;
     let world = World::new().await;
     let (shared, client) = (&world.adapter.shared, Credentials::default());
-    // The higher its ID, the sooner a lease expires.
+    // The list is sorted by expiry. Give higher IDs shorter TTLs, so that this order is the reverse of the IDs.
     let grants = (1..=LEASES).map(|id| shared.grant(&client, id, 100_000 - 10 * id));
     for granted in futures::future::join_all(grants).await {
         granted.unwrap();
@@ -236,7 +239,8 @@ async fn an_answer_above_the_budget_is_refused_or_streamed() {
     assert_eq!(gauge(&world, ANSWERS).await, 0);
 }
 
-/// A read keeps its request in memory until the journal answers, and very many reads may be waiting at once.
+/// A linearizable read keeps its request in memory while it waits for the journal, and very many reads may wait at
+/// once. So their requests may use only a share of the memory budget, and further reads are refused.
 #[tokio::test]
 async fn reads_with_long_keys_have_a_share_of_the_memory() {
     const BYTES: usize = MIB / 2;

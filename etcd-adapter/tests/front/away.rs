@@ -79,7 +79,8 @@ async fn a_failover_refuses_unsent_requests_and_answers_sent_ones() {
     }
 }
 
-/// The clients stay on the standby adapter for as long as their own adapter lags behind the journal.
+/// After a failover, the clients stay on the standby adapter for as long as their own adapter lags behind the journal.
+/// `take_back` tries to end the failover, and its argument says whether a standby adapter serves the clients.
 #[tokio::test]
 async fn clients_return_only_to_an_adapter_that_caught_up() {
     let journal = MemoryJournal::new("away");
@@ -137,7 +138,8 @@ async fn a_failover_ends_lock_waiters_and_watches_cleanly() {
     while world.range(read("l/2")).await.unwrap().count == 0 {
         sleep(MOMENT).await;
     }
-    // Watch an unrelated key, because the lock's key may be deleted before or after this stream ends.
+    // Watch a key that never changes. The failover deletes the waiter's key `l/2`, so a watch on that key might or
+    // might not deliver an event before the stream ends.
     let mut watching = world.watch().await;
     watching.create(from("quiet", 0)).await;
     world.adapter.begin_failover();

@@ -22,15 +22,16 @@ use crate::world::{Watching, bytes, from};
 
 /// Number of resource kinds of a Kubernetes API server. Each has its own watch stream.
 const KINDS: usize = 59;
-/// The name of the key that is written last below each prefix. A reopened stream has caught up once it delivers this
-/// key.
+/// The benchmark ends its writes with a key of this name below the prefix of each kind. So a reopened stream has caught
+/// up once it delivers this key.
 const MARKER: &[u8] = b"marker";
 
 fn prefix(kind: usize) -> String {
     format!("/registry/kind-{kind:02}/")
 }
 
-/// The kind that change number `change` belongs to. The first kinds change most often, as leases and pods do.
+/// The resource kind that the `change`-th put writes to, chosen pseudo-randomly. The first kinds change most often, as
+/// leases and pods do.
 fn kind_of(change: usize) -> usize {
     let drawn = (change.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as f64 / (1 << 24) as f64;
     ((KINDS as f64 + 1.0).powf(drawn) - 1.0) as usize

@@ -10,7 +10,7 @@ use etcd_state::mvcc::{ContentHash, MetaKey, State};
 use journal_client::{Entry, Journal, MemoryJournal, Registered};
 use proto::Position;
 
-/// Follows a journal from its first entry on.
+/// Applies a journal from its first entry on to a store of its own, and makes checkpoints from that store.
 pub struct Checkpoints {
     journal: MemoryJournal,
     store: Store,
@@ -44,7 +44,8 @@ impl Checkpoints {
         let mut pieces = Vec::new();
         let mut held = self.store.hold().unwrap();
         for (key, record) in held.records().unwrap() {
-            // Skip the one record of the store that is not part of the replicated state.
+            // Skip the store's origin record, which says from which journal the store was filled. It is not part of the
+            // replicated state, so its key is the only one that is not a `MetaKey`.
             if let Ok(key) = MetaKey::from_bytes(&key) {
                 encoder.record(key, &record).unwrap();
             }

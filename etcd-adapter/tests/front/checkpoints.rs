@@ -115,7 +115,8 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     )
     .await;
     workers.iter().for_each(|worker| worker.abort());
-    // Prevent further checkpoints, because registering one would delete the older checkpoint.
+    // Cut both adapters off from the journal, so that they register no further checkpoint. Only the two newest are
+    // kept, so a third would delete the older checkpoint while this test reads it.
     faulty_journals.iter().for_each(|faulty| faulty.hold(true));
     let found = checkpoints(&journal).await;
     let older = found[0].registered.unwrap();
@@ -186,7 +187,8 @@ async fn an_uploader_may_die_at_any_step() {
         let first = registered(&journal).await;
         let counted = two.adapter.shared.checkpoints.lock().registered;
         assert_eq!((first.len(), counted), (1, 1), "{step:?}");
-        // The step that the first adapter was about to take is refused now.
+        // Let the first adapter continue. The journal refuses its next step, because the second adapter's checkpoint
+        // has replaced the unfinished one.
         one.faulty.hold(false);
         until("the upload is given up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
         assert_eq!(registered(&journal).await.first().map(|it| it.hash), first.first().map(|it| it.hash));
@@ -195,8 +197,8 @@ async fn an_uploader_may_die_at_any_step() {
     }
 }
 
-/// State hashes do not cover old versions, so only the content hash of a checkpoint can detect a wrong old version
-/// before the journal is trimmed.
+/// One adapter's store loses an old version of a key. State hashes do not cover old versions, so they still match. Only
+/// the content hashes, which adapters compare for each checkpoint, can reveal the loss before the journal is trimmed.
 #[tokio::test(start_paused = true)]
 async fn a_disputed_checkpoint_is_not_registered() {
     let journal = MemoryJournal::new("checkpoints");
@@ -221,7 +223,8 @@ async fn a_disputed_checkpoint_is_not_registered() {
     until("a checkpoint is registered", async || !registered(&journal).await.is_empty()).await;
 }
 
-/// No other adapter confirms the content, so the adapter verifies its checkpoint by reading all pieces back.
+/// A single adapter has no other adapter with which to compare its content hash. So it verifies its checkpoint by
+/// reading all pieces back.
 #[tokio::test(start_paused = true)]
 async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     let journal = MemoryJournal::new("checkpoints");
@@ -239,8 +242,9 @@ async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     assert_eq!(ContentHash::of(&restore(&journal, &next).await.0), next.registered.unwrap().hash.0);
 }
 
-/// Equal content hashes are not enough, because they do not cover leases and users. While the state hashes differ,
-/// nobody knows which adapter is right. Even the adapter that rebuilds its store may have had the right state.
+/// Equal content hashes are not enough to register a checkpoint, because they do not cover leases and users. The state
+/// hashes, which cover both, must match too. While they differ, nobody knows which adapter is right, so the checkpoint
+/// might hold a wrong state. Even an adapter that gives in and rebuilds its store may have had the right state.
 #[tokio::test(start_paused = true)]
 async fn no_checkpoint_is_registered_while_state_hashes_differ() {
     let journal = MemoryJournal::new("checkpoints");
@@ -248,7 +252,8 @@ async fn no_checkpoint_is_registered_while_state_hashes_differ() {
         Simulated::start(&journal, "one", Arc::default()).await,
         Simulated::start(&journal, "two", Arc::default()).await,
     ];
-    // Slow down the upload. The delay stays below the time after which a silent producer is declared gone.
+    // Slow down the upload, so that the false hash below arrives before the upload ends. The upload must still end
+    // before the liar, which writes nothing more, is declared gone, because its hash no longer counts after that.
     adapters.iter().for_each(|one| one.faulty.slow_down(Duration::from_secs(1)));
     adapters[0].put("k", 30_000).await;
     until("a checkpoint is begun", async || !checkpoints(&journal).await.is_empty()).await;
@@ -264,7 +269,8 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
     let journal = MemoryJournal::new("checkpoints");
     let one = Simulated::start(&journal, "one", Arc::default()).await;
     one.faulty.hold_at(Step::Piece);
-    // Write more than the checkpoint task reads at once.
+    // Write more than the checkpoint task reads from its snapshot of the store at once, so that the task must read
+    // again after the snapshot is revoked.
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }

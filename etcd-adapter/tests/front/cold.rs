@@ -102,7 +102,8 @@ async fn a_start_from_a_checkpoint_serves_all_revisions() {
     put(&second, "k1", "from the other", 0).await;
     assert_eq!(get(&first, "k1").await.unwrap(), "from the other");
 
-    // A store that was loaded from a checkpoint behaves like any other store.
+    // A store that was loaded from a checkpoint behaves like any other store: after a restart, the adapter continues
+    // from that store, and applies only the entries that it has missed.
     other.shutdown().await;
     checkpoints.register().await;
     let (other, second) = start(&FaultyJournal::wrap(&journal), dirs[1].path(), "other").await;
@@ -112,7 +113,8 @@ async fn a_start_from_a_checkpoint_serves_all_revisions() {
     assert_eq!(get(&second, "k1").await.unwrap(), "from the other");
 }
 
-/// This happens, for example, when an adapter is disconnected while two more checkpoints are registered.
+/// A running adapter meets a gap if entries that it has not read yet are trimmed. This happens, for example, when the
+/// adapter is disconnected while two more checkpoints are registered.
 #[tokio::test]
 async fn a_running_adapter_reloads_after_a_trim_gap() {
     let journal = MemoryJournal::new("cold");
@@ -189,8 +191,9 @@ async fn an_adapter_starts_and_serves_reads_on_a_full_journal() {
     timeout(TIMEOUT, written).await.expect("puts must succeed once there is space");
 }
 
-/// The checkpoint holds the state that most adapters had. So it no longer matters how this build would interpret the
-/// entries before the checkpoint.
+/// A replay is disputed if its state hashes differ from those in the journal's status reports, and the adapter then
+/// waits instead of serving. A later checkpoint ends the wait, because it holds the state that most adapters had. The
+/// adapter starts from that checkpoint, and no longer needs to replay the entries before it.
 #[tokio::test]
 async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
     let journal = MemoryJournal::new("cold");
@@ -254,8 +257,9 @@ async fn a_restored_journal_refuses_old_revisions() {
     assert!(raised > seen + 1_000_000_000, "{seen}, then {raised}");
 }
 
-/// An operator finds that the restored point in time was too late, and restores an earlier one. Clients remember
-/// revisions of both clusters.
+/// An operator finds that the restored point in time was too late, and restores an earlier one. Clients may already
+/// have seen revisions of the first restored cluster, so the second must continue above these, although it restores
+/// fewer puts.
 #[tokio::test]
 async fn a_second_restore_has_higher_revisions_than_the_first() {
     let mut seen = 0;

@@ -15,12 +15,13 @@ const ACCEPTED: &[(&str, &str)] = &[
     ("http2/5.1", "closed: "),
     ("http2/6.1", "Sends a DATA frame on the stream that is not in"),
     ("http2/5.1.1", "Sends stream identifier that is numerically smaller than previous"),
-    // RFC 9113 has dropped priorities.
+    // This section tests stream priorities, which RFC 9113 has dropped.
     ("http2/5.3.1", ""),
     // `content-length` is not checked, because the adapter forwards no requests, and gRPC messages carry their own
     // length.
     ("http2/8.1.2.6", ""),
-    // The stream may be answered and closed before these frames arrive.
+    // The remaining tests send an invalid frame on a stream, and expect an error. But the adapter may have answered and
+    // closed the stream before that frame arrives, and then ignores the frame.
     ("http2/6.9", "Sends a WINDOW_UPDATE frame with a flow control window increment of 0 on a stream"),
     (
         "http2/6.9.1",

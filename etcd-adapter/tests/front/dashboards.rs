@@ -168,7 +168,8 @@ async fn scrape(world: &World) -> Page {
 
 #[tokio::test]
 async fn srv_3_metrics_of_the_stock_dashboards_exist() {
-    // The supervisor's metrics are shown only after it has sent its statistics.
+    // An adapter shows its supervisor's metrics only after the supervisor has sent statistics. This test has no
+    // supervisor, so it supplies empty statistics itself.
     SupervisorStats::default().keep();
     let world = World::with(&["--metrics=extensive"]).await;
     let page = scrape(&world).await;
@@ -203,7 +204,7 @@ async fn srv_3_each_method_has_a_series_for_each_code() {
     assert_eq!(series("grpc_server_handled_total"), 17 * series("grpc_server_started_total"));
 }
 
-/// A stock alert divides the database size by the quota.
+/// The value for "no quota" must be the same as etcd's, because a stock alert divides the database size by it.
 #[tokio::test]
 async fn an_unlimited_quota_is_shown_as_by_etcd() {
     let world = World::with(&["--quota-backend-bytes=-1"]).await;

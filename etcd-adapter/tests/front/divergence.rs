@@ -101,7 +101,7 @@ async fn a_diverged_adapter_of_three_is_replayed() {
     let two = Replica::start(&journal, "two").await;
     let three = Replica::start(&journal, "three").await;
     one.put("before", "v").await;
-    // Adapters send a status report every second, and have compared their state hashes by now.
+    // Wait until the adapters have compared their state hashes, which they send in a status report every second.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     three.faulty.corrupt_next_put();
     one.put("k", "written").await;
@@ -143,19 +143,20 @@ async fn if_two_adapters_differ_the_older_rebuilds_first() {
 }
 
 /// A replay is disputed if its state hashes differ from those recorded in the journal. Then either this build
-/// interprets an old entry differently, or the adapter that recorded the hashes was wrong for its whole lifetime.
-/// Clients hold revisions of the old history, so an operator has to accept the replay.
+/// interprets an old entry differently, or the adapter that recorded the hashes was wrong for its whole lifetime. In
+/// both cases, clients have seen a history that differs from the replayed one. So the adapter serves only after an
+/// operator has accepted the replay.
 #[tokio::test]
 async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     let journal = MemoryJournal::new("divergence");
     let one = Replica::start(&journal, "one").await;
     one.faulty.corrupt_next_put();
     one.put("k", "written").await;
-    // Two status reports write the state hash into the journal.
+    // Wait for two status reports, which record the corrupted state's hash in the journal.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     one.adapter.shutdown().await;
 
-    // The machine was replaced, and its store is lost.
+    // Start with an empty directory, as after a machine was replaced, so that the adapter replays the journal.
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
     let metrics = format!("--listen-metrics-urls=unix://{}", socket.display());
@@ -184,8 +185,9 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     accepted.shutdown().await;
 }
 
-/// The adapter keeps its store, because the store may be right, and because the journal's first entries, which a
-/// rebuild needs, are trimmed.
+/// If two adapters differ, the older one normally deletes its store and rebuilds it. Here it must keep the store,
+/// because a rebuild is impossible: the journal's first entries are trimmed, and there is no checkpoint. Besides, the
+/// store may be right.
 #[tokio::test]
 async fn a_replay_is_skipped_where_the_journal_was_trimmed() {
     let journal = MemoryJournal::new("divergence");

@@ -27,7 +27,8 @@ pub struct FaultyJournal {
     holds_at: Arc<Mutex<Option<Step>>>,
     /// How long the nodes' disks take to write a piece of a checkpoint.
     piece_takes: Arc<Mutex<Duration>>,
-    /// The next piece of a checkpoint is stored with a flipped bit, and with a matching checksum.
+    /// The next piece of a checkpoint is stored with a flipped bit. The entry's checksum is computed after the flip, so
+    /// the journal does not notice.
     corrupts_piece: Arc<AtomicBool>,
     /// The next put arrives with a different value than was written.
     corrupts_put: Arc<AtomicBool>,
@@ -122,7 +123,7 @@ impl FaultyJournal {
         *self.piece_takes.lock() = piece_takes;
     }
 
-    /// Whether the adapter has reached the step that was passed to `hold_at`.
+    /// Whether traffic is held. After `hold_at`, this shows that the adapter has reached the given step.
     pub fn is_held(&self) -> bool {
         *self.held.borrow()
     }

@@ -106,7 +106,7 @@ async fn mt_3_alarms_are_listed_whichever_member_is_named() {
     maintenance.alarm(ask(Activate, 7)).await.unwrap();
     let listed = maintenance.alarm(ask(Get, 3)).await.unwrap().into_inner();
     assert_eq!(listed.alarms.len(), 1);
-    // The NOSPACE error comes before the error about the TTL.
+    // This grant has two reasons to fail: the NOSPACE alarm, and a TTL that is too large. As in etcd, the alarm wins.
     let long = LeaseGrantRequest { id: 1, ttl: 9_000_000_001 };
     let refused = world.lease.lease_grant(long).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");

@@ -26,7 +26,8 @@ fn recorded(file: &[u8]) -> Vec<u8> {
 /// A journal that was created for an import.
 async fn empty_journal() -> MemoryJournal {
     let journal = MemoryJournal::new("imported");
-    // As in a real journal, the first leader's own entry occupies the first position.
+    // A journal for an import begins at position `FIRST`. Each change of leader uses up one position, so these changes
+    // move the tail just past `FIRST`. As in a real journal, a leader's own record then occupies `FIRST`.
     (0..FIRST.0).for_each(|_| journal.change_leader());
     journal.trim(FIRST).await.unwrap();
     journal
@@ -92,7 +93,8 @@ async fn mt_11_an_adapter_continues_from_the_files_of_a_stopped_etcd() {
     imported.check(60, &[(60, 1_776_115_385), (152, 1_094_868_989), (162, 3_327_125_440)]).await;
 }
 
-/// An adapter that started on such a journal would serve an empty cluster to clients that expect their data.
+/// Until an import has registered its checkpoint, the journal must offer adapters no point to start from, so `newest`
+/// returns `None`. Otherwise, an adapter would serve an empty cluster to clients that expect their data.
 #[tokio::test]
 async fn an_unfinished_import_is_not_started_as_a_new_journal() {
     let journal = empty_journal().await;

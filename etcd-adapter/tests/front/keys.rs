@@ -194,7 +194,7 @@ async fn a_txn_that_only_reads_never_reaches_the_journal() {
     for _ in 0..200 {
         world.kv.txn(txn.clone()).await.unwrap();
     }
-    // The adapter's status reports are entries, too.
+    // Allow some entries, because the adapter writes status reports meanwhile.
     let entries = applied().await - before;
     assert!(entries < 100, "200 Txns that only read added {entries} entries");
     let response = world.kv.txn(txn).await.unwrap().into_inner();

@@ -243,7 +243,9 @@ async fn cl_3_a_member_that_is_removed_ends() {
     assert_eq!(learner.ended().await, "this member was removed from the cluster");
 }
 
-/// The removed adapter must exit first. Otherwise it would keep serving clients under a membership that it has lost.
+/// While an adapter is cut off from the journal, its member is removed, and a learner with the same peer URL is added.
+/// The adapter must exit, and may become that learner only after a restart. Otherwise it would keep serving clients
+/// under a membership that it has lost.
 #[tokio::test]
 async fn cl_3_5_a_replaced_member_returns_as_the_learner() {
     let journal = MemoryJournal::new("learners");
@@ -279,10 +281,11 @@ async fn only_members_added_as_learners_are_learners() {
 async fn cl_3_a_learner_that_stopped_is_not_promoted() {
     let journal = MemoryJournal::new("learners");
     let (one, learner, added) = with_learner(&journal).await;
-    // By now the learner has reported that it is ready.
+    // Wait until the learner has reported that it is ready.
     tokio::time::sleep(Duration::from_secs(2)).await;
     learner.adapter.abandon().await;
-    // After this wait, the learner has sent no status report for some seconds, but is not declared gone yet.
+    // Wait for some seconds, but not until the learner is declared gone. Its last status report still says "ready", so
+    // only its silence can prevent the promotion.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let lines: Vec<_> = one.members().await.into_iter().map(|m| m.name).collect();
     assert!(lines.contains(&"two".to_owned()), "{lines:?}");

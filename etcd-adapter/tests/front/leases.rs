@@ -48,7 +48,9 @@ async fn ls_3_an_unknown_lease_gets_ttl_zero_on_an_open_stream() {
     }
 }
 
-/// Models a client that holds many leases. Such a client repeats a renewal if the answer takes more than half a second.
+/// A client with many leases sends all their renewals on one stream, and repeats a renewal if the answer takes more
+/// than half a second. So the adapter must batch the renewals into few entries, instead of waiting for the journal once
+/// for each renewal.
 #[tokio::test]
 async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
     let journal = MemoryJournal::new("leases");
@@ -85,8 +87,9 @@ async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     let mut lease = LeaseClient::new(channel.clone());
     lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.unwrap();
     faulty.hold(true);
-    // A put with `ignore_value` is counted as large, because the existing value may be large. So each of these Txns
-    // uses the whole budget for commands in flight, and a few more Txns fill the budget for waiting commands.
+    // Cause backpressure. The adapter limits the bytes of the commands that it has sent to the journal, and of those
+    // that wait to be sent. It counts a put with `ignore_value` as large, because the existing value may be large. So
+    // one of these Txns reaches the first limit, and a few more reach the second.
     let put = |key: u32| {
         let put = PutRequest { key: bytes(&key.to_string()), ignore_value: true, ..Default::default() };
         RequestOp { request: Some(request_op::Request::RequestPut(put)) }

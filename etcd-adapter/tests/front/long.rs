@@ -71,7 +71,8 @@ async fn an_entry_that_takes_long_stops_no_other_task() {
     adapter.shutdown().await;
 }
 
-/// An adapter with one thread for all connections, and with [`keys`] keys attached to this lease.
+/// An adapter with one thread for all connections, and with [`keys`] keys. Unless `lease` is 0, the keys are attached
+/// to a new lease with that id.
 async fn filled(lease: i64) -> World {
     let mut world = World::with(&["--serving-threads=1", "--max-txn-ops=1000"]).await;
     if lease != 0 {

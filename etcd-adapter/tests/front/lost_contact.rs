@@ -191,7 +191,8 @@ async fn a_restart_fences_entries_of_the_previous_process() {
     assert_eq!((version_of(&again, "late").await, version_of(&again, "after").await), (0, 1));
 }
 
-/// A streaming call that requires a leader, and sends these messages first.
+/// Builds the request of a streaming call that requires a leader and begins with `messages`. The request stream stays
+/// open until the returned sender is dropped.
 fn requiring_a_leader<T: Send + 'static>(
     messages: Vec<T>,
 ) -> (Request<impl futures::Stream<Item = T> + Send + 'static>, tokio::sync::mpsc::Sender<T>) {
@@ -239,7 +240,8 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     assert!(tokio::time::timeout(Duration::from_millis(50), leaderless.message()).await.is_err(), "must stay open");
 }
 
-/// No client calls this adapter, and the tail stream that it follows delivers nothing more.
+/// An adapter's tail stream stays open, but delivers nothing more. The adapter must notice this by itself and catch up,
+/// even though no client call makes it check the journal.
 #[tokio::test]
 async fn a_quiet_adapter_detects_a_stale_tail() {
     let journal = MemoryJournal::new("silence");
@@ -263,7 +265,8 @@ async fn a_quiet_adapter_detects_a_stale_tail() {
     assert_eq!(KvClient::new(second).range(read).await.unwrap().into_inner().count, 1);
 }
 
-/// Only the `serializable` flag of a range can permit a stale answer, and this txn has no range: it only compares.
+/// A read-only txn may get a stale answer only if its ranges are marked `serializable`. This txn has only a comparison
+/// and no range, so the lagging adapter must catch up before it answers.
 #[tokio::test]
 async fn tx_6_a_read_only_txn_is_linearizable() {
     let journal = MemoryJournal::new("silence");
@@ -292,7 +295,8 @@ fn within<T>(timeout: Duration, message: T) -> Request<T> {
     request
 }
 
-/// etcd's stock alert for failed requests counts calls that timed out, but not those that were canceled.
+/// The metrics must tell the two apart, because etcd's stock alert for failed requests counts calls that timed out, but
+/// not those that were canceled.
 #[tokio::test]
 async fn timeouts_and_cancellations_have_different_codes() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
@@ -319,8 +323,8 @@ async fn timeouts_and_cancellations_have_different_codes() {
     }
 }
 
-/// The adapter must stop, because it has applied the lost entries. Other adapters never receive those entries, or
-/// receive different entries at the same positions.
+/// The adapter must stop, because it has already applied the entries that the journal lost. Its state may now differ
+/// from that of other adapters, which never receive those entries, or receive different entries at the same positions.
 #[tokio::test]
 async fn an_adapter_stops_if_its_journal_lost_entries() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
@@ -351,8 +355,8 @@ async fn only_a_stuck_adapter_fails_its_liveness_check() {
         assert!(began.elapsed() < Duration::from_secs(20), "the stuck adapter still passes /livez");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // Wait long enough: if the outage wrongly failed the other adapter's liveness probe, the failure would show within
-    // a second.
+    // Both adapters fell behind at about the same time. So if the cut-off adapter wrongly counted as stuck too, its
+    // check would fail within a second from now. Wait longer than that.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let alive = page(&other, "/livez").await;
     assert!(alive.starts_with("HTTP/1.1 200"), "{alive}");

@@ -104,7 +104,8 @@ async fn cl_3_the_only_member_that_answers_cannot_be_removed() {
     let mut cluster = ClusterClient::new(world.channel.clone());
     let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap().into_inner();
     let add = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: false };
-    // A member that was added but has not started does not count as responsive.
+    // The added member has not started, so it does not answer. The running member is therefore still the only one that
+    // answers, and cannot be removed.
     let added = cluster.member_add(add).await.unwrap().into_inner().member.unwrap();
     let refused = cluster.member_remove(MemberRemoveRequest { id: list.members[0].id }).await.unwrap_err();
     let expected = "etcdserver: re-configuration failed due to not enough started members";

@@ -23,7 +23,8 @@ async fn hash(args: Vec<String>) -> Output {
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
-/// The page that the program printed for one address.
+/// The JSON that `etcd-adapter hash` printed for a single address, without the address in front. Returns `None` if the
+/// command failed.
 fn printed_page(output: &Output) -> Option<String> {
     let text = String::from_utf8(output.stdout.clone()).unwrap();
     output.status.success().then(|| text.split_once(' ').unwrap().1.to_owned())
@@ -91,8 +92,8 @@ impl Drop for Process {
     }
 }
 
-/// Starts the program with these variables. Waits for the log line that says it is ready, and returns the process and
-/// its address. Later log lines are not read.
+/// Starts the program with these environment variables. Waits for the log line that says it is ready, and returns the
+/// process and its address. Later log lines are not read.
 fn start(variables: &[(&str, &str)]) -> (Process, String) {
     let listen = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
     let mut command = Command::new(PROGRAM);
@@ -114,7 +115,7 @@ fn start_as(mut command: Command) -> (Process, String) {
 #[tokio::test]
 async fn an_ephemeral_adapter_is_ready_at_once() {
     let mut best = Duration::MAX;
-    // A single start may hit a moment in which the machine is busy.
+    // Take the best of five starts, because a single start may hit a moment in which the machine is busy.
     for _ in 0..5 {
         let began = Instant::now();
         let (process, address) = tokio::task::spawn_blocking(|| start(&[])).await.unwrap();
@@ -153,8 +154,8 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
             let answer = ask(UnixStream::connect(&socket).await.unwrap(), "/health").await;
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         }
-        // The first client's connection was accepted. Once that connection closes, its file descriptor is free for the
-        // next client.
+        // The first client connected before the adapter reached its limit on connections, so it is served. Once the
+        // clients have closed their connections, the adapter has file descriptors for a new client.
         assert!(ask(clients.remove(0), "/health").await.starts_with("HTTP/1.1 200"));
         drop(clients);
         assert!(ask_http1(&address, "/health").await.starts_with("HTTP/1.1 200"));
@@ -162,8 +163,9 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
     tokio::time::timeout(Duration::from_secs(30), checked).await.expect("health checks must still be answered");
 }
 
-/// controller-runtime's envtest and Kubernetes' integration tests start a program called `etcd`, each with its own
-/// flags. So an environment variable is the only way to configure the adapter to run without a journal.
+/// controller-runtime's envtest and Kubernetes' integration tests start a program called `etcd`, and choose its flags
+/// themselves. So a user cannot pass `--ephemeral` to run the adapter without a journal, and must set `ETCD_EPHEMERAL`
+/// instead.
 #[tokio::test]
 async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
     let dir = tempfile::tempdir().unwrap();
@@ -232,8 +234,8 @@ async fn log_outputs_and_slow_request_warnings_are_configurable() {
     }
 }
 
-/// systemd waits for this notification if the unit has `Type=notify`. The notification socket may have a path or an
-/// abstract name.
+/// systemd waits for the notification `READY=1` if the unit has `Type=notify`. The notification socket may have a path
+/// or an abstract name.
 #[test]
 fn systemd_is_notified_of_readiness_and_stop() {
     let dir = tempfile::tempdir().unwrap();

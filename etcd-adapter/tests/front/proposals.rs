@@ -192,7 +192,8 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
     let mut kv = KvClient::new(channel.clone());
     let put = PutRequest { key: bytes("a"), ..Default::default() };
     kv.put(put.clone()).await.unwrap();
-    // The journal rejects only the next entry, which may be a status report instead of a put.
+    // The journal rejects only the next entry, which may be a status report instead of a put. So the loop below repeats
+    // the put until the adapter refuses it.
     journal.next(Fate::Rejected(Reason::OutOfSpace));
     use proto::etcd::request_op::Request;
     let op = |request| proto::etcd::RequestOp { request: Some(request) };
@@ -204,7 +205,7 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
     assert_eq!(alarms(&channel).await, [AlarmType::Nospace], "`etcdctl endpoint health` reads this alarm");
     let delete = proto::etcd::DeleteRangeRequest { key: bytes("a"), ..Default::default() };
-    // Like an API server: a delete with a compare, and a read if the compare fails.
+    // A Kubernetes API server deletes with a Txn of this shape: a delete on success, and a read on failure.
     let txn = proto::etcd::TxnRequest {
         success: vec![op(Request::RequestDeleteRange(delete.clone()))],
         failure: vec![op(Request::RequestRange(proto::etcd::RangeRequest { key: bytes("a"), ..Default::default() }))],
@@ -259,7 +260,8 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
     assert_eq!(kv.range(range).await.unwrap().into_inner().count, 1);
     let late = try_to_start(&journal, "late").await.map(drop).unwrap_err();
     assert!(late.to_string().contains(&format!("an entry of level {level}")), "{late:#}");
-    // Linearizable reads fail, because other adapters have acknowledged more than this one can apply.
+    // Linearizable reads time out, because they wait until this adapter has applied all entries, and it cannot apply
+    // the entry of the newer level.
     let refused = kv.range(RangeRequest { key: bytes("a"), ..Default::default() }).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: request timed out");
     // Background work continues: the rows that the compaction made obsolete are flushed and dropped.
@@ -307,7 +309,7 @@ async fn the_majority_serves_and_reports_a_disagreement() {
     let journal = journal();
     let (one, first) = start(&journal, "one").await;
     let (_other, _) = start(&journal, "other").await;
-    // Adapters send a status report every second, and have compared their state hashes by now.
+    // Wait until the adapters have compared their state hashes, which they send in a status report every second.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     report_false_hash(&journal, "liar").await;
     KvClient::new(first).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();

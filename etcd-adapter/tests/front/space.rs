@@ -25,7 +25,8 @@ use crate::world::bytes;
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// Fake disk space: a file beside the store contains how many of 1,000,000 bytes are free.
+/// Measures a fake disk of 1,000,000 bytes. The file `free` beside the store holds the number of free bytes. An adapter
+/// raises NOSPACE if less than its reserve is free, which is at least 150,000 bytes on this disk.
 fn fake_space(dir: &Path) -> io::Result<Space> {
     let free = std::fs::read_to_string(dir.join("free"))?.trim().parse().map_err(io::Error::other)?;
     Ok(Space { total: 1_000_000, free })
@@ -146,13 +147,14 @@ async fn an_alarm_disarmed_too_early_is_raised_again() {
     assert_eq!(one.alarms().await, 1);
 }
 
-/// The adapter must first sweep (delete) the compacted versions from its store. Otherwise, data that can no longer be
-/// read would raise the alarm and stop writes on all adapters.
+/// An adapter that is short of disk space must sweep (delete) the compacted versions from its store before it raises
+/// the alarm. Otherwise, data that can no longer be read would raise the alarm and stop writes on all adapters.
 #[tokio::test]
 async fn garbage_is_swept_before_nospace_is_raised() {
     let journal = MemoryJournal::new("space");
     let one = Replica::start(&journal, "one", &[]).await;
-    // All versions are in one file, and compacting it needs more space than there is.
+    // These versions end up in one large file of the store. The adapter wants four times its largest file to be free,
+    // so the disk counts as too full until the versions are swept.
     for _ in 0..50 {
         one.put("k", &"v".repeat(10_000)).await.unwrap();
     }
@@ -183,8 +185,8 @@ async fn a_full_store_is_opened_again_without_its_ballast() {
     one.until_puts_are(true).await;
 }
 
-/// While it catches up, the restarted adapter applies versions that the other adapter has already compacted and
-/// dropped.
+/// While it catches up, the restarted adapter applies puts that exceed its quota, and then their compaction. These
+/// versions must not count towards the quota once the adapter serves clients.
 #[tokio::test]
 async fn compacted_data_does_not_count_after_a_restart() {
     let journal = MemoryJournal::new("space");
@@ -207,7 +209,8 @@ async fn an_adapter_clears_only_its_own_nospace_alarm() {
     let two = Replica::start(&journal, "two", &["--auto-disarm"]).await;
     one.set_free_bytes(140_000);
     two.until_puts_are(true).await;
-    // Each adapter checks its space once a second.
+    // Each adapter checks its space once a second. Keep trying for longer than that, to see that `two`, which has
+    // enough space, does not disarm the alarm of `one`.
     for _ in 0..15 {
         assert_eq!(two.put("probe", "").await.unwrap_err().message(), NO_SPACE);
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -231,7 +234,8 @@ async fn a_compaction_and_a_disarm_end_the_quota_alarm() {
     assert_eq!(refused.expect("the quota must refuse a put").message(), NO_SPACE);
     one.free_space("k").await;
     one.disarm().await;
-    // API servers keep writing meanwhile, and old versions are dropped only after the reads in flight have finished.
+    // The compacted versions count towards the quota a little longer, because they are kept for reads in progress. Keep
+    // writing meanwhile, as API servers do. These puts are refused, but must not raise the alarm again.
     let mut refused = 0;
     while let Err(status) = one.put("k", &value).await {
         assert_eq!(status.message(), NO_SPACE);
@@ -242,7 +246,7 @@ async fn a_compaction_and_a_disarm_end_the_quota_alarm() {
     assert!(refused > 0, "no put was refused after the disarm");
 }
 
-/// Leases are held in memory and written to the store, like keys.
+/// Leases count towards the quota because, like keys, they take space in memory and in the store.
 #[tokio::test]
 async fn leases_without_keys_count_towards_the_quota() {
     let one = Replica::start(&MemoryJournal::new("space"), "one", &["--quota-backend-bytes=1000"]).await;
@@ -282,8 +286,8 @@ async fn a_full_journal_refuses_commands_as_a_whole() {
     }
 }
 
-/// The snapshot must end. Otherwise, a backup over a slow link would keep the store from dropping old rows, until all
-/// writes are refused.
+/// The store cannot drop old rows while a snapshot is open. So the adapter must abort the snapshot when disk space is
+/// short. Otherwise, a backup over a slow link could fill the disk until all writes are refused.
 #[tokio::test]
 async fn mt_10_a_slow_snapshot_ends_when_space_is_needed() {
     let journal = MemoryJournal::new("space");

@@ -1,5 +1,5 @@
-//! Starts: which state an adapter continues from, which requests are answered meanwhile, and when it refuses to
-//! start.
+//! Tests of an adapter's start: which state the adapter continues from, which requests it answers while it starts, and
+//! when it refuses to start.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -58,8 +58,9 @@ async fn the_store_is_reopened_and_only_what_came_since_is_replayed() {
     assert!(applied.parse::<u32>().unwrap() < 50, "{applied} entries were applied");
 }
 
-/// The restarted adapter is recognized by the identity in its data directory. A different adapter with the same name
-/// would wait 3.5 s to find out whether the crashed adapter still runs.
+/// The identity (a random number in the data directory) shows that the restarted adapter is the one that crashed, so it
+/// gets its name back at once. An adapter with the same name but another identity would wait 3.5 s to find out whether
+/// the crashed adapter still runs.
 #[tokio::test]
 async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
     let journal = MemoryJournal::new("starts");
@@ -69,7 +70,7 @@ async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
         async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
     start().await.abandon().await;
     let mut best = Duration::MAX;
-    // A single start may hit a moment in which the machine is busy.
+    // Take the fastest of three starts, because a single start may hit a moment in which the machine is busy.
     for _ in 0..3 {
         let began = Instant::now();
         let adapter = start().await;
@@ -110,7 +111,8 @@ impl DataDirectory for Slow {
     }
 }
 
-/// If probes were not answered, the kubelet or systemd would kill the adapter again and again before the store is open.
+/// Opening a store may take long, and the adapter must answer liveness probes meanwhile. Otherwise the kubelet or
+/// systemd would kill the adapter again and again before the store is open.
 #[tokio::test]
 async fn probes_are_answered_while_the_store_opens_slowly() {
     let dir = tempfile::tempdir().unwrap();
@@ -135,7 +137,8 @@ async fn probes_are_answered_while_the_store_opens_slowly() {
     starting.await.unwrap().unwrap();
 }
 
-/// The adapter logs the same progress line that `/readyz` shows.
+/// While an adapter loads a checkpoint, `/metrics` and `/readyz` show its progress. The adapter also logs the progress
+/// line that `/readyz` shows.
 #[tokio::test]
 async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
     let journal = MemoryJournal::new("starts");

@@ -99,12 +99,12 @@ async fn a_unix_socket_serves_as_a_port_does() {
     drop(kv);
     adapter.shutdown().await;
     assert!(!path.exists(), "the socket's file is still there");
-    // The socket file of a dead process is replaced.
+    // Leave a socket file behind, as a dead process does. The next adapter must replace that file.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     start(&[], &format!("unix://{}", path.display())).await;
 }
 
-/// The common name matters because it is the user whose permissions apply.
+/// The common name in a client's certificate matters, because the adapter treats the client as the user of that name.
 #[tokio::test]
 async fn a_connection_has_the_common_name_that_its_client_proved() {
     let authority = Authority::new();
@@ -157,7 +157,7 @@ impl Authority {
         std::fs::write(self.path(&format!("{file}.key")), key.serialize_pem()).unwrap();
     }
 
-    /// The revocation list with these certificates.
+    /// Returns a list that revokes the certificates which `issue` wrote under these file names.
     fn revoke(&self, files: &[&str]) -> rcgen::CertificateRevocationList {
         let (then, later) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2020, 2, 1));
         let revoked = |file: &&str| rcgen::RevokedCertParams {
@@ -295,8 +295,8 @@ async fn srv_5_revoked_and_unlisted_certificates_are_refused() {
     let adapter = start_secured(&authority, &[revoked.as_str(), names]).await;
     let accepts = async |file: &str| client(&adapter, file).await;
     assert!(accepts("first").await && accepts("second").await && !accepts("other").await);
-    // The revocation list is in DER, as etcd requires. The list is past its next-update time, but revoked certificates
-    // stay revoked.
+    // This time the revocation list is in DER, the format that etcd requires. Every list of `revoke` is overdue (its
+    // next update was due in 2020), but the certificates on it must still count as revoked.
     std::fs::write(&list, authority.revoke(&["server", "first"]).der()).unwrap();
     assert!(!accepts("first").await && accepts("second").await);
 
@@ -304,8 +304,8 @@ async fn srv_5_revoked_and_unlisted_certificates_are_refused() {
     assert!(client(&adapter, "first").await && !client(&adapter, "second").await);
 }
 
-/// The cipher suite that is negotiated with a client of this TLS version and these suites; `None` if the handshake
-/// fails.
+/// Connects as a client that offers this TLS version and these cipher suites (all suites if `suites` is empty). Returns
+/// the negotiated suite, or `None` if the handshake fails.
 async fn negotiated(
     adapter: &Adapter,
     authority: &Authority,
@@ -348,7 +348,7 @@ async fn disabled_tls_versions_and_ciphers_are_refused() {
     assert!(negotiated(&older, &authority, &TLS12, &[]).await.is_some());
     assert_eq!(negotiated(&older, &authority, &TLS13, &[]).await, None);
 
-    // The keys of these certificates are elliptic curve keys.
+    // These are ECDSA suites, because the certificates of this test have elliptic curve keys.
     let chosen = "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384";
     let restricted = start_secured(&authority, &["--cipher-suites", chosen]).await;
     let others = [CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256];

@@ -138,7 +138,7 @@ async fn mt_10_a_snapshot_has_etcds_messages() {
     }
     assert_eq!((left, file.len() % 4096, lengths.pop()), (Some(0), 32, Some(32)));
     assert!(lengths.len() > 3 && lengths[..lengths.len() - 1].iter().all(|length| *length == 32 << 10), "{lengths:?}");
-    // This checks the SHA-256, too.
+    // Opening the file also checks the SHA-256 at its end.
     let mut reader = etcd_file::Reader::new(std::io::Cursor::new(file)).unwrap();
     assert_eq!((reader.imported.revision, reader.rows().unwrap().len()), (101, 100));
 }

@@ -1,5 +1,5 @@
-//! Users, roles, tokens and certificates, as clients see them. The rules themselves have table-driven tests in
-//! `etcd-state`.
+//! Users, roles, tokens and certificates, as clients see them. The permission rules themselves have table-driven tests
+//! in `etcd-state`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -202,8 +202,8 @@ async fn au_8_a_login_needs_the_right_password() {
     }
 }
 
-/// Users and roles need a limit of their own, because the quota ignores them and every adapter keeps all of them in
-/// memory.
+/// Users and roles need a size limit of their own, because they do not count against the database's quota, and every
+/// adapter keeps all of them in memory.
 #[tokio::test]
 async fn users_and_roles_have_a_limited_size() {
     let world = World::with(&[CHEAP_BCRYPT]).await;
@@ -296,7 +296,8 @@ async fn au_9_a_token_is_valid_on_every_adapter() {
     let (_, alice) = connect(&one).enable_auth().await;
     assert_eq!(Client { channel: connect(&two).channel, ..alice }.put("a/1").await, "");
 
-    // The other adapter applies the next login only after the client's request has arrived.
+    // Adapter `two` stops reading the journal, so the put reaches it before it has applied the next login. It must
+    // still accept that login's token.
     faulty.pause_tails(true);
     let alice = connect(&one).log_in("alice", "alice").await.unwrap();
     let on_two = Client { channel: connect(&two).channel, ..alice };
@@ -327,7 +328,8 @@ async fn au_9_a_token_expires_if_no_adapter_sees_it_for_its_ttl() {
     let advance_clock = |seconds: u64| now.fetch_add(1000 * seconds, Ordering::Relaxed);
     for _ in 0..3 {
         advance_clock(90);
-        // Using the token renews it, and that renewal reaches the journal before the put.
+        // Using the token renews it. The renewal reaches the journal before the put does, so it is in force once the
+        // put is answered.
         assert_eq!(alice.put("a/1").await, "");
     }
     advance_clock(99);
@@ -409,7 +411,8 @@ async fn au_15_a_read_counts_only_if_permissions_stay_as_they_were() {
     assert_eq!(alice.get("a/1").await, DENIED);
 }
 
-/// On the client port these metrics would reveal the names of users.
+/// The metrics of writes by user appear only on the metrics listener, because on the client port they would reveal the
+/// names of users.
 #[tokio::test]
 async fn writes_are_counted_by_user_for_monitoring_only() {
     let dir = tempfile::tempdir().unwrap();

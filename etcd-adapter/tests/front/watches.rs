@@ -115,14 +115,15 @@ async fn w_9_10_a_revision_is_one_response_in_order() {
     assert_eq!((kv.create_revision, kv.version, kv.lease), (0, 0, 0), "a deletion has only its key and revision");
 }
 
-/// A response's header tells clients which revisions the response covers. The length of the response tells them whether
-/// the watch keeps up.
+/// A watcher that keeps up gets one response for each revision. A watcher that reads past events gets several revisions
+/// in one response, with the newest revision in the header. Clients can see the difference: the header tells them which
+/// revisions a response covers, and the length of the response tells them whether the watch keeps up.
 #[tokio::test]
 async fn w_9_only_responses_of_the_past_merge_revisions() {
     let mut world = World::new().await;
     let mut live = world.watch().await;
     let before = live.create(from("a", 0)).await.header.unwrap().revision;
-    // Puts that arrive together are applied together.
+    // Puts that arrive together are applied together, but each must still get a watch response of its own.
     let puts = (0..4).map(|number| {
         let mut kv = world.kv.clone();
         async move { kv.put(PutRequest { key: bytes(&format!("a{number}")), ..Default::default() }).await.unwrap() }
@@ -169,8 +170,8 @@ async fn w_11_a_recreated_key_has_no_previous_value() {
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { prev_kv: true, ..from("a", 0) }).await;
     let first = world.put("a", "1").await;
-    // This range covers every key, but etcd's overlap check treats it as empty. So etcd permits the delete and the put
-    // in one txn.
+    // etcd refuses a txn that puts a key within a range that the txn also deletes. This range covers every key, but
+    // that check treats it as empty, so etcd permits this txn.
     let all = DeleteRangeRequest { key: bytes("\0"), range_end: bytes("\0"), ..Default::default() };
     let put = PutRequest { key: bytes("a"), value: bytes("2"), ..Default::default() };
     let success = [RequestDeleteRange(all), RequestPut(put)].map(|request| RequestOp { request: Some(request) });
@@ -187,7 +188,7 @@ async fn w_11_a_recreated_key_has_no_previous_value() {
 #[tokio::test]
 async fn w_11_a_watch_from_the_compaction_hides_older_values() {
     let mut world = World::new().await;
-    // This watcher makes the adapter keep previous values.
+    // Because this watcher asks for previous values, the adapter keeps them in memory with the events.
     let mut other = world.watch().await;
     other.create(WatchCreateRequest { prev_kv: true, ..from("a", 0) }).await;
     let mut revisions = Vec::new();
@@ -242,7 +243,9 @@ async fn w_13_large_responses_are_fragmented_if_it_is_asked_for() {
     assert_eq!(shapes[1], [(2, false); 6]);
 }
 
-/// Without fragments, the whole revision and all its previous values would have to stay in memory for each slow client.
+/// A very large revision is sent in fragments even if the watcher did not ask for them. Otherwise the whole revision
+/// and all its previous values would have to stay in memory for each slow client. No other response may come between
+/// the fragments.
 #[tokio::test]
 async fn w_13_fragments_of_a_revision_are_contiguous() {
     const KEYS: usize = 20;
@@ -288,7 +291,8 @@ async fn w_14_an_event_replaces_the_next_progress_message() {
     let mut world = World::with(&["--watch-progress-notify-interval=200ms"]).await;
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { progress_notify: true, ..from("a", 0) }).await;
-    // Try several rounds, because a pause of the machine can delay one tick of the progress timer and spoil a round.
+    // The progress timer ticks every 200 ms. After an event it must skip one tick, so two progress messages are then
+    // about 400 ms apart. Try several rounds, because a pause of the machine can delay a tick and spoil a round.
     for _ in 0..5 {
         watching.next().await;
         let tick = Instant::now();
@@ -308,7 +312,7 @@ async fn w_14_a_reused_watch_id_gets_progress() {
     let mut watching = world.watch().await;
     let request = WatchCreateRequest { watch_id: 5, progress_notify: true, ..from("a", 0) };
     watching.create(request.clone()).await;
-    // Both requests arrive before the adapter answers either of them.
+    // The cancellation and the new create request both arrive before the adapter answers either of them.
     watching.cancel(5).await;
     watching.ask(request).await;
     while !watching.next().await.created {}
@@ -394,7 +398,8 @@ async fn w_19_an_unreadable_request_ends_its_stream() {
     let mut grpc = tonic::client::Grpc::new(world.channel.clone());
     grpc.ready().await.unwrap();
     let codec = tonic_prost::ProstCodec::<LeaseKeepAliveRequest, WatchResponse>::default();
-    // A renewal has a number where a watch request has a message, so the adapter cannot decode it.
+    // Send a lease renewal on a watch stream. Its first protobuf field is a number, whereas that of a watch request is
+    // a message, so the adapter cannot decode it.
     let requests = futures::stream::iter([LeaseKeepAliveRequest { id: 7 }]).chain(futures::stream::pending());
     let path = "/etcdserverpb.Watch/Watch".parse().unwrap();
     let answered = grpc.streaming(tonic::Request::new(requests), path, codec).await.unwrap();
@@ -420,9 +425,10 @@ async fn a_watch_from_the_past_catches_up_without_a_gap() {
     assert_eq!(revisions, (first..first + 600).collect::<Vec<_>>());
 }
 
-/// Like etcd, the adapter normally sends progress only at the ticks of its timer, or when a client requests it. The one
-/// exception: the adapter sends progress at once when an API server's consistent list is waiting for that server's
-/// watch cache.
+/// Like etcd, the adapter normally sends progress only at the ticks of its timer, or when a client requests it. There
+/// is one exception. To serve a consistent list, a Kubernetes API server reads the current revision, and then waits
+/// until its watch cache has reached that revision. The adapter recognizes that read (`latest` below), and at once
+/// sends progress to the watcher of the listed keys.
 #[tokio::test]
 async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     let mut world = World::new().await;
@@ -432,7 +438,7 @@ async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     watching.create(from(pods, 0)).await;
     watching.create(WatchCreateRequest { progress_notify: true, ..from("/registry/", 0) }).await;
     let latest = |key: &str| RangeRequest { key: bytes(key), limit: 1, ..Default::default() };
-    // API servers up to 1.36 omit the trailing slash.
+    // The key of that read is the resource's prefix. API servers up to Kubernetes 1.36 omit its trailing slash.
     for folder in [pods, "/registry/pods"] {
         let revision = world.put("elsewhere", "1").await;
         world.range(latest(folder)).await.unwrap();
@@ -457,8 +463,8 @@ async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     assert!(watching.is_silent().await);
 }
 
-/// Watchers need a memory limit, because each one stays until its client cancels it, and because the keys of its range
-/// may be as large as a whole request.
+/// Watchers need a memory limit, because each one stays until its client cancels it, and because the two keys that
+/// bound its range may be as large as a whole request.
 #[tokio::test]
 async fn one_stream_cannot_fill_the_memory_with_watchers() {
     let config = Config { memory_bytes: 32 << 20, ..config(&[], "http://127.0.0.1:0") };
@@ -481,8 +487,8 @@ async fn one_stream_cannot_fill_the_memory_with_watchers() {
     assert!(!greedy.create(from("a", 0)).await.canceled);
 }
 
-/// If new watches needed the same memory as events, one client that reads its events slowly would get the new watches
-/// of other clients canceled.
+/// Unsent events do not count against the memory limit for new watches. Otherwise one client that reads its events
+/// slowly could use up that memory, and the adapter would cancel the new watches of other clients.
 #[tokio::test]
 async fn watches_can_be_created_while_events_fill_the_memory() {
     let world = World::new().await;
@@ -494,7 +500,9 @@ async fn watches_can_be_created_while_events_fill_the_memory() {
     }
 }
 
-/// If no memory were left for events, the catch-up reader would read only one batch of past events every three seconds.
+/// Watchers and their events share one memory pool, and the watchers may use only half of it. While the pool is full,
+/// the catch-up reader waits three seconds before each batch of past events. So if watchers could fill the pool,
+/// catching up would be very slow.
 #[tokio::test]
 async fn the_watchers_of_many_streams_leave_memory_for_events() {
     let config = Config { memory_bytes: 32 << 20, ..config(&[], "http://127.0.0.1:0") };

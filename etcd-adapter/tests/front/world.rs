@@ -154,7 +154,8 @@ impl Watching {
         next.expect("one more response").unwrap().expect("the stream must stay open")
     }
 
-    /// Waits for the stream to end, which may take as long as the drain, and returns its status.
+    /// Waits for the stream to end, and returns its status. The timeout is long, because an adapter that shuts down may
+    /// keep the stream open while it drains its clients.
     pub async fn end(&mut self) -> Status {
         let end = tokio::time::timeout(Duration::from_secs(15), self.responses.message()).await;
         end.expect("the stream must end").expect_err("the stream must end with an error")

@@ -39,7 +39,8 @@ fn agree(commands: Vec<Command>, reads: Vec<Range>, txns: Vec<Txn>, forget_every
         if let (Command::LeaseGrant { id: 0, ttl }, Ok(Seen::Lease(id, _)), Ok(answer)) =
             (command, &mut expected, &reply.result)
         {
-            // The replica chooses the id, and the model adopts it.
+            // A grant with id 0 lets the server choose the lease id. The model cannot predict the replica's choice, so
+            // it adopts that id.
             let Seen::Lease(chosen, _) = replica.seen(answer) else { panic!("a grant answers {answer:?}") };
             prop_assert!(chosen > 0 && !model.leases.contains_key(&chosen));
             model.leases.insert(chosen, (*ttl, *position));

@@ -12,12 +12,14 @@ use proto::Position;
 use crate::generate;
 use crate::replica::{Replica, entries};
 
-/// A replica's pace: after how many entries it writes, flushes, crashes and compacts, and how large its steps are.
+/// How often a replica writes, flushes, crashes and lets its engine compact, and how large its steps are. Each `_every`
+/// field is a number of applied entries.
 #[derive(Clone, Copy, Debug)]
 struct Pace {
     write_every: usize,
     flush_every: usize,
     crash_every: usize,
+    /// Maximum number of keys that the index's garbage collection visits after each flush.
     forget_steps: usize,
     compact_every: usize,
     /// Maximum number of keys changed in one step of apply.
@@ -31,7 +33,8 @@ fn pace() -> impl Strategy<Value = Pace> {
     })
 }
 
-/// Applies all entries at the given pace, with crashes, and returns the result of each entry.
+/// Applies all entries, and returns the replica and the result of each entry. With a pace, the replica also flushes,
+/// compacts and crashes on the way. Without one, it only writes once, at the end.
 fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Vec<Applied>) {
     let (mut replica, memory) = Replica::memory();
     let mut results: Vec<Applied> = Vec::new();
@@ -58,7 +61,7 @@ fn run(journal: &[(Position, bytes::Bytes)], pace: Option<Pace>) -> (Replica, Ve
             replica.store.flush().unwrap();
             replica.forget(pace.forget_steps);
         }
-        // An engine may compact any range at any time.
+        // A storage engine may compact any range of rows at any time, so compact an arbitrary one.
         if pace.compact_every > 0 && steps % pace.compact_every == 0 {
             let revision = replica.state.read().revision();
             replica.store.forgot(revision);
@@ -182,14 +185,15 @@ proptest! {
             None => drop(rows.remove(victim - records.len())),
         }
         if let Ok(restored) = restore(&records, &rows) {
-            // The state hash does not cover the applied position, so the store's own checksums must detect a flipped
+            // If the restore accepts the damaged data, the state hash must be unchanged. The applied position may still
+            // be wrong, because the state hash does not cover it. Only the store's own checksums can detect a flipped
             // bit in that field.
             prop_assert_eq!(restored.hash(), state.hash());
         }
     }
 
-    /// The content hash is needed because the state hash stays the same if an old version is missing, even one that is
-    /// not compacted yet.
+    /// The state hash stays the same if an old version of a key is missing, even if that version is not compacted yet
+    /// and clients can still read it. The content hash exists to detect such a loss.
     #[test]
     fn the_content_hash_covers_exactly_the_readable_rows(
         commands in vec(generate::any_command(), 1..30),
@@ -252,9 +256,10 @@ fn content(replica: &Replica, revision: Revision) -> crate::model::Seen {
     replica.range(&request).unwrap()
 }
 
-/// Regression test. A key is put and deleted, both versions are forgotten, and the engine compacts the file with the
-/// tombstone but not the file with the value. Then the process dies. Before the fix, the next process rebuilt the index
-/// from the remaining rows, and the deleted key reappeared.
+/// Regression test. A key is put and deleted, and after a compaction the index forgets both versions. The engine then
+/// compacts the file with the tombstone, but not the file with the value, and the process dies. Before the fix, the
+/// engine dropped the tombstone. The next process rebuilt the index from the remaining rows, and the deleted key
+/// reappeared.
 #[test]
 fn a_tombstone_outlives_the_value_that_it_hides() {
     let (mut replica, memory) = Replica::memory();

@@ -123,7 +123,8 @@ fn every_kind_of_lookup_reports_a_missing_row() {
         }
         let found = replica.store.rows(&[at(300), at(2), at(150)]).unwrap();
         assert_eq!(found.iter().map(|row| &row.value[..]).collect::<Vec<_>>(), [b"298", &b"0"[..], b"148"]);
-        // One revision may have more rows than an iterator should step through, so the iterator must seek.
+        // A lookup steps an iterator from one wanted row to the next, but must seek if too many rows lie between them.
+        // This revision of 300 rows forces such a seek.
         let wide = (0..300).map(|n| {
             etcd_state::command::Op::Put(etcd_state::command::Put {
                 key: format!("wide{n}").into(),
@@ -205,15 +206,16 @@ fn a_sweep_deletes_only_forgotten_rows() {
     replica.store.flush().unwrap();
     replica.forget(usize::MAX);
     let left = all_rows(&replica.store);
-    // Ten keys as they were at revision 380, and the 21 changes since.
+    // What is left: the ten keys as they were at revision 380, and the 21 changes since.
     assert_eq!(left.len(), 31);
     assert!(left.iter().all(|row| replica.state.read().index().knows(&row.key, row.at)));
     let (_, state) = replica.store.load().unwrap().unwrap();
     assert_eq!(state.hash(), replica.state.read().hash());
 }
 
-/// A sweep compacts the store one range (piece) at a time. A piece whose compaction failed still holds old values. If
-/// that piece counted as swept, the tombstones that hide those values could be dropped too early.
+/// A sweep deletes obsolete rows by compacting the store one range (piece) at a time. A piece whose compaction failed
+/// still holds old values, so it must not count as swept. Otherwise the tombstones that hide those values could be
+/// dropped, and deleted keys would reappear.
 #[test]
 fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     let dir = tempfile::tempdir().unwrap();
@@ -230,7 +232,8 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     replica.state.write().forget(90, usize::MAX);
     for file in std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()) {
         if file.extension().is_some_and(|kind| kind == "sst") {
-            // Overwritten in place, because the engine has the file open.
+            // Damage the file so that the compaction fails. Overwrite it in place, because the engine has it open and
+            // would not see a replacement.
             let mut file = std::fs::OpenOptions::new().write(true).open(file).unwrap();
             file.write_all(&[0; 100]).unwrap();
         }
@@ -239,8 +242,8 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     assert_eq!(replica.store.swept(), 0);
 }
 
-/// The engine's threads must work without the index lock. If such a thread were preempted while holding the lock, no
-/// entry could be applied.
+/// The engine's compaction threads must decide which rows to drop without taking the index lock. Applying an entry
+/// needs that lock, so a thread that was preempted while holding it would stop all entries from being applied.
 #[test]
 fn rows_are_dropped_without_the_index_lock() {
     let dir = tempfile::tempdir().unwrap();
@@ -265,8 +268,8 @@ fn rows_are_dropped_without_the_index_lock() {
     }
 }
 
-/// A damaged store is deleted and rebuilt. Any other error of the engine may be temporary, and is no reason to delete
-/// the store.
+/// Damage must be distinguishable from the engine's other errors, because the adapter deletes and rebuilds a damaged
+/// store. Any other error may be temporary, and is no reason to delete the store.
 #[test]
 fn a_flipped_bit_in_the_store_is_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
@@ -330,8 +333,9 @@ fn victim() {
     panic!("the victim was not killed");
 }
 
-/// The test requests no flush. RocksDB flushes by itself when a memtable is full, and must flush the records
-/// together with the rows.
+/// The child process (`victim`) requests no flush. RocksDB flushes by itself when a memtable is full. Each such flush
+/// must include the records (the state other than rows) together with the rows, so that the store is consistent after
+/// the kill.
 #[test]
 fn kv_c4_a_compaction_continues_after_a_kill() {
     let journal = victims_journal();
@@ -410,7 +414,8 @@ fn an_inconsistent_store_is_not_used() {
     assert!(error.is_damage(), "{error}");
 }
 
-/// A large batch is written in parts, and the engine may flush after any of them.
+/// A large batch is written in parts, and the engine may flush after any of them. If the process then crashes, the
+/// store must reopen with the state from before the batch.
 #[test]
 fn a_batch_of_which_only_a_part_was_written_is_applied_again() {
     let journal = entries([

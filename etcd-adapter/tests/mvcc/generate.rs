@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proto::Position;
 
-/// The number of cases that a test tries, unless `PROPTEST_CASES` is set.
+/// A configuration that makes a test try `cases` cases. `PROPTEST_CASES` overrides that number.
 pub fn cases(cases: u32) -> ProptestConfig {
     let config = ProptestConfig::default();
     if std::env::var_os("PROPTEST_CASES").is_some() { config } else { ProptestConfig { cases, ..config } }
@@ -126,7 +126,7 @@ pub fn read_txn() -> impl Strategy<Value = Txn> {
     (vec(compare(), 0..3), ranges(), ranges()).prop_map(|(compare, success, failure)| Txn { compare, success, failure })
 }
 
-/// A command that passes the proposer's validation.
+/// A command that passes `validate`, the check that an adapter makes before it proposes a command.
 pub fn command() -> impl Strategy<Value = Command> {
     let command = prop_oneof![
         16 => put().prop_map(Command::Put),

@@ -70,7 +70,8 @@ fn hash_kv_is_etcds_own_value_before_and_after_compactions() {
     }
 }
 
-/// If no key is live, etcd hashes all rows that the compaction has left, including tombstones.
+/// A special case in etcd's `HashKV`: if no key is live, etcd hashes all rows that the compaction has left, including
+/// tombstones.
 #[test]
 fn hash_kv_of_an_emptied_store_covers_tombstones() {
     let (mut replica, _) = Replica::memory();

@@ -1,5 +1,5 @@
-//! Tests of what is held, and for how long: reads must not block the applying of entries, and retained data must keep
-//! only the memory that it needs.
+//! Tests of which locks and memory are held, and for how long. Reads must not keep entries from being applied, and data
+//! that is kept must hold on to no more memory than it needs.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use proto::mvccpb;
 
 use crate::replica::{Replica, entries};
 
-/// A comparison walks the index in steps. It also visits deleted keys that are not garbage-collected yet, so a whole
-/// step may find no live key.
+/// A Txn's comparison over a key range walks the index in steps. It also visits deleted keys that are not
+/// garbage-collected yet, so a whole step may find no live key. Such a step must not decide the comparison.
 #[test]
 fn a_comparison_skips_deleted_keys() {
     let (mut replica, _memory) = Replica::memory();
@@ -46,8 +46,8 @@ fn a_comparison_skips_deleted_keys() {
     }
 }
 
-/// If a scan of millions of keys claimed its memory gradually, other clients could meanwhile claim the memory that the
-/// scan still needs.
+/// A scan claims the memory for all its keys in its first step. If a scan of millions of keys claimed its memory
+/// gradually, other clients could meanwhile claim the memory that the scan still needs.
 #[test]
 fn a_long_read_claims_memory_for_all_its_keys_at_once() {
     const KEYS: usize = 4000;
@@ -72,8 +72,8 @@ fn a_long_read_claims_memory_for_all_its_keys_at_once() {
     });
 }
 
-/// Steps must be short, because all other connections on the same thread wait during a step, and because the process
-/// exits if a thread is blocked for long.
+/// A read runs in steps, and yields its thread after each one. Steps must be short, because all other connections on
+/// the same thread wait during a step, and because the process exits if a thread is blocked for long.
 #[test]
 fn a_sort_by_value_reads_the_values_in_steps() {
     const KEYS: usize = 10_000;
@@ -100,7 +100,8 @@ fn a_sort_by_value_reads_the_values_in_steps() {
     assert!(with_values >= of_keys + KEYS / 1000, "{with_values} steps, and {of_keys} without values");
 }
 
-/// If a compaction aborted running reads, a client that compacts all the time would keep all long reads from finishing.
+/// A read that began before a compaction must still finish. Otherwise a client that compacts all the time would keep
+/// all long reads from finishing.
 #[test]
 fn a_long_read_continues_after_a_compaction() {
     const KEYS: usize = 4000;
@@ -155,15 +156,17 @@ fn a_txn_over_too_many_keys_is_refused() {
     let replies = applied.pop().unwrap().replies;
     assert_eq!(replies[0].result, Err(Refusal::TooManyKeys));
     assert_eq!(replies[1].result, Ok(Answer::DeleteRange { deleted: 1000, prev: vec![] }));
-    // Half of the keys are deleted now, so a Txn needs twice as many comparisons to exceed the budget.
+    // A read-only Txn is refused too. Half of the keys are deleted now, so it needs twice as many comparisons to exceed
+    // the limit on visited keys.
     let view = View::new(replica.state.clone(), replica.store.clone());
     let read = |txn: &Txn| block_on(view.txn(txn, &mut Claim::unbounded())).map(|read| read.succeeded);
     let more = Txn { compare: [&excessive.compare[..], &excessive.compare].concat(), ..Default::default() };
     assert!(matches!(read(&more), Err(ReadError::Refused(Refusal::TooManyKeys))));
 }
 
-/// The answer to a write may wait for a slow client's connection. Meanwhile, a compaction may delete the previous
-/// versions that the answer must contain.
+/// The answer to a write may have to wait for a slow client's connection. Meanwhile, a compaction may delete the
+/// previous versions that the answer must contain. Reading them must then fail with `Late`, and must not mark the view
+/// as broken.
 #[test]
 fn a_late_answer_is_refused() {
     let (mut replica, _memory) = Replica::memory();
@@ -194,8 +197,9 @@ fn a_late_answer_is_refused() {
     assert_eq!(view.broken(), None);
 }
 
-/// A race: the index lookup still finds the previous version, but a compaction deletes that version before it is read
-/// from the store.
+/// A watch event may include the key's previous version. In this race, the index lookup still finds that version, but a
+/// compaction deletes it before it is read from the store. The event must then have no previous version, instead of
+/// failing.
 #[test]
 fn an_event_survives_a_compaction_of_its_previous_value() {
     let (mut replica, memory) = Replica::memory();
@@ -215,8 +219,9 @@ fn an_event_survives_a_compaction_of_its_previous_value() {
     assert_eq!(view.broken(), None);
 }
 
-/// Each call of `publish` raises both the revision and the compact revision. These are two atomic writes, and a reader
-/// may run between them.
+/// Here each call of `publish` raises both the revision and the compact revision. These are two atomic writes, and a
+/// reader may run between them. If the reader saw the new compact revision with the old revision, it would conclude
+/// that the current revision is compacted.
 #[test]
 fn a_read_of_the_current_revision_never_fails_as_compacted() {
     let (replica, _memory) = Replica::memory();
@@ -237,8 +242,8 @@ fn a_read_of_the_current_revision_never_fails_as_compacted() {
     });
 }
 
-/// The memory limit for watchers counts only the size of the rows that they hold. The journal entry that a row came
-/// from may be ten thousand times as large.
+/// A row must not share the buffer of the journal entry that it came from. The memory limit for watchers counts only
+/// the size of the rows that they hold, but the entry may be ten thousand times as large.
 #[test]
 fn a_small_value_does_not_keep_its_entry_in_memory() {
     struct Entry {
@@ -273,8 +278,8 @@ impl Values for CountingValues<'_> {
     }
 }
 
-/// Batches keep the Txn short. This matters because the Txn may be applied under the exclusive index lock, which blocks
-/// all reads.
+/// Reading the values in batches makes the Txn quick to apply. This matters because the Txn may be applied under the
+/// exclusive index lock, which blocks all reads.
 #[test]
 fn a_writing_txn_reads_compared_values_in_batches() {
     let (mut replica, _memory) = Replica::memory();
@@ -305,7 +310,8 @@ fn a_writing_txn_reads_compared_values_in_batches() {
     }
 }
 
-/// Deciding a large Txn under the exclusive index lock would block all reads.
+/// To decide a Txn is to compute its outcome without changing the state yet. A large Txn gets a separate step for this
+/// (`Step::Decide`), which needs only a read lock, because the exclusive index lock would block all reads.
 #[test]
 fn a_txn_of_many_operations_is_decided_under_a_read_lock() {
     let put = |n: usize| Op::Put(Put { key: format!("k{n}").into(), ..Default::default() });
@@ -343,7 +349,7 @@ fn a_txn_that_reads_values_does_not_block_apply() {
         let stall = memory.stall();
         let (view, revision) = (view.clone(), replica.state.read().revision());
         let reader = std::thread::spawn(move || block_on(view.txn(&txn, &mut Claim::unbounded())).unwrap());
-        // The store blocks the read the whole time.
+        // Until `stall` is dropped, the reader waits inside the store. It must not hold the index lock meanwhile.
         std::thread::sleep(Duration::from_millis(100));
         assert!(!reader.is_finished());
         assert!(replica.state.try_write_for(Duration::from_millis(500)).is_some(), "the reader holds the index lock");

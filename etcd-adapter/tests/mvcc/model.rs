@@ -17,7 +17,8 @@ pub struct Kv {
     pub lease: i64,
 }
 
-/// An answer as a client sees it, including the versions to which it refers.
+/// An answer as a client sees it. The state machine's own answers only refer to versions of keys; this one contains
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
     Put(Option<Kv>),

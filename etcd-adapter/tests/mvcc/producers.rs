@@ -70,7 +70,7 @@ struct World {
     breaks: u8,
 }
 
-/// The adapter's knowledge, all of it read from the tail of the journal.
+/// What the adapter knows. It learns the outcome of its entries only by reading the journal.
 #[derive(Clone, Debug)]
 struct Adapter {
     read: State,
@@ -202,7 +202,8 @@ impl Adapter {
             Command::Hello(hello) if applied.replies[0].result.is_ok() && hello.nonce == self.nonce => {
                 self.producer = Some(applied.position);
                 self.next_seq = 1;
-                // These entries can never be applied any more, so their commands can be sent anew.
+                // This `Hello` has ended the old producer, so that producer's unresolved entries can never be applied.
+                // The new producer can therefore send their commands again.
                 for lost in std::mem::take(&mut self.unresolved).iter().rev() {
                     let Command::Put(put) = &lost.commands[0] else { panic!("only puts are sent") };
                     self.waiting.insert(0, put.key[1]);
@@ -218,8 +219,9 @@ impl Adapter {
     }
 }
 
-/// Explores all interleavings of two commands and two faults. In a fault, the stream breaks or the adapter gives up its
-/// producer. Entries may be delayed or lost in any way.
+/// Explores all interleavings of two commands and two faults. In a fault, either the stream breaks, or the adapter
+/// gives up its producer and starts a new one. Entries may be delayed for any time, and those on a broken stream may be
+/// lost.
 #[test]
 fn no_interleaving_applies_a_command_twice_or_out_of_order() {
     let mut seen = HashSet::new();
@@ -285,7 +287,8 @@ fn a_hello_is_a_compare_and_set_that_ends_its_predecessor() {
     assert_eq!(run(&mut state, &entry(Position(4), 1, vec![put(1)])).outcome, Outcome::Taken);
 }
 
-/// A delayed `Hello` must not start a producer again after that producer has gone.
+/// A delayed copy of a `Hello` must not start a producer again after that producer has ended. The copy is recognized by
+/// its nonce.
 #[test]
 fn a_hello_with_a_used_nonce_is_refused() {
     let mut state = State::new(1);
@@ -309,8 +312,8 @@ fn gone_has_no_effect_if_the_producer_wrote_a_later_entry() {
     assert_eq!(state.producers().keys().copied().collect::<Vec<_>>(), [Position(2)]);
 }
 
-/// A producer may end itself without a matching `last_entry`, because a stopping process does not know which of its
-/// entries is applied last.
+/// `Gone` normally takes effect only if `last_entry` is the position of the producer's last entry. A producer that ends
+/// itself is exempt, because a stopping process does not know which of its entries is applied last.
 #[test]
 fn cl_1_a_producer_ends_itself_and_its_member_stays_in_the_list() {
     let mut state = State::new(1);
@@ -493,7 +496,7 @@ fn alarms_refuse_growth_or_every_write() {
     let delete = Command::DeleteRange(DeleteRange { key: Bytes::from_static(b"k\x01"), ..DeleteRange::default() });
     let put_txn =
         |key| Txn { success: vec![Op::Put(Put { key: vec![key].into(), ..Put::default() })], ..Txn::default() };
-    // A put in the branch that does not run counts, too.
+    // A Txn counts as growing the database even if its only put is in the branch that does not run.
     let never = Txn { failure: put_txn(b'x').success, ..Txn::default() };
     let growing = [put(2), Command::Txn(put_txn(b'x')), Command::Txn(never), Command::LeaseGrant { id: 2, ttl: 1 }];
     let others =
@@ -507,7 +510,7 @@ fn alarms_refuse_growth_or_every_write() {
     assert_eq!(results(AlarmKind::NoSpace, &others), vec![None; 4]);
     assert_eq!(results(AlarmKind::Corrupt, &growing), vec![Some(Refusal::Corrupt); 4]);
     assert_eq!(results(AlarmKind::Corrupt, &others), vec![Some(Refusal::Corrupt); 4]);
-    // A keep-alive is not a write.
+    // A keep-alive does not count as a write, so even the `Corrupt` alarm lets it through.
     assert_eq!(results(AlarmKind::Corrupt, &[Command::KeepAlive { id: 1 }]), vec![None]);
 }
 
@@ -539,7 +542,8 @@ fn a_panic_fails_the_command_and_changes_no_state() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &entry(Position(1), 1, vec![put(1)]));
-    // The Txn contains a delete as well as the operation that panics. It must take effect as a whole or not at all.
+    // The put with `ignore_value` reads the old value from `Bug`, and so panics. The Txn's delete must then have no
+    // effect either, because a Txn takes effect as a whole or not at all.
     let delete = DeleteRange { key: Bytes::from_static(b"\0"), range_end: Bytes::from_static(b"\0"), prev_kv: false };
     let keep = Put { key: vec![b'k', 1].into(), ignore_value: true, ..Put::default() };
     let poison = Command::Txn(Txn { success: vec![Op::Put(keep), Op::DeleteRange(delete)], ..Txn::default() });

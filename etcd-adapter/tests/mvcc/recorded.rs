@@ -1,8 +1,9 @@
 //! Recorded journals (golden files): entries that old releases wrote must keep their effect.
 //!
-//! The other tests compare a program with itself, or with the correct behaviour. Both kinds of test still pass if a bug
-//! fix changes the effect of an old entry, although such a fix also changes revisions that clients hold. Each release
-//! adds a file to `recorded/` and changes none of the others:
+//! A bug fix may change the effect of an old entry. A replay of the journal would then yield other revisions than those
+//! that clients already hold. The other tests cannot detect this, because they compare the present program only with
+//! itself or with the correct behaviour. So each release adds a recording to `recorded/`, and changes none of the older
+//! ones:
 //!
 //!     RECORD=0.2.0 cargo test -p etcd-adapter --test mvcc -- --ignored record
 //!
@@ -79,7 +80,8 @@ fn recorded_journals_replay_to_the_recorded_states() {
 
 const KINDS: usize = 21;
 
-/// Numbers the kinds of commands. A new command needs a number here, and [`record`] must write it.
+/// Numbers the kinds of commands, so that the test above can check that each kind succeeds in some recording. A new
+/// kind needs a number here, and [`record`] must write a command of that kind.
 fn kind(command: &Command) -> usize {
     match command {
         Command::Put(_) => 0,
@@ -114,7 +116,7 @@ const RANDOM_AUTH_ENTRIES: usize = 100;
 struct Recorder {
     replica: Replica,
     position: Position,
-    /// The last producer of each name, and the sequence number of its next entry.
+    /// For each adapter name: that adapter's latest producer, and the sequence number of the producer's next entry.
     producers: BTreeMap<&'static str, (Position, u64)>,
     lines: String,
 }
@@ -241,7 +243,7 @@ fn leases(recorder: &mut Recorder) {
     recorder.propose("one", vec![Command::LeaseRevoke { id: 2 }, Command::LeaseRevoke { id: 2 }]);
 }
 
-/// Authentication is enabled, and random commands come from random users.
+/// Enables authentication, and then records random commands from random users.
 fn users(recorder: &mut Recorder) {
     let root = || "root".to_owned();
     let (add, role) = (

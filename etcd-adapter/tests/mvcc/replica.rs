@@ -1,4 +1,5 @@
-//! A replica (state and store), driven one batch at a time, as the applier drives it.
+//! A replica (state and store) for tests. Tests apply entries to it and write them one batch at a time, as the
+//! adapter's applier task does.
 
 use std::sync::Arc;
 

@@ -132,9 +132,9 @@ async fn add_users(channel: &Channel) {
     }
 }
 
-/// Returns `HashKV` at each revision from the last compaction on, and all leases with their granted TTLs. Until etcd
-/// restarts, it answers for the compact revision itself with a hash that it cached before the compaction. The result
-/// leaves out such a hash.
+/// Returns `HashKV` at each revision from the last compaction on, and all leases with their granted TTLs. The hash at
+/// the compact revision itself may be left out, because until etcd restarts, it answers for that revision with an
+/// outdated hash that it cached before the compaction.
 async fn hashes_and_leases(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeMap<i64, i64>) {
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let latest = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
@@ -193,10 +193,10 @@ async fn restored(programs: &(PathBuf, PathBuf), endpoint: String, latest: i64, 
     let (etcdctl, etcdutl) = programs.clone();
     let [saved, data] = ["saved", "data"].map(|name| dir.join(name).to_str().unwrap().to_owned());
     let file = saved.clone();
-    // Block on another thread, because the server may run on this one.
+    // Wait for `etcdctl` on another thread, because the adapter that must answer it may run on this thread.
     let saving = move || run(&etcdctl, &["--endpoints", &endpoint, "snapshot", "save", &file]);
     tokio::task::spawn_blocking(saving).await.unwrap();
-    // This checks the order and the references of all pages.
+    // `snapshot status` also checks the order and the references of all pages in the database file.
     let status = run(&etcdutl, &["snapshot", "status", &saved, "-w", "json"]);
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
     assert_eq!((&status["revision"], &status["version"]), (&latest.into(), &"3.7.0".into()));
@@ -230,7 +230,7 @@ async fn mt_10_a_real_etcd_continues_from_an_adapters_snapshot() {
     source.kill();
     reference.kill();
 
-    // The restored etcd must also be able to modify all pages.
+    // The etcd that started from the adapter's snapshot must also be able to modify all pages of that database.
     for number in 0..100 {
         put(&etcd.channel, format!("/k/{number}"), vec![1; 500], 0).await;
     }
@@ -356,7 +356,8 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     assert_eq!((state.index().live(), raised.rows.0.len()), (saved.state.index().live(), saved.rows.0.len()));
 }
 
-/// The database holds only the changes up to its last commit. A killed member has the later changes only in its log.
+/// etcd's database holds only the changes up to its last commit. A killed member has the later changes only in its
+/// write-ahead log.
 #[tokio::test]
 async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     if programs().is_none() {
@@ -371,7 +372,8 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     let mut database = Reader::open(&member.join("snap/db")).unwrap();
     let mut tail = Tail::open(&member.join("wal"), &database).unwrap();
     let mut content = Content::read(&mut database);
-    // etcd commits the revocation of a lease to its database at once. All later changes are only in the log.
+    // Despite `rare_commits`, etcd commits its database when `write` revokes a lease. All later changes, including 600
+    // puts, are only in the log.
     assert!(content.follow(&mut tail) > 600);
     drop(database);
     let etcd = Etcd::start(dir.path(), &[]).await;
@@ -379,11 +381,13 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     etcd.kill();
 }
 
-/// The compact revision, and the hashes at some revisions, including the last revision.
+/// What an etcd reported: its compact revision, and pairs of a revision and the `HashKV` at that revision. The last
+/// pair is for the etcd's latest revision.
 type Reported<'a> = (i64, &'a [(i64, u32)]);
 
-/// Checks files that were recorded from an etcd. The snapshot must match `saved`. The database and the log are those of
-/// a killed member, and together must match `left`. `commands` is the expected number of commands in the log.
+/// Checks files that were recorded from an etcd. The snapshot must match `saved`. The database and the log are the
+/// files that a killed member left behind. The log must hold `commands` commands that the database lacks, and the state
+/// after applying them must match `left`.
 fn check_recorded([snapshot, database, log]: [&[u8]; 3], saved: Reported<'_>, commands: usize, left: Reported<'_>) {
     let open = |file| Reader::new(Cursor::new(zstd::stream::decode_all(file).unwrap())).unwrap();
     let check = |content: Content, (compacted, hashes): Reported<'_>| {
@@ -419,7 +423,8 @@ fn files_of_etcd_3_5_keep_their_hashes() {
     );
 }
 
-/// etcd 3.6.17 wrote these files and reported the hashes. The script `record` in this directory recorded both.
+/// etcd 3.6.17 wrote these files and reported the hashes. The script `record` in this directory saved the files and
+/// printed the hashes.
 #[test]
 fn files_of_etcd_3_6_keep_their_hashes() {
     check_recorded(

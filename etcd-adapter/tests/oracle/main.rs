@@ -1,8 +1,8 @@
 //! The differential oracle sends the same requests to an adapter and to etcd itself, and compares every answer. The
 //! requests come from named cases that cover etcd's API, and from random sequences.
 //!
-//! The program is in `chaos/peers/oracle`. It embeds etcd, starts the adapters that it needs, and prints how to
-//! reproduce a failure.
+//! The oracle is a separate program, in `chaos/peers/oracle`. It embeds etcd, starts the adapters that it needs, and
+//! prints how to reproduce a failure.
 //!
 //! `files.rs` tests etcd's file formats, with etcd's own programs.
 
@@ -39,7 +39,7 @@ fn skipped(why: &str) {
     }
 }
 
-/// Clients compare the text of an error, and act on its code.
+/// An error's text and code must equal etcd's, because clients recognize an error by its text, and act on its code.
 #[test]
 fn er_1_every_error_has_etcds_text_and_code() {
     let Some(oracle) = oracle() else {
@@ -55,8 +55,8 @@ fn er_1_every_error_has_etcds_text_and_code() {
     assert!(child.wait().unwrap().success());
 }
 
-/// Compares over gRPC, and through both JSON gateways. `ORACLE_SEQUENCES` sets the number of random sequences, and
-/// `ORACLE_SEED` their seed.
+/// Compares the answers twice: over gRPC, and through the JSON gateways of etcd and the adapter. `ORACLE_SEQUENCES`
+/// sets the number of random sequences, and `ORACLE_SEED` their seed.
 #[test]
 fn an_adapter_answers_exactly_like_etcd() {
     let Some(oracle) = oracle() else {

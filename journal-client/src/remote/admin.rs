@@ -54,7 +54,7 @@ pub struct NewJournal {
     pub lineage: Option<Lineage>,
     pub generation: u64,
     /// The position at which the journal begins, as if everything below had been trimmed. The first entry comes after
-    /// this position, because every new leader uses up one position.
+    /// this position, because every new leader uses one position for a Raft record of its own.
     pub first: Position,
     /// The parent of this journal. A caller has the same permissions for the child as for the parent, and deleting the
     /// parent also deletes the child.
@@ -135,8 +135,8 @@ impl Admin {
             quota_bytes: new.quota_bytes,
             lineage: new.lineage.map_or(0, |lineage| lineage.0),
             generation: new.generation,
-            // Send 0 (unspecified) instead of 1. With 1, the node would refuse the request if a journal of this name
-            // exists and began at another position.
+            // For the default of 1, send 0 (unspecified). With an explicit 1, the node would refuse the request if a
+            // journal of this name exists and began at another position, instead of returning that journal.
             first: if new.first > Position(1) { new.first.0 } else { 0 },
             parent: new.parent.map_or(0, |parent| parent.0),
         };
@@ -262,9 +262,9 @@ impl Admin {
         Ok(RecordedChange { node: NodeId(reply.node_id), position: reply.position, message: reply.message })
     }
 
-    /// Describes the remaining steps of a change; `None` once it is complete. A node's answer counts only if the node
-    /// has applied the catalogue entry that records the change, and still receives the catalogue's updates (because it
-    /// is a member, or leads the catalogue).
+    /// Describes the remaining steps of a change; `None` once it is complete. Asks all nodes, but a node's answer
+    /// counts only on two conditions. The node must have applied the catalogue entry that records the change. And it
+    /// must still receive the catalogue's updates, which it does if it is a member or leads the catalogue.
     pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
@@ -390,8 +390,9 @@ fn remaining_of(position: u64, answers: &[&NodeStatus]) -> Option<Option<String>
         let system = status.group(JournalId::SYSTEM);
         status.follows_changes() && system.is_some_and(|system| system.applied > position)
     };
-    // A node that reports the same position is still working on this change. A later position means that this change is
-    // over, because the next change begins only after this one has ended or was replaced.
+    // `change_position` is the position of the change that a node is working on, or 0 for none. A position above
+    // `position` also means that our change is over, because the next change begins only after ours has ended or was
+    // replaced.
     let is_over = |status: &NodeStatus| status.change_position == 0 || status.change_position > position;
     let informed_nodes: Vec<_> = answers.iter().filter(|status| informed(status)).collect();
     let first = informed_nodes.first()?;
@@ -475,7 +476,8 @@ mod tests {
         for finished in [node(true, "follower", 31, 0), node(false, "leader", 31, 0), node(true, "leader", 40, 35)] {
             assert_eq!(remaining_of(22, &[&in_progress, &finished]), Some(None));
         }
-        // A repeated request returns the change that is already in progress.
+        // A repeated request gets a new position (25), but the nodes keep reporting the position of the original
+        // request (22). The change must still count as in progress.
         assert_eq!(remaining_of(25, &[&in_progress]), remaining);
     }
 }

@@ -1,5 +1,6 @@
-//! The two kinds of appender: one that many callers share, and one that belongs to a single caller. Each has
-//! a driver task, which ends when the handle is dropped and everything appended is answered.
+//! The two kinds of appender: one that many callers share, and one that belongs to a single caller. An appender puts
+//! entries into a queue, and its driver task sends them. The task ends once the appender is dropped and every entry is
+//! answered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,9 +71,9 @@ async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
     }
 }
 
-/// Opens a stream for the waiting entries, trying one leader after another. Entries that reach their deadline meanwhile
-/// are answered with the last refusal. A permanent refusal is returned as the error, and applies to all waiting
-/// entries. Returns `None` once no entry is waiting.
+/// Opens a stream for the waiting entries, and retries until a leader accepts it. An entry that reaches its deadline
+/// meanwhile is rejected with the refusal of the latest attempt. A permanent refusal is returned as the error, and
+/// applies to all waiting entries. Returns `None` once no entry is waiting.
 async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<Option<AppendStream>, Refusal> {
     let mut backoff = Backoff::new();
     let mut last = Refusal::new(Reason::NotLeader, "no node has answered yet");

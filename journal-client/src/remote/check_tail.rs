@@ -1,8 +1,8 @@
 //! Asks the leader for the linearizable tail. All waiting callers share one request (batching as in ReadIndex).
 //!
-//! An answer is valid only for callers that arrived before its request was sent. So one request is in flight at a time,
-//! and callers that arrive meanwhile share the next one. If a request fails, it is sent again, and the retry also
-//! serves the callers that have arrived since.
+//! An answer is valid only for callers that arrived before its request was sent, because it may miss entries that were
+//! acknowledged after that moment. So one request is in flight at a time, and callers that arrive meanwhile share the
+//! next one. If a request fails, it is sent again, and the retry also serves the callers that have arrived since.
 
 use std::sync::Arc;
 
@@ -62,7 +62,8 @@ impl CheckTail {
             !std::mem::replace(&mut callers.asking, true)
         };
         if must_ask {
-            // A separate task, because the caller that began the round may be cancelled while others wait.
+            // A separate task sends the requests, because this caller may be cancelled while other callers still wait
+            // for the answer.
             let asking = TaskGuard { check: self.clone(), finished: false };
             tokio::spawn(self.clone().rounds(asking));
         }

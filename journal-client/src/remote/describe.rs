@@ -10,8 +10,9 @@ use super::nodes::Nodes;
 use crate::error::{Error, Reason};
 use crate::refusal::error_of_status;
 
-/// The address and description from the first node that answers. "No such journal" counts only if a majority of the
-/// nodes report it, because a single node may not have applied the journal's creation yet.
+/// Asks all nodes except `avoid`, and returns the address of the first node that describes the journal, with its
+/// description. Fails with "no such journal" only if a majority of the nodes report that, because a single node may not
+/// have applied the journal's creation yet.
 pub(super) async fn first_to_describe(
     nodes: &Nodes,
     which: Which,

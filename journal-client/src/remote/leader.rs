@@ -1,8 +1,9 @@
 //! Tracks the leader of a journal, and the newest term and highest tail that this client has seen.
 //!
-//! The client uses the node that a leader hint names until a call to that node fails. It then avoids the node for the
-//! rest of the term. It tries the node again in that term only if a majority of the nodes still report it as the
-//! leader, or if it is the only leader that any node reports.
+//! Nodes name the leader in their replies and refusals; such a name is a *hint*. The client uses the named node until a
+//! call to it fails. The client then marks that node as failed, and avoids it for the rest of the term. It tries the
+//! node again in that term only if a majority of the nodes still name it as the leader, or if no node names another
+//! leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -41,7 +42,7 @@ struct State {
     address: Option<String>,
     /// Nodes that were named as leader of the newest term, but did not answer as a leader would.
     failed: BTreeSet<String>,
-    /// The node that reports that it is not ready to lead, and since when.
+    /// The node that refuses calls with `NotReady`, and the time of its first such refusal.
     unready: Option<(String, Instant)>,
     /// When the member list was last requested. `None` if a refresh is due now.
     refreshed: Option<Instant>,
@@ -54,7 +55,8 @@ const MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a new leader may take to commit its first entry before this client looks for another leader.
 const UNREADY_MAX: Duration = Duration::from_millis(500);
 
-/// Limit on remembered failed nodes, because hints may name any address.
+/// Limit on the size of `State::failed`. The set could otherwise grow without bound, because nodes may name any address
+/// as the leader.
 const FAILED_MAX: usize = 64;
 
 impl Leader {
@@ -128,12 +130,13 @@ impl Leader {
         Position(self.highest_tail.load(Ordering::Relaxed))
     }
 
-    /// Asks the node at the address `serving` for the member list, at most once per [`MEMBERS_REFRESH_INTERVAL`]. A
-    /// stream can last for weeks while members are replaced. Without the refresh, all other nodes that the client knows
-    /// might be gone by the time the leader fails.
+    /// Asks `serving`, the node that serves the caller's stream, for the member list, at most once per
+    /// [`MEMBERS_REFRESH_INTERVAL`]. A stream can last for weeks while members are replaced. Without the refresh, all
+    /// other nodes that the client knows might be gone by the time the leader fails.
     ///
-    /// A reader whose node is silent passes `None`, and then all nodes are asked. The silent node may be partitioned,
-    /// in which case only the other nodes know a higher tail or a newer term.
+    /// A reader that gets no replies from its node passes `None`, and then all nodes are asked. Their answers also
+    /// carry the tail and the term. So if the reader's node is partitioned, the client learns from the other nodes that
+    /// the journal has moved on.
     pub fn refresh_members_if_due(self: &Arc<Self>, serving: Option<&str>) {
         {
             let mut state = self.state.lock();
@@ -182,13 +185,13 @@ impl Leader {
         state.failed.insert(address.to_owned());
     }
 
-    /// Handles a refusal, which may name the leader. Returns true if the client adopts the named node as the leader,
-    /// which it does only for a node that is not marked as failed.
+    /// Handles a refusal from the node at `address`. The refusal may name another node as the leader. Returns true if
+    /// the client adopts that node as the leader. It never adopts a node that is marked as failed.
     pub fn refused(&self, address: &str, refusal: &Refusal) -> bool {
         if refusal.reason == Reason::NotReady && refusal.leader.is_none() && self.may_become_ready(address) {
-            // The node is probably a new leader whose first entry is not committed yet, so there is no other leader to
-            // try. If the node stays unready for longer than `UNREADY_MAX`, it cannot run the journal at present, and
-            // the code below makes the client ask the other nodes for the real leader.
+            // The node is probably a new leader whose first entry is not committed yet, so keep it as the leader. If it
+            // stays unready for longer than `UNREADY_MAX`, it cannot run the journal at present. The code below then
+            // marks it as failed, so that the client asks the other nodes who leads.
             return false;
         }
         self.failed(address);
@@ -197,8 +200,8 @@ impl Leader {
         match named {
             Some(hint) if state.address.is_none() => {
                 state.address = Some(hint);
-                // The hinted leader may be missing from our member list, so refresh the list after the first answer
-                // from that leader.
+                // The named leader may be a new member that this client does not know yet. Mark a refresh of the member
+                // list as due, so that the first answer from that leader triggers one.
                 state.refreshed = None;
                 true
             }
@@ -206,7 +209,7 @@ impl Leader {
         }
     }
 
-    /// Whether the node has been unready for less than [`UNREADY_MAX`].
+    /// Records that the node is unready, and returns whether it has been so for less than [`UNREADY_MAX`].
     fn may_become_ready(&self, address: &str) -> bool {
         let mut state = self.state.lock();
         let since = state.unready.as_ref().filter(|(unready, _)| unready == address).map(|(_, since)| *since);
@@ -223,9 +226,9 @@ impl Leader {
         }
     }
 
-    /// Asks all nodes in parallel who the leader is, and returns the first address that is not marked as failed. An
-    /// address that is marked as failed is returned only if a majority of the nodes name it, or if no node names
-    /// another leader.
+    /// Asks all nodes in parallel who the leader is, and returns the first leader named that is not marked as failed. A
+    /// leader that is marked as failed is returned only if a majority of the nodes name it, or if no node names another
+    /// leader.
     async fn search(&self) -> Result<String, Error> {
         let addresses = self.nodes.addresses();
         let majority = addresses.len() / 2 + 1;
@@ -282,7 +285,8 @@ impl Leader {
         let reply = self.attempt(client.describe(wire::DescribeRequest { which })).await?;
         self.nodes.check_cluster(&reply.cluster_id)?;
         self.saw_tail(Position(reply.tail));
-        // Record the term only if it has a leader, because a candidate may never be elected.
+        // Record the term only if it has a leader. A newer term makes the client leave the current leader, but a term
+        // without a leader may belong to a candidate that is never elected.
         if reply.leader.is_some() {
             self.saw_term(reply.term);
         }
@@ -360,7 +364,7 @@ impl Leader {
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub error: Error,
-    /// Another leader was named, so the next attempt need not wait.
+    /// True if the refusal named another node as the leader, so that the next attempt need not wait.
     pub retry_at_once: bool,
 }
 

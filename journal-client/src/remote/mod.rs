@@ -52,7 +52,7 @@ pub struct Settings {
     pub tail_from: TailFrom,
     /// Waiting entries are packed into messages of about this many bytes.
     pub message_bytes_max: usize,
-    /// Bytes of unanswered entries per appender. Above this limit, callers wait (backpressure).
+    /// Limit on the bytes of unanswered entries in one appender. At this limit, callers wait (backpressure).
     pub unanswered_bytes_max: usize,
     pub channel: ChannelOptions,
 }
@@ -172,7 +172,7 @@ impl RemoteJournal {
         Cluster { nodes: self.leader.nodes.clone(), settings: self.settings.clone() }
     }
 
-    /// Reads as [`Journal::tail`] does, from a node that the caller chooses.
+    /// Like [`Journal::tail`], but `prefer` chooses the node to read from, instead of [`Settings::tail_from`].
     pub async fn tail_at(&self, from: Position, prefer: TailFrom) -> Result<TailStream, Error> {
         tail::tail(self.leader.clone(), prefer, from).await
     }
@@ -220,8 +220,9 @@ impl Journal for RemoteJournal {
     }
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        // All checkpoints share one metrics label, because there is a new checkpoint every few minutes and a metrics
-        // recorder never drops a label.
+        // A journal's metrics are normally labelled with its id, but all checkpoints share one label. Otherwise the
+        // labels would pile up, because there is a new checkpoint every few minutes and a metrics recorder never drops
+        // a label.
         Arc::new(self.cluster().open(id, "checkpoints".to_owned()))
     }
 }

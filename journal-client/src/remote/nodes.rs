@@ -28,14 +28,15 @@ const DISCOVERED_MAX: usize = 64;
 pub(crate) struct Nodes {
     connector: Arc<dyn Connector>,
     options: ChannelOptions,
-    /// In the configured order, which may put the nearest node first.
+    /// The configured addresses. Their order is kept, because the user may have put the nearest node first.
     configured: Vec<String>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The cluster id from the first answer. Everything the client knows about journals belongs to this cluster.
+    /// The cluster id in the first answer that any node gave. Everything the client knows about journals belongs to
+    /// this cluster.
     cluster: Option<MetadataValue<Ascii>>,
     discovered: BTreeSet<String>,
     channels: BTreeMap<(String, Use), Channel>,
@@ -84,7 +85,8 @@ impl Nodes {
     }
 
     /// Checks the cluster id in a node's answer. A node of another cluster may have taken over one of our addresses.
-    /// None of its answers can be trusted, because that cluster uses the same ids for different journals.
+    /// None of that node's answers can be trusted, because the same journal id means a different journal in its
+    /// cluster.
     pub fn check_cluster(&self, id: &str) -> Result<(), Error> {
         let cluster: MetadataValue<Ascii> =
             id.parse().map_err(|_| Error::Protocol(format!("{id:?} is not a cluster id")))?;
@@ -142,7 +144,8 @@ impl Nodes {
         }
         let channel = channel(address, self.connector.clone(), &self.options)
             .map_err(|error| Error::Refused(Refusal::new(Reason::Invalid, error.to_string())))?;
-        // Hints may name any address, so the map is bounded.
+        // Start over when the map is full. It could otherwise grow without bound, because nodes may name any address as
+        // the leader, and each address that is tried gets a channel.
         if state.channels.len() >= 4 * DISCOVERED_MAX {
             state.channels.clear();
         }

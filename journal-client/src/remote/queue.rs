@@ -1,10 +1,11 @@
-//! The queue of one appender: its waiting and sent entries, each with a channel for the answer to its caller. Pure
-//! bookkeeping under one lock, without I/O.
+//! The queue of one appender: its waiting and sent entries, each with a channel for the answer to its caller. It only
+//! does bookkeeping, under one lock and without I/O. The appender's background task, the *driver*, opens the append
+//! streams that carry the entries to the leader.
 //!
 //! The queue must never report an uncertain outcome as certain. An entry counts as *sent* from the moment it is put
 //! into a message. Before that, the entry is certainly absent from the journal. Afterwards, only the server can confirm
-//! its absence. So entries are put into a message as late as possible: when the connection asks for more bytes and
-//! fewer than [`SMALL_MESSAGES`] messages are unanswered.
+//! its absence. So entries are put into a message as late as possible: only when the connection asks for more bytes,
+//! and for a small message only while fewer than [`SMALL_MESSAGES`] messages are unanswered.
 //!
 //! This is also how batches form (group commit on the client's side): all entries waiting at that moment go into one
 //! message. A single caller never waits, many callers share the cost of one message, and no timer is involved.
@@ -28,7 +29,7 @@ use crate::journal::{Entry, Ticket};
 
 /// While fewer messages than this are unanswered, the next message is sent at once, however small it is.
 const SMALL_MESSAGES: usize = 2;
-/// A message of at least this size is sent at once.
+/// A message of at least this size is sent at once, however many messages are unanswered.
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Who owns the entries, which decides whether rejected entries are sent again.
@@ -62,7 +63,7 @@ pub(super) struct Queue {
     kind: Kind,
     journal: JournalId,
     message_bytes_max: usize,
-    /// Permits for unanswered bytes, waiting or sent.
+    /// One permit per byte. An entry holds its permits from being queued until it is answered.
     budget: Semaphore,
     budget_bytes: usize,
     state: Mutex<State>,
@@ -90,7 +91,7 @@ struct State {
     /// Whether an entry has failed for good: it was rejected or has an unknown outcome, and the queue will not send it
     /// again. An appender of `Kind::Own` must end then, because continuing would skip that entry.
     broken: bool,
-    /// Whether the first entry that the server rejected on this stream was urgent.
+    /// Whether the first entry rejected on this stream was urgent. [`applies_to_later_entry`] needs to know that.
     rejects_urgent: Option<bool>,
     last_position: Position,
     /// Wakes the connection task that polls [`Requests`] for the next message.
@@ -105,7 +106,7 @@ enum Phase {
         entry_bytes_max: usize,
         inflight_bytes_max: usize,
     },
-    /// The stream takes no more entries, but the entries it has sent still await their answers.
+    /// No more entries are sent on this stream, but those already sent still await their answers.
     Leaving,
 }
 
@@ -193,8 +194,7 @@ impl Queue {
         wake(request_waker);
     }
 
-    /// Takes bytes from the budget until their entries are answered. A batch larger than the whole budget
-    /// takes all of it.
+    /// Waits for `bytes` of the budget and takes them. A batch larger than the whole budget takes all of it.
     async fn reserve(&self, bytes: usize) -> usize {
         let bytes = bytes.min(self.budget_bytes);
         let permits = u32::try_from(bytes).expect("the budget fits 32 bits");
@@ -296,8 +296,8 @@ impl Queue {
         }
         let entries = state.answered(count)?;
         state.last_position = Position(last);
-        // If rejected entries wait in `returned`, this commit has overtaken them, so sending them again would break the
-        // order.
+        // Any entries in `returned` were sent before the ones just committed. If they were sent again, the journal
+        // would hold them out of order, so the queue counts as broken.
         state.broken |= !state.returned.is_empty();
         let request_waker = if state.waiting.is_empty() { None } else { state.request_waker.take() };
         drop(state);
@@ -420,8 +420,7 @@ impl Queue {
         self.answer(rejected(waiting.entries, why));
     }
 
-    /// Ends the appender between two streams: rejects the waiting entries with `why`, and rejects all later entries
-    /// too.
+    /// Ends the appender between two streams: rejects the waiting entries with `why`, and all later ones too.
     pub fn end(&self, why: Refusal) {
         let mut state = self.state.lock();
         let answers = state.end(why);
@@ -508,7 +507,7 @@ impl State {
             Phase::Idle => (0, 0),
             Phase::Open { entry_bytes_max, inflight_bytes_max } => (entry_bytes_max, inflight_bytes_max),
         };
-        // Servers limit a message to their largest entry plus its overhead.
+        // A server accepts no message larger than its size limit for one entry plus the overhead of that entry.
         let message_bytes_max = queue.message_bytes_max.min(entry_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES));
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -553,7 +552,7 @@ impl State {
         }
         if !entries.is_empty() {
             self.messages.push_back(entries.len());
-            // Only the first message of a stream names the journal.
+            // The id is 0 here, because `Requests` has already named the journal in the stream's first message.
             return Poll::Ready(Some(wire::AppendRequest { journal_id: 0, entries }));
         }
         if self.closed && self.phase != Phase::Idle && self.waiting.is_empty() {
@@ -584,7 +583,7 @@ impl State {
         Ok(entries)
     }
 
-    /// Decides which rejected entries are sent again and which are answered.
+    /// Moves the rejected entries that will be sent again to `returned`. Returns the errors for the other entries.
     fn reject(&mut self, kind: Kind, entries: Vec<Pending>, why: Refusal) -> Answers {
         if why.reason.is_node_specific() {
             let resend = match kind {
@@ -631,8 +630,7 @@ impl State {
     }
 }
 
-/// The request stream of one append stream: first the journal's id, then the waiting entries, message by
-/// message.
+/// The requests of one append stream: first the journal's id, then the waiting entries, message by message.
 pub(super) struct Requests {
     queue: Arc<Queue>,
     stream: u64,
@@ -672,12 +670,12 @@ fn unknown(entries: Vec<Pending>, why: String) -> Answers {
     entries.into_iter().map(|p| (p, AppendError::Unknown(why.clone()))).collect()
 }
 
-/// Whether the reason for rejecting the first entry also applies to a later entry. The server rejects an entry together
-/// with all entries that follow it, even if those later entries would be acceptable.
+/// When the server rejects an entry, it also rejects all entries that follow it, even acceptable ones. Returns whether
+/// `reason`, which the server gave for the first entry, also holds for one of those later entries.
 fn applies_to_later_entry(reason: Reason, first_is_urgent: bool, is_urgent: bool) -> bool {
     match reason {
         Reason::TooLarge | Reason::BadChecksum => false,
-        // Ordinary entries are refused before urgent ones.
+        // Space runs out for ordinary entries first, so an urgent entry may still fit after an ordinary one did not.
         Reason::OutOfSpace | Reason::Quota => first_is_urgent || !is_urgent,
         Reason::Rate => first_is_urgent == is_urgent,
         _ => true,

@@ -43,7 +43,8 @@ impl RunReader {
         RunReader { next: from, watermark: Position::NONE, term: 0 }
     }
 
-    /// Accepts a run if it begins where the last one ended and is complete. Anything else is an error.
+    /// Accepts a run if it begins where the last one ended, its entries lie in order within its range, and their
+    /// checksums and writers are valid. Anything else is an error.
     pub fn take(&mut self, run: wire::TailRun) -> Result<Run, TailError> {
         let broken = |at: u64, why: String| Err(TailError::Broken { at: Position(at), why });
         if run.from != self.next.0 {
@@ -81,8 +82,8 @@ impl RunReader {
         Ok(Run { from: Position(run.from), to: self.next, entries, watermark: self.watermark, term: self.term })
     }
 
-    /// A lower bound of the tail. If the run has entries, the tail is at least the end of the run, even if the node
-    /// reports a lower watermark.
+    /// What the run just accepted proves about the tail. If the run has entries, the tail is at least the run's end
+    /// (`self.next`), even if the node reports a lower watermark. A run without entries gives no bound.
     fn tail_lower_bound(&self, entries: &[TailEntry]) -> Position {
         if entries.is_empty() { Position::NONE } else { self.next }
     }

@@ -16,9 +16,9 @@ use super::queue::{End, Next, Queue, Requests};
 use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
 
-/// How long the client still waits for answers on a stream that it has decided to leave. The answers are usually in
-/// flight already, because a leader announces on its streams that it steps down before any other node knows the next
-/// leader.
+/// After the client learns of a newer term, it waits this long for the remaining answers of the old leader. A short
+/// wait is enough, because those answers are usually in flight already: a leader tells its streams that it steps down
+/// before any other node knows the next leader.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// An append stream that the server has opened.
@@ -89,8 +89,8 @@ impl AppendStream {
         match &end {
             End::Refused(refusal) => {
                 metrics.rejected.increment(unanswered);
-                // Forget the leader only after a refusal that concerns the node. After a refusal that concerns the
-                // entry, the node is still the leader.
+                // Forget the leader only if the refusal concerns the node, such as `NotLeader`. If it concerns the
+                // entry, such as `TooLarge`, the node is still the leader.
                 if refusal.reason.is_node_specific() {
                     self.leader.refused(&self.address, refusal);
                 }
@@ -132,8 +132,8 @@ impl AppendStream {
                         Some(refusal) => End::Refused(refusal),
                         None => End::Lost(format!("{} ended the append stream", self.address)),
                     },
-                    // The stream counts as lost even if the status carries a refusal, because a status does not show
-                    // which entries the node had accepted.
+                    // Even if the gRPC status carries a refusal, it does not show which entries the node had accepted.
+                    // So the stream counts as lost, which makes the outcome of its unanswered entries unknown.
                     Err(status) => {
                         let (address, why) = (&self.address, status.message());
                         return End::Lost(format!("the append stream to {address} broke: {why}"));

@@ -33,7 +33,8 @@ pub enum TailFrom {
     Node(String),
 }
 
-/// The reader fails over if its node sends nothing for this long although the journal is known to have more entries.
+/// Initial value of the stall timeout. A node has stalled if it sends nothing for that long although the journal is
+/// known to have more entries. The reader then fails over to another node.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Upper bound of the stall timeout, which doubles each time a node stalls.
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -82,9 +83,9 @@ struct RemoteTail {
     avoid: Option<String>,
     next_in_turn: usize,
     backoff: Backoff,
-    /// How long a node may currently be silent.
+    /// The current stall timeout, between `STALL_TIMEOUT` and `STALL_TIMEOUT_MAX`.
     stall_timeout: Duration,
-    /// The node that sent an invalid run for the next position.
+    /// The first node that sent an invalid run since the last valid run.
     invalid_run_from: Option<String>,
     ended: bool,
 }
@@ -94,15 +95,18 @@ struct Source {
     address: String,
     replies: Streaming<wire::TailReply>,
     last_reply: Instant,
-    /// The highest tail that the client knew when the stall timeout last expired. Each reply from the node resets it to
-    /// `NONE`.
+    /// The highest tail that the client knew when the stall timeout last expired, or `NONE` if the node has replied
+    /// since. If this tail is above the reader's position at the next expiry, the node has had a whole timeout to send
+    /// the missing entries, so it has stalled.
     tail_at_last_timeout: Position,
-    /// If the reader prefers the leader: the newest term when this node was chosen.
+    /// The newest term that the reader has reacted to. A newer term starts a search for its leader. `None` if the
+    /// reader does not prefer the leader.
     term: Option<u64>,
     /// A running search for the leader, so that the reader can switch to the leader once it is found.
     search: Option<BoxFuture<'static, String>>,
-    /// The previous node, which failed. The reader may switch back to that node only after the current node has sent a
-    /// reply.
+    /// The node that failed just before this one was chosen. Even if the search finds that the failed node is the
+    /// leader, the reader does not switch back while this field is set. The first reply from the current node clears
+    /// it.
     left: Option<String>,
 }
 
@@ -151,8 +155,9 @@ impl RemoteTail {
                 Event::NewLeader => self.source = None,
                 Event::Broken(broken) => {
                     // The cause may be a memory error on this node. So the journal itself is reported as broken only
-                    // when a second node also sends an invalid run. That may take several attempts, because the other
-                    // nodes may be down now.
+                    // when a second node also sends an invalid run. Reaching a second node may take several attempts,
+                    // because the other nodes may be down now. If the client knows no other node, one invalid run is
+                    // enough.
                     let address = source.address.clone();
                     let is_alone = self.leader.nodes.addresses().iter().all(|other| *other == address);
                     if is_alone || self.invalid_run_from.as_ref().is_some_and(|first| *first != address) {
@@ -185,7 +190,7 @@ impl RemoteTail {
         Some(Err(error))
     }
 
-    /// Opens a stream at the next position, on a node of the preferred kind.
+    /// Opens a stream at the reader's next position, on the node that `choose` picks.
     async fn connect(&mut self) -> Result<(), Error> {
         let term = self.leader.newest_term();
         let address = self.choose().await?;

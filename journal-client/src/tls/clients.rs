@@ -19,14 +19,15 @@ use super::{TlsError, provider, roots};
 pub struct Clients {
     /// Certificates (PEM) of the authorities that must have issued the client's certificate.
     pub ca: PathBuf,
-    /// Revocation lists of those authorities: several in PEM, or one in DER.
+    /// A file with the revocation lists of those authorities. It holds one or more lists in PEM, or one list in DER.
     pub revoked: Option<PathBuf>,
     /// Subject alternative names (DNS names and IP addresses). The certificate must have one of them. An empty list
     /// turns this check off.
     pub names: Vec<ServerName<'static>>,
     /// Common names. The certificate must have one of them. An empty list turns this check off.
     pub common_names: Vec<String>,
-    /// Admit only certificates that a server may use too: the extended key usage must allow server authentication.
+    /// Admit a client only if its certificate could also serve as a server's: the extended key usage must allow server
+    /// authentication.
     pub servers_only: bool,
 }
 
@@ -44,7 +45,8 @@ impl Clients {
         let revoked = self.revoked.as_deref().map(read_revoked).transpose()?.unwrap_or_default();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots(&self.ca)?.into(), provider())
             .with_crls(revoked)
-            // An authority that has revoked nothing yet may have no revocation list, while the other authorities do.
+            // Admit a certificate whose authority has no revocation list. Even if other authorities have lists, one
+            // that has revoked nothing yet may have none.
             .allow_unknown_revocation_status()
             .build()
             .map_err(|why| {
@@ -81,8 +83,8 @@ fn read_revoked(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>
     Ok(if lists.is_empty() { vec![bytes.into()] } else { lists })
 }
 
-/// Wraps a verifier and adds two checks. The certificate must have a name from each non-empty list, and with
-/// `servers_only` it must also be valid for server authentication.
+/// Wraps a verifier and adds two checks. The certificate must have one of `names` and one of `common_names`; an empty
+/// list is not checked. With `servers_only`, the certificate must also be valid for server authentication.
 #[derive(Debug)]
 struct NameVerifier {
     verifier: Arc<dyn ClientCertVerifier>,

@@ -21,7 +21,7 @@ static RECENT: Mutex<Recent> = Mutex::new(Recent { since: None, addresses: BTree
 struct Recent {
     since: Option<Instant>,
     addresses: BTreeSet<Option<IpAddr>>,
-    /// Failures that were not logged since the last line.
+    /// Number of failures that the rate limit has suppressed since the last log line.
     unlogged: u64,
 }
 
@@ -44,7 +44,8 @@ impl Recent {
 pub fn log_refused(address: Option<IpAddr>, error: &(dyn Error + Send + Sync + 'static)) {
     let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
     if matches!(kind, Some(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)) {
-        // Load balancers probe a port by opening a connection and closing it again.
+        // The client only hung up. That deserves no warning, because load balancers probe a port by opening a
+        // connection and closing it again.
         return tracing::debug!("a connection ended in its TLS handshake: {error}");
     }
     if let Some(others) = RECENT.lock().admit(address, Instant::now()) {

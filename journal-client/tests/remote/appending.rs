@@ -37,7 +37,7 @@ async fn an_outcome_unknown_to_the_server_is_unknown() {
 #[tokio::test]
 async fn entries_not_sent_to_a_dead_leader_go_to_the_next() {
     let world = World::new(3);
-    // One entry at a time is in flight; the others wait in the client.
+    // With a limit of one byte, the client sends one entry at a time, and the other entries wait in its queue.
     world.script(0, |script| script.inflight_bytes_max = Some(1));
     let journal = Arc::new(world.journal());
     journal.append(entry("before")).await.unwrap();
@@ -108,7 +108,8 @@ async fn a_candidate_without_votes_does_not_replace_the_leader() {
     let journal = world.journal_with(with_leader_timeout(Duration::from_secs(1)));
     for n in 0..3 {
         journal.append(entry(n.to_string())).await.unwrap();
-        // Cutting the connection marks the leader as failed, so the next search also waits for the candidate's answer.
+        // After the cut, the client marks the leader (node 0) as failed. Its next search therefore does not stop at
+        // node 0's answer, but also reads the answer of the candidate (node 2), which carries a higher term.
         world.cut(0);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -121,7 +122,8 @@ async fn a_stream_that_fails_to_open_ends_on_both_sides() {
     world.elect(Some(1));
     let journal = world.journal_with(with_leader_timeout(Duration::from_millis(300)));
     journal.check_tail().await.unwrap();
-    // There is no leader, but one node believes that it still leads an old term.
+    // There is no leader, but node 0 believes that it still leads term 1. It accepts append streams, which the client
+    // abandons because it has seen term 2.
     world.script(0, |script| script.deposed = Some(1));
     world.elect(None);
     journal.append(entry("late")).await.unwrap_err();
@@ -210,7 +212,8 @@ async fn a_full_disk_rejects_ordinary_entries_only() {
     let world = World::new(1);
     let journal = world.journal();
     journal.append(entry("before")).await.unwrap();
-    // All entries below go into one message, and the node rejects everything from the first entry on.
+    // All entries below go into one message. The node rejects the first entry, an ordinary one, and with it all the
+    // others. The client must send the urgent entries again, because there may still be space for them.
     world.on_append(0, [OnAppend::Reject { commit: 0, reason: Reason::OutOfSpace }]);
     let ordinary = join_all((0..5).map(|n| journal.append(entry(format!("ordinary {n}")))));
     let urgent = join_all((0..3).map(|n| journal.append(Entry::urgent(format!("urgent {n}")))));
@@ -222,8 +225,8 @@ async fn a_full_disk_rejects_ordinary_entries_only() {
     assert_eq!(world.texts(), ["before", "urgent 0", "urgent 1", "urgent 2"]);
 }
 
-/// A leader search is expensive, because it asks all nodes and delays reads. If the client forgot the leader after each
-/// refusal, then on a full disk every entry would start a search.
+/// The client keeps a leader that has refused an entry. Otherwise, on a full disk, every entry would start a search for
+/// the leader. A search is expensive, because it asks all nodes and delays reads.
 #[tokio::test]
 async fn a_leader_that_refuses_an_entry_is_not_searched_again() {
     let world = World::new(3);
@@ -313,7 +316,7 @@ async fn messages_are_bounded() {
     assert!(outcomes.iter().all(Result::is_ok));
     assert!(read(&world.counts(0).largest_message) <= 256 << 10);
 
-    // An entry larger than all bounds is sent alone.
+    // An entry that exceeds the limits on both message size and inflight bytes is still sent, in a message of its own.
     let large = Entry::new(vec![b'y'; 2 << 20]);
     journal.append(large).await.unwrap();
     assert_eq!(read(&world.counts(0).largest_message), 2 << 20);
@@ -346,7 +349,7 @@ async fn callers_wait_while_too_many_bytes_are_unanswered() {
     assert!(begun.elapsed() < Duration::from_millis(200));
     let second = appender.append(vec![Entry::new(vec![1; 60_000])]).await;
     assert!(begun.elapsed() >= Duration::from_millis(290), "the second did not wait for the first");
-    // A batch above the whole budget is accepted when nothing else is unanswered.
+    // A batch larger than the whole budget (`unanswered_bytes_max`) is accepted once all earlier entries are answered.
     let third = appender.append((0..5).map(|_| Entry::new(vec![2; 60_000])).collect()).await;
     for ticket in first.into_iter().chain(second).chain(third) {
         ticket.await.unwrap();

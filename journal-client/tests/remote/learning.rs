@@ -36,7 +36,8 @@ async fn a_leader_known_only_from_a_hint_is_found_again() {
     world.change(|log| log.members = vec![0, 1, 2]);
     let journal = journal(&world);
     journal.append(entry("first")).await.unwrap();
-    // The old leader names the new leader in its final message.
+    // Node 3, which the client does not know, joins and becomes the leader. The client learns its address only from the
+    // old leader's final message on the append stream.
     world.change(|log| log.members = vec![1, 2, 3]);
     world.elect(Some(3));
     sleep(Duration::from_secs(1)).await;

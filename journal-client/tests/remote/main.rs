@@ -16,7 +16,8 @@ use journal_client::{Journal, conformance};
 
 #[tokio::test]
 async fn the_remote_journal_passes_the_suite() {
-    // Skip the checkpoint clauses, because a checkpoint needs its own journal and the scripted nodes have only one.
+    // Skip the conformance suite's tests (clauses) about checkpoints, because a checkpoint needs its own journal and
+    // the scripted nodes have only one.
     let fresh = || async { Arc::new(world::World::new(3).journal()) as Arc<dyn Journal> };
     let count = conformance::run_without_checkpoints(fresh).await;
     println!("{count} clauses");

@@ -201,7 +201,8 @@ async fn a_client_that_only_reads_detects_a_cut_off_node() {
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
 }
 
-/// A slow run looks like silence until it has arrived completely, so the stall timeout must grow.
+/// The reader leaves a node that is silent for longer than the stall timeout, and a slow run looks like silence until
+/// it has arrived completely. So the timeout must grow, or the reader would leave every node before the run arrives.
 #[tokio::test(start_paused = true)]
 async fn a_run_that_is_slow_from_every_node_arrives() {
     let world = World::new(3);
@@ -219,7 +220,8 @@ async fn one_node_with_invalid_runs_does_not_break_the_tail() {
     let flipped = wire::TailEntry { position: 2, payload: Bytes::from_static(b"x"), crc: 7, ..Default::default() };
     let run = wire::TailRun { from: 2, to: 3, entries: vec![flipped], watermark: 3, term: 1, writers: vec![] };
     let reply = wire::TailReply { kind: Some(Kind::Run(run)) };
-    // Node 1, the next in turn, is down, so the reader asks node 0 a second time.
+    // After node 0's invalid run, the reader tries node 1, which is down, and then node 0 again. So node 0 sends the
+    // invalid run twice, which must not count as two nodes sending one.
     world.script(0, |script| script.tails.extend([OnTail::Reply(reply.clone()), OnTail::Reply(reply)]));
     world.kill(1);
     let mut next = Position(2);
@@ -239,7 +241,8 @@ async fn flow_control_bounds_the_bytes_sent_to_a_slow_reader() {
     tail.next().await.unwrap().unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     let sent = read(&world.counts(0).tail_bytes);
-    // The limit is the flow-control window plus the runs that both ends are processing.
+    // The limit is the flow-control window (2 MiB), plus 4 MiB for the runs that the node and the client are
+    // processing.
     assert!(sent <= (2 << 20) + (4 << 20), "{sent} bytes to a reader that consumes nothing");
     let mut count = 4;
     while count < 64 {

@@ -26,7 +26,8 @@ async fn check_tail_shares_requests_sent_after_the_call() {
     };
     let early = ask();
     world.until(|world| read(&world.counts(0).checks) == 1).await;
-    // The node has computed its first answer already, so these callers must not get it.
+    // The node has already computed the answer that it holds back, so that answer misses the entry appended next. The
+    // late callers ask after this append, so they must get a newer answer.
     let position = journal.append(entry("second")).await.unwrap();
     let late: Vec<_> = (0..100).map(|_| ask()).collect();
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -83,7 +84,8 @@ async fn an_old_leader_that_restarts_unready_is_left() {
     assert_eq!(journal.check_tail().await.unwrap().term, 2);
 }
 
-/// The foreign node has a journal with the same id and a newer term, so only its cluster id reveals the mistake.
+/// A node of another cluster takes over the leader's address. It has a journal with the same id and claims to lead a
+/// newer term, so only its cluster id shows that it is the wrong node.
 #[tokio::test]
 async fn a_node_of_another_cluster_at_the_leaders_address_is_ignored() {
     for unchecked in [false, true] {
@@ -188,7 +190,7 @@ async fn uncertain_calls_are_repeated_only_if_idempotent() {
     let outcome = admin.delete(&name("queue")).await;
     assert!(matches!(outcome, Err(Error::Unconfirmed(_))), "{outcome:?}");
     assert_eq!(world.with_log(|log| log.deleted.len()), 1);
-    // A call that certainly did not happen is repeated.
+    // Even a delete is repeated if it certainly did not happen: here, the node is down and refuses the connection.
     world.kill(0);
     let revived = async {
         tokio::time::sleep(Duration::from_millis(100)).await;

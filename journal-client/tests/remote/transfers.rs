@@ -1,4 +1,4 @@
-//! Leadership transfer, the one case in which the client sends an entry twice.
+//! Leadership transfer: the old leader rejects the entries in flight, and the client sends them again to the new one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +36,8 @@ async fn leadership_transfers_are_invisible_to_callers() {
     let world = World::new(3);
     let journal = Arc::new(world.journal());
     let done = Arc::new(AtomicBool::new(false));
-    // A reader learns of the new term, perhaps before the old leader's final message.
+    // Through this reader, the client may learn of a new term before the old leader's final message arrives on the
+    // append streams. The appends must succeed in either order.
     let reader = tokio::spawn({
         let (journal, done) = (journal.clone(), done.clone());
         async move {

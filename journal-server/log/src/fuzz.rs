@@ -24,8 +24,8 @@ const IDS: Ids = Ids { cluster: 5, node: 6, group: 7 };
 /// Bytes of one segment in an input.
 const SEGMENT_BYTES: usize = 32 << 10;
 const SEGMENTS_MAX: usize = 4;
-/// The offset at which a single frame is assumed to lie. It is large, so that more inputs are valid: a header may refer
-/// only to offsets up to its own.
+/// [`formats`] decodes its input as a frame at this offset of a segment. A header is valid only if the offsets that it
+/// refers to are at most its own offset, so a large value makes more inputs valid.
 const OFFSET: u64 = 1 << 30;
 /// A flag in the first byte of an input: recompute all checksums, so that the fuzzer also reaches the code that runs
 /// only on valid checksums.
@@ -131,7 +131,7 @@ pub fn logs() -> Vec<Vec<u8>> {
     logs
 }
 
-/// Single frames, headers and indexes as seeds.
+/// Seeds for [`formats`]: single frames and segment headers, cut out of the valid logs.
 pub fn frames() -> Vec<Vec<u8>> {
     let mut found = Vec::new();
     for log in logs() {
@@ -252,7 +252,7 @@ fn reseal_segment(bytes: &mut [u8], number: u64) {
     }
 }
 
-/// Recomputes the checksums of the frame at `at`, and sets its segment and offset.
+/// Recomputes the checksums of the frame at `at`, and makes its header valid for the given `segment` and `offset`.
 fn reseal_frame(bytes: &mut [u8], at: usize, segment: u64, offset: u64) {
     let payload_at = at + FRAME_HEADER_BYTES;
     let payload_len = get_u32(bytes, at + 32) as usize;

@@ -1,8 +1,9 @@
 //! The storage engine: one journal's log (WAL) as a single ordered stream of checksummed frames in numbered segment
 //! files. It does not depend on Raft.
 //!
-//! [`open`] runs crash recovery and returns three things: the [`Log`], a handle that can be cloned freely; the
-//! [`Writer`], which one thread or task drives; the [`Keeper`], which preallocates and deletes files in the background.
+//! [`open`] runs crash recovery and returns three things. The [`Log`] is a handle that queues changes and reads
+//! entries; it can be cloned freely. The [`Writer`] writes and syncs the queued changes, and one thread or task must
+//! drive it. The [`Keeper`] preallocates and deletes files in the background.
 //!
 //! Each module imports only from the modules to its left: `types`, `disk` ← `format` ← `shared` ← `write` ← `recover` ←
 //! `repair` ← `read` ← `log` ← `open`.

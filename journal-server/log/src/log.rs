@@ -2,12 +2,13 @@
 //! at once, and become durable later, in exactly the order of the calls. One writer empties the queue with group
 //! commit.
 //!
-//! Two views of the log exist: this handle's view includes every request, and the writer's view includes only what is
-//! laid out in segments. Readers see the handle's view. They get unsynced entries from the ring (the in-memory cache of
-//! recent entries), and all other entries through the index.
+//! The log has two views. This handle's view includes every request, even one that is still queued. The writer's view
+//! includes only the requests that it has turned into frames. Readers see the handle's view. They get recent entries,
+//! including all unsynced ones, from an in-memory cache (the ring). They read older entries from the segments, at
+//! offsets that the index provides.
 //!
 //! The queue has no limit of its own, because admission control (backpressure) limits the bytes before entries reach
-//! Raft. Admission must check [`Log::queued_bytes`] before it admits more entries.
+//! Raft. Admission control must check [`Log::queued_bytes`] before it admits more entries.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -50,8 +51,8 @@ impl Log {
     /// Appends entries, which must directly follow the last entry of the log. They are readable when this returns.
     /// `done` is called when a sync covers them and all earlier requests.
     ///
-    /// If one sync makes several appends durable, only the newest `done` is called, and the others are dropped. After a
-    /// failure every `done` is called with the error.
+    /// If one sync makes several appends durable, only the `done` of the newest append is called. The other callbacks
+    /// are dropped without a call. After a failure every `done` is called with the error.
     pub fn append(&self, entries: Vec<LogEntry>, done: Done) {
         let Some(first) = entries.first().map(|entry| entry.id) else {
             return self.barrier(done);
@@ -119,7 +120,7 @@ impl Log {
     /// that hold only purged entries. A mark beyond the end of the log empties the log.
     pub fn purge(&self, upto: LogId) {
         self.enqueue(|shared, state| {
-            // There is nothing to remove.
+            // The log already begins after `upto`, so there is nothing to remove.
             if upto.position < next_position(state.outline.purged()) || upto.position < state.outline.first_position() {
                 return Ok(None);
             }
@@ -150,8 +151,8 @@ impl Log {
     }
 
     /// Queues a hint behind all earlier requests, because the hint may refer to entries and versions in those requests.
-    /// If the hint were written first and a crash lost those requests, recovery would drop the hint. The previous,
-    /// valid hint would then be lost too, because recovery uses only the last hint.
+    /// Recovery uses only the last hint on disk, and drops it if its entry is not in the log. So if a hint reached the
+    /// disk before its entry, a crash could leave the log with no hint at all.
     fn hint(&self, note: impl FnOnce(&mut Hints)) {
         let mut state = self.shared.state.lock();
         if state.queue.is_empty() {
@@ -220,7 +221,8 @@ impl Log {
         self.shared.state.lock().outline.last()
     }
 
-    /// The id of the last entry that is synced on this node. If there is no such entry, the synced purge mark.
+    /// The id of the last entry that is synced on this node. If the log holds no synced entry, returns the newest
+    /// synced purge mark instead.
     pub fn durable(&self) -> Option<LogId> {
         self.shared.state.lock().durable
     }
@@ -241,7 +243,8 @@ impl Log {
         self.shared.state.lock().recovered_applied
     }
 
-    /// Versions, oldest first. The first one is the snapshot, if it is at or below the purge mark.
+    /// The versions of the replicated state, oldest first. If the first one is at or below the purge mark, it serves as
+    /// Raft's snapshot.
     pub fn versions(&self) -> Vec<Version> {
         self.shared.state.lock().versions.as_slice().to_vec()
     }
@@ -251,7 +254,8 @@ impl Log {
         self.shared.state.lock().outline.id_at(position)
     }
 
-    /// The first id of each term among the entries present, then the last id.
+    /// The first id of each term that has entries in the log, followed by the log's last id unless that is already in
+    /// the list.
     pub fn term_bounds(&self) -> Vec<LogId> {
         let state = self.shared.state.lock();
         let mut bounds = state.outline.term_starts().to_vec();
@@ -269,14 +273,15 @@ impl Log {
         read::chain_at(&self.shared, position)
     }
 
-    /// The purge mark and its chain checksum, where that is known.
+    /// The purge mark and its chain checksum. `None` if there is no mark, or if the checksum is not known.
     pub fn purge_mark(&self) -> Option<(LogId, u64)> {
         self.shared.state.lock().purged_chain
     }
 
-    /// Records the chain checksum that another node reports for `at`. With it, this node can purge up to `at` even if
-    /// its own frame there is damaged. Entries offered to repair a hole above `at` are accepted only if they continue
-    /// this chain.
+    /// Records the chain checksum that another node reports for `at`. A purge stores the chain at the new purge mark,
+    /// and normally reads that chain from the entry's frame. If the frame is damaged on this node, a purge up to `at`
+    /// uses the reported checksum instead. Entries offered to repair the rest of the hole, above `at`, are then
+    /// accepted only if they continue this chain.
     pub fn note_chain(&self, at: LogId, chain: u64) {
         let mut state = self.shared.state.lock();
         if state.outline.contains(at) && !state.reported_chains.contains(&(at, chain)) {

@@ -10,7 +10,7 @@ pub(crate) struct Metrics {
     pub batch_bytes: Histogram,
     pub batch_entries: Histogram,
     pub queue_age_seconds: Histogram,
-    /// Time from the request to the sync.
+    /// Time from the call that appends entries until a sync has made them durable.
     pub durable_seconds: Histogram,
     pub rotations: Counter,
     pub torn_frames: Counter,

@@ -65,7 +65,8 @@ fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>
         })
     };
     let mut continuation = Continuation::on(&location, &mut replay, unused, lookup, true);
-    // The State frame of the new incarnation records the recovered state, so whatever recovery has dropped stays
+    // Begin the new incarnation with a State frame. (A newly begun segment already starts with one, and `opened` is
+    // then true.) The frame records the recovered state, so the next recovery cannot bring back what this one has
     // dropped. The frame also proves that all earlier frames were synced.
     let begin_incarnation = |layout: &mut FrameLayout, ops: &mut DiskOps, opened: bool| {
         if opened { Ok(()) } else { layout.state(ops, SUB_INCARNATION) }
@@ -73,7 +74,8 @@ fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>
     continuation.write(begin_incarnation).map_err(location.writing())?;
     let Continuation { mut layout, spares, mut index, .. } = continuation;
     index.set_written(layout.registers.outline.purged(), layout.registers.outline.last());
-    // An idle mark is still needed, because nothing proves yet that the State frame itself was synced.
+    // Only a later frame can prove to recovery that the State frame itself was synced. `Missing` makes the writer add a
+    // Mark frame for that purpose once it is idle.
     layout.proof = SyncProof::Missing;
 
     let registers = &layout.registers;

@@ -71,8 +71,8 @@ impl Kind {
 /// When a leader admitted a client's entry, and which client appended it. Entries that no client appended have the
 /// default stamp.
 ///
-/// The time comes from the leader's clock. That clock may run backward from one entry to the next, so no decision
-/// depends on the time. The writer is the name of the client's certificate, empty without TLS.
+/// The time comes from the leader's clock. No decision depends on it, because that clock may run backward from one
+/// entry to the next. The writer is the name of the client's certificate, empty without TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stamp {
     time_ms: u64,
@@ -167,8 +167,8 @@ impl LogEntry {
     }
 }
 
-/// The chain checksum after one more entry. It depends only on the log, so it is equal on all nodes at equal log ids.
-/// The chain of a new, empty log is 0.
+/// Extends the checksum `chain` by one entry. The result depends only on the entries up to `id`, so all nodes compute
+/// the same checksum for the same log id. The chain of a new, empty log is 0.
 pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) -> u64 {
     const FIXED_BYTES: usize = 37;
     let writer = stamp.writer.as_bytes();
@@ -184,8 +184,8 @@ pub fn chain_next(chain: u64, id: LogId, kind: Kind, crc: u32, stamp: &Stamp) ->
     xxh3_64(&bytes[..end])
 }
 
-/// The chain checksum of a log that was purged past its own end. The entries up to the purge mark are not known, so a
-/// new chain starts at the mark.
+/// The chain checksum at a purge mark that lies beyond the log's last entry. This log never held all entries up to such
+/// a mark, so it cannot compute their checksum, and starts a new chain at the mark.
 pub(crate) fn chain_of_mark(mark: LogId) -> u64 {
     chain_next(0, mark, Kind::Blank, 0, &Stamp::default())
 }
@@ -213,7 +213,7 @@ pub struct Options {
     pub preallocate: bool,
     /// Bytes of synced entries kept in memory for readers. Entries that are not synced are kept in any case.
     pub ring_bytes: usize,
-    /// A second limit on the entries kept in memory, shared by several logs.
+    /// Limits the entries that several logs together keep in memory. It applies in addition to `ring_bytes`.
     pub ring_budget: Arc<RingBudget>,
     /// Maximum number of bytes that one sync covers (a single append may exceed it).
     pub batch_bytes: usize,
@@ -225,9 +225,11 @@ pub struct Options {
     pub idle_mark: Duration,
     /// Distance in bytes between the frames that the sparse index points to.
     pub index_step_bytes: u64,
-    /// Create the journal if it does not exist. Otherwise a journal without a readable segment counts as lost.
+    /// Create the log if it does not exist. If false, opening a log that has no readable segment fails with
+    /// `Error::Lost`.
     pub create: bool,
-    /// Read every segment frame by frame at startup, even if its footer would suffice.
+    /// Read every segment frame by frame at startup. If false, recovery reads only a sealed segment's footer where that
+    /// is enough.
     pub read_all: bool,
     /// Bytes that one scrubber step reads.
     pub scrub_step_bytes: u64,
@@ -240,9 +242,9 @@ pub struct Options {
     pub name: Arc<str>,
 }
 
-/// A memory budget that several logs share for their recent entries. Each log evicts entries until its own bytes are at
-/// most the free bytes of the budget. With this rule, busy logs converge to equal shares. Idle logs free their memory,
-/// so they do not reduce those shares.
+/// A memory budget that several logs share for their recent entries. Each log evicts entries until it holds no more
+/// bytes than the budget has free. So the largest logs evict first, and busy logs converge to equal shares. An idle log
+/// frees its memory, so it does not reduce the shares of the busy ones.
 #[derive(Debug)]
 pub struct RingBudget {
     bytes_max: usize,
@@ -254,7 +256,7 @@ impl RingBudget {
         RingBudget { bytes_max, held: AtomicUsize::new(0) }
     }
 
-    /// Bytes held beyond the limit, because entries that are not synced yet have to stay in memory.
+    /// The bytes by which the logs exceed the budget. They can exceed it because a log never evicts an unsynced entry.
     pub fn excess(&self) -> usize {
         self.held.load(Ordering::Relaxed).saturating_sub(self.bytes_max)
     }
@@ -314,25 +316,28 @@ impl Default for Options {
     }
 }
 
-/// The completion callback of a request, called once. The exception is [`crate::Log::append`], which may drop a
-/// callback without calling it.
+/// The completion callback of a request, called once. The exception is [`crate::Log::append`]: if one sync covers
+/// several appends, only the newest append's callback is called, and the others are dropped.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Positions that were synced on this node and cannot be read any more.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hole {
-    /// First and last damaged position.
+    /// The first damaged position.
     pub first: u64,
+    /// The last damaged position.
     pub last: u64,
     /// The ids at these positions, if a readable header still records them.
     pub identities: Option<Vec<LogId>>,
-    /// The id just before `first`, if there is one. `chain_before` is the chain checksum at that id, if it is known.
+    /// The id just before `first`, if there is one.
     pub before: Option<LogId>,
+    /// The chain checksum at `before`, if it is known.
     pub chain_before: Option<u64>,
-    /// The id at `last`, and the chain checksum there, which the repaired entries must reproduce.
+    /// The id at position `last`.
     pub after: LogId,
+    /// The chain checksum at `after`, if it is known. The entries that repair the hole must reproduce it.
     pub chain_after: Option<u64>,
-    /// The location on disk.
+    /// The number of the damaged segment. The damage lies in its bytes `offset..end`.
     pub segment: u64,
     pub offset: u64,
     pub end: u64,
@@ -363,7 +368,7 @@ pub enum Error {
     /// The position was purged; `first` is the lowest one that may be asked for.
     #[error("purged below {first}")]
     Purged { first: u64 },
-    /// The offered entries do not match the log, and nothing was changed.
+    /// A repair does not fit the log, for example because a peer offered other entries. Nothing was changed.
     #[error("refused: {why}")]
     Refused { why: String },
     /// A write or a sync failed earlier. This error is final.

@@ -162,7 +162,7 @@ proptest! {
         }
         prop_assert_eq!(real.contents(), fault.contents());
 
-        // A power cut must keep all synced data, and a kill must keep everything.
+        // A kill must keep all data, synced or not. Once everything is synced, a power cut must keep all data, too.
         let whole = fault.contents();
         disk.kill();
         fault.fs = disk.mount();

@@ -16,8 +16,8 @@ use crate::journal::{AppendStream, Group, OfferedEntry};
 use crate::raft::outcomes::Outcomes;
 use crate::refusal::Refusal;
 
-/// Payloads are copied if their message is shorter than this, in bytes. This is the size of tonic's receive buffers, so
-/// shorter messages share a buffer.
+/// The size of tonic's receive buffers, in bytes. Shorter messages share a buffer, so their payloads are copied out of
+/// it (see `own_small_payloads`).
 const COPIED_BYTES_MAX: usize = 8 << 10;
 
 struct Session {
@@ -109,11 +109,12 @@ impl Session {
                 return None;
             }
             if std::mem::take(&mut self.unsent) {
-                // Yield before reading another request. The transport polls for the next reply before it sends the
-                // previous one, and then stops polling until flow control lets it send. So this poll may be the last
-                // for a long time, and must start no work. If the stream queued for budget now, it would hold the
-                // granted budget unused. If it stopped halfway through proposing a message to Raft, the message would
-                // hold its budget and delay any leadership transfer until all its entries are decided.
+                // Yield before reading another request, because this poll must start no work. After it gets a reply,
+                // the transport polls once more, and then stops polling until flow control lets it send that reply. So
+                // work that starts now could be suspended for a long time. If the stream were suspended in the queue
+                // for the node's inflight bytes, it would be granted bytes and hold them unused. If it were suspended
+                // halfway through proposing a message to Raft, the message would hold its inflight bytes, and delay any
+                // leadership transfer, until all its entries have an outcome.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -124,8 +125,8 @@ impl Session {
                 request = self.requests.message(), if reading => match request {
                     Ok(Some(request)) => self.offer(request).await,
                     Ok(None) => self.half_closed = true,
-                    // The message cannot be decoded, or is too large. If the connection is gone, the status is lost
-                    // with it.
+                    // The message cannot be decoded, or is too large. A broken connection also ends up here, and then
+                    // the status reaches nobody.
                     Err(status) => return Some(Err(status)),
                 },
             }
@@ -233,7 +234,8 @@ mod tests {
         assert!(client.try_charge(usize::MAX).is_some(), "the charge must end once Raft has the message");
     }
 
-    /// The transport stops polling the stream while a reply waits for the client.
+    /// The transport stops polling the stream while a reply waits for the client. The stream must not be left with a
+    /// half-proposed message then, because that message would keep its share of the node's inflight bytes.
     #[tokio::test]
     async fn a_client_that_reads_no_replies_leaves_no_entry_undecided() {
         const ENTRIES: usize = 1000;

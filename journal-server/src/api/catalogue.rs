@@ -63,7 +63,8 @@ impl catalogue_server::Catalogue for CatalogueService {
         let context = self.0.open()?;
         context.groups.caught_up().await?;
         let journals = context.groups.with_catalogue(|catalogue| catalogue.journals.clone());
-        // Checkpoints are not listed, because `Describe` shows them with their journal.
+        // Each checkpoint is stored in a journal of its own. Leave those journals out, because `Describe` shows a
+        // checkpoint with the journal that it belongs to.
         let journals = journals.iter().filter(|(_, record)| record.checkpoint.is_none());
         let visible = journals.filter(|(id, _)| context.shows(caller(&extensions), **id));
         let journals = visible.map(|(id, record)| journal_info(*id, Some(record))).collect();
@@ -130,7 +131,8 @@ impl CatalogueService {
         context.allow(extensions, Action::Administer, name_for_rules.as_deref().unwrap_or(name))?;
         context.groups.caught_up().await?;
         let id = id_of(name).ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?;
-        // Check the rules again, because this node may only now have learned which parent the journal has.
+        // Check the rules again, because a child journal has the rules of its parent. Before it caught up, this node
+        // may not have known the journal, and so may have checked the wrong name.
         context.allow(extensions, Action::Administer, &context.name_for_rules(id)?)?;
         Ok(id)
     }

@@ -3,7 +3,8 @@
 //!
 //! A client is identified by the first name of its certificate or, without TLS, its address. Each client has a share of
 //! the node's memory budget, so that a client's load slows down only that client (backpressure), and the node's memory
-//! has a bound. Other nodes of the cluster are not counted, because replication must not wait for clients.
+//! has a bound. Calls from other nodes of the cluster are not charged to this budget, because replication must not wait
+//! for clients.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -23,9 +24,10 @@ use crate::api::caller::Caller;
 const NODE_BYTES: usize = 1 << 30;
 /// Largest share of one client, in bytes.
 const CLIENT_BYTES: usize = NODE_BYTES / 4;
-/// Connection limits for all clients together, and for one client. Each connection uses a file descriptor, and segments
-/// need file descriptors, too.
+/// Connection limit for all clients together. Each connection uses a file descriptor, and some descriptors must be left
+/// for the segments.
 const NODE_CONNECTIONS: usize = 4096;
+/// Connection limit for one client.
 pub(super) const CLIENT_CONNECTIONS: usize = 1024;
 /// Extra connections beyond [`NODE_CONNECTIONS`]. They are reserved for other nodes, because clients must not be able
 /// to block the heartbeats of those nodes.
@@ -63,7 +65,8 @@ pub struct Client {
     bytes: Arc<Semaphore>,
     node_bytes: Arc<Semaphore>,
     connections: AtomicUsize,
-    /// A task must hold this lock to wait for `node_turn`.
+    /// A task of this client takes this lock before it waits for `node_turn`. So each client has at most one task
+    /// waiting there, and clients take turns.
     turn: tokio::sync::Mutex<()>,
     node_turn: NodeTurn,
 }
@@ -187,7 +190,7 @@ impl Client {
     }
 }
 
-/// A request larger than a client's whole share is charged exactly that share.
+/// Caps a charge at a client's whole share, because a larger charge could never be granted.
 fn permits(bytes: usize) -> u32 {
     bytes.min(CLIENT_BYTES) as u32
 }

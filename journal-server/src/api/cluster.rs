@@ -32,7 +32,8 @@ impl cluster_server::Cluster for ClusterService {
         // A node that has no cluster yet answers with its own status only.
         let Ok(context) = self.context.open_to_nodes() else { return Ok(Response::new(status)) };
         let groups = &context.groups;
-        // Read the positions before the catalogue, so that the catalogue is at least as new as its reported position.
+        // Read the status of the groups before the catalogue. That status includes the catalogue's own applied
+        // position, and the catalogue in the reply must be at least as new as that position.
         status.groups = groups.all().iter().map(|group| self.group_status(groups, group)).collect();
         let catalogue = groups.with_catalogue(Catalogue::clone);
         status.level = catalogue.level;
@@ -80,7 +81,8 @@ impl cluster_server::Cluster for ClusterService {
         let context = self.context.open()?;
         context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
         let system = context.groups.system();
-        // Only the catalogue's leader adds nodes, so confirm the leadership before anything is done.
+        // `caught_up` fails unless this node leads the catalogue. Check that first, because `change_of` may already
+        // admit a joining node, which only the leader may do.
         context.groups.caught_up().await?;
         let change = self.change_of(&context, request).await?;
         let node_id = change.node();
@@ -131,8 +133,8 @@ fn node_name(group: &Arc<Group>, node: u64) -> String {
     name.unwrap_or_else(|| NodeId(node).to_string())
 }
 
-/// The journal with this id. Only the catalogue's leader can confirm that a journal does not exist, because other nodes
-/// may lag behind.
+/// The journal with this id. If this node does not find the journal, its catalogue may lag behind, so it catches up and
+/// looks again. Only the catalogue's leader can do that; other nodes refuse.
 async fn journal(context: &ServiceContext, id: u64) -> Result<Arc<Group>, Refusal> {
     match context.groups.get(id) {
         Err(refusal) if matches!(refusal.reason, Reason::NoSuchJournal | Reason::NotReady) => {
@@ -170,8 +172,8 @@ impl ClusterService {
         let old = context
             .groups
             .with_catalogue(|catalogue| healthy_replaced_node(catalogue, node, |it| self.answers(context, it)));
-        // The old node is no longer listed in the catalogue. It is still a member of the catalogue's Raft group
-        // (`system`), because that group is the last one to remove a member.
+        // Look up the old node's name and address in the catalogue's Raft group (`system`), because the catalogue
+        // itself no longer lists that node. This group still has it, because it is the last group to remove a member.
         let members = context.groups.system().status().nodes;
         let Some(Member { name, address }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
         let back = format!("`journal members replace {} {address}`", NodeId(node));
@@ -316,7 +318,8 @@ mod tests {
         let member = |name: &str| Member { name: name.to_owned(), address: format!("{name}:1") };
         let mut state = GroupState::Catalogue(Catalogue::default());
         state.apply(1, &Command::Found { members: (1..=3).map(|node| (node, member("n"))).collect() });
-        // Neither the first replacement nor the second ever starts.
+        // Node 9 is to replace node 2, and then node 10 is to replace node 9. Neither new node ever starts, so node 10
+        // in effect replaces node 2.
         for (at, old, new) in [(5, 2, 9), (6, 9, 10)] {
             state.apply(at, &Command::ChangeMembers(MemberChange::Replace { old, new, member: member("new") }));
         }

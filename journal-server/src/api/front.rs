@@ -42,9 +42,9 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_BYTES_BUFFER: usize = 24;
 /// Longest time for the TLS handshake of a connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit on concurrent calls (HTTP/2 streams) on one connection. Other nodes may have more, because they have a stream
-/// for each journal.
+/// Limit on concurrent calls (HTTP/2 streams) on one connection of a client.
 const CLIENT_STREAMS: u32 = 256;
+/// The same limit for a connection of another node. It is higher, because a node has a stream for each journal.
 const PEER_STREAMS: u32 = 4096;
 /// Largest flow control window of one stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -121,8 +121,8 @@ impl Front {
         let is_peer = self.rules.decide_node(&caller).is_ok();
         let admitted = match self.clients.admit(&caller, address, is_peer) {
             Ok(admitted) => admitted,
-            // Logged as an error, because the heartbeats of a refused node do not arrive. This applies only with TLS,
-            // because otherwise nodes cannot be distinguished from clients.
+            // Refusing another node is logged as an error, because its heartbeats then do not arrive. Without TLS,
+            // `is_peer` is true for clients too, so the refusal is treated as a client's.
             Err(why) if is_peer && self.tls.is_some() => return tracing::error!("refused a node's connection: {why}"),
             Err(why) => return refuse(&why),
         };
@@ -147,7 +147,8 @@ impl Front {
             .max_concurrent_streams(if is_peer { PEER_STREAMS } else { CLIENT_STREAMS })
             .initial_stream_window_size(window_bytes.min(STREAM_WINDOW_BYTES))
             .initial_connection_window_size(window_bytes)
-            // The connecting end sends keep-alives more often, because its calls would hang on a dead connection.
+            // These keep-alives can be rare, because the connecting end sends its own more often. That end must notice
+            // a dead connection quickly, because its calls would hang.
             .keep_alive_interval(Some(Duration::from_secs(5)))
             .keep_alive_timeout(Duration::from_secs(2));
         builder.http1().timer(TokioTimer::new());
@@ -210,8 +211,8 @@ async fn handshake(tls: Arc<Reloading<rustls::ServerConfig>>, io: BoxedIo) -> Re
 struct Executor {
     client: Arc<Client>,
     /// Set once another node has made a call on this connection. From then on the connection's tasks do not wait for
-    /// the turns of clients. The caller's name alone cannot identify a node, because without TLS every caller counts as
-    /// a possible node.
+    /// the turns of clients. The flag waits for such a call, instead of relying on the caller's name, because without
+    /// TLS every caller passes as a node.
     is_peer_connection: Arc<AtomicBool>,
 }
 
@@ -231,7 +232,8 @@ where
 }
 
 /// Wraps the body of an answer to another node. A panic while the body is polled is then fatal, like a panic in the
-/// handler. This is needed because the body is produced while it is sent.
+/// handler. Covering the handler is not enough, because the body is produced while it is sent, after the handler has
+/// returned.
 fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
     struct Essential(tonic::body::Body);
     impl hyper::body::Body for Essential {
@@ -259,8 +261,8 @@ fn essential_body(body: tonic::body::Body) -> tonic::body::Body {
 /// The part of a client's budget that the messages of one call hold. A request message holds its charge from the
 /// arrival of its first byte until the handler takes the message, or the call ends.
 ///
-/// A handler that charges its answers puts a second `Charges` into the extensions of its response. The second `Charges`
-/// holds the charge of an answer until the answer is encoded. From then on the encoded bytes hold the charge.
+/// A handler that charges its answers puts a second `Charges` into the extensions of its response. That one holds the
+/// charge of each answer until the answer is encoded. `ChargedAnswer` then moves the charge to the encoded bytes.
 #[derive(Debug, Clone, Default)]
 pub struct Charges(Arc<Mutex<Option<Charge>>>);
 
@@ -339,8 +341,9 @@ where
     }
 }
 
-/// The body of an answer whose messages are charged to its client. Its bytes hold the charge until the transport has
-/// sent them, because the transport asks for the next message while the previous one waits for flow control.
+/// The body of an answer whose messages are charged to its client. Each message's bytes hold its charge until the
+/// transport has sent them. Releasing the charge at the next poll would be too early, because the transport asks for
+/// the next message while the previous one still waits for flow control.
 struct ChargedAnswer<B> {
     body: B,
     charges: Charges,
@@ -395,7 +398,8 @@ mod tests {
     use crate::api::live_view::LiveView;
     use crate::process::health::Health;
 
-    /// Each handshake uses a file descriptor before its client has presented a certificate.
+    /// Handshakes need a limit, because each uses a file descriptor. The limit is per address, because the client has
+    /// not presented its certificate yet.
     #[tokio::test]
     async fn handshakes_under_way_are_bounded_by_address() {
         let dir = tempfile::tempdir().unwrap();

@@ -70,8 +70,8 @@ impl journal_server::Journal for JournalService {
     ) -> Result<Response<wire::CheckTailReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let group = if request.journal_id == JournalId::SYSTEM.0 {
-            // Any caller may check the catalogue's tail, because nodes and adapters follow the catalogue, and the reply
-            // reveals only how far it has got.
+            // The catalogue's tail needs no permission. Nodes and adapters ask for it in order to follow the catalogue,
+            // and the reply reveals only positions and a term, but no content.
             self.0.open()?.groups.system().clone()
         } else {
             self.0.open()?.group(&extensions, Action::Read, request.journal_id)?
@@ -85,7 +85,7 @@ impl journal_server::Journal for JournalService {
         let (_, extensions, request) = request.into_parts();
         let group = self.0.open()?.group(&extensions, Action::Trim, request.journal_id)?;
         let record = self.0.open()?.groups.with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
-        // The catalogue's own group has no record, and trims itself.
+        // `record` is `None` for `system`, because the catalogue does not list its own group. That group trims itself.
         if let Some(why) = record.and_then(|record| why_not_trimmable(&record)) {
             return Err(Refusal::new(Reason::Invalid, why).into());
         }
@@ -150,8 +150,8 @@ struct Reading {
     permission: Permission,
     context: ServiceGate,
     client: Option<Arc<Client>>,
-    /// Holds each run's share of the client's memory budget until the run is encoded. From then on, the encoded bytes
-    /// hold that share.
+    /// Each run is charged to the client's memory budget until it is sent. This field holds the charge until the run is
+    /// encoded. The response body then takes the charge out and attaches it to the encoded bytes.
     charges: Charges,
 }
 
@@ -186,8 +186,9 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
     })
 }
 
-/// Reads the next run, once the client's budget allows it. A run that has to wait for budget is dropped and read again
-/// later, because many waiting streams would otherwise hold uncharged memory.
+/// Reads the next run, and charges its size to the client's memory budget. If the budget is used up, this drops the
+/// run, waits for budget, and reads the run again. Otherwise each waiting stream would hold a run that no budget
+/// counts.
 async fn charged(cursor: &mut TailCursor, client: Option<&Arc<Client>>) -> Result<(Run, Option<Charge>), TailEnd> {
     let run = cursor.next().await?;
     let Some(client) = client else { return Ok((run, None)) };
@@ -199,7 +200,8 @@ async fn charged(cursor: &mut TailCursor, client: Option<&Arc<Client>>) -> Resul
     drop(run);
     let charge = client.clone().charge(bytes).await;
     let mut run = cursor.next().await?;
-    // Leave entries that arrived meanwhile to the next run, because they are not charged.
+    // The second read may include entries that arrived during the wait. The charge covers only the size of the first
+    // read, so leave those entries to the next run.
     let mut weight = 0;
     let surplus = run.entries.iter().position(|entry| {
         weight += entry.weight();
@@ -283,7 +285,8 @@ mod tests {
         assert_eq!((next.from, next.entries[0].body.len()), (run.to, 100_000), "no entry may be skipped");
     }
 
-    /// The transport asks for the next run while the previous run is still unsent, because the client is not reading.
+    /// If the client is not reading, a run stays unsent, but the transport already asks for the next run. That request
+    /// must not release the charge of the unsent run.
     #[tokio::test]
     async fn a_run_stays_charged_while_the_next_one_is_awaited() {
         let (_shared, group) = test_group::open().await;

@@ -14,8 +14,8 @@ use crate::view::{Answers, View};
 /// The HTML page. It loads only `status.json`, from the node that served the page.
 pub const PAGE: &str = include_str!("live_view.html");
 
-/// How long the answers of the nodes are cached. Each refresh queries all nodes, so the refresh rate must not depend on
-/// how many pages are open.
+/// How long the answers of the nodes are cached. Without the cache, every open page would cause its own queries to all
+/// nodes.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// The answers of the nodes, or why there are none.

@@ -46,8 +46,8 @@ pub struct ServiceGate {
 }
 
 impl ServiceGate {
-    /// `removed` says whether the node was removed from its cluster. Clients are refused from then on. Other nodes are
-    /// still served, because they may add this node again.
+    /// `removed` says whether the node was removed from its cluster. A removed node refuses clients. It still serves
+    /// other nodes, because they may add it again.
     pub fn new(context: watch::Receiver<Option<ServiceContext>>, removed: watch::Receiver<bool>) -> Self {
         ServiceGate { context, removed }
     }
@@ -71,14 +71,15 @@ impl ServiceGate {
     /// Waits until the node is removed from its cluster.
     async fn closed(&mut self) {
         if self.removed.wait_for(|removed| *removed).await.is_err() {
-            // The sender is dropped, so no removal will be reported.
+            // The channel's sender was dropped, so no removal can be reported any more. Wait for ever.
             std::future::pending().await
         }
     }
 }
 
-/// Refuses requests that are meant for another cluster, before a service handles them. An address may be reused by
-/// another cluster, and two clusters use the same journal ids.
+/// Refuses requests that are meant for another cluster, before a service handles them. Such a request can arrive if
+/// this node has the former address of a node of that cluster. Journal ids are unique only within one cluster, so the
+/// request could otherwise reach an unrelated journal.
 impl Interceptor for ServiceGate {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(context) = &*self.context.borrow() {
@@ -107,7 +108,8 @@ fn denied(denied: crate::api::rules::AccessDenied) -> Refusal {
     Refusal::new(Reason::Forbidden, denied.to_string())
 }
 
-/// Keeps in a status only the journals for which `shows` returns true. Every caller may see who leads the catalogue.
+/// Keeps in a status only the journals for which `shows` returns true. The catalogue's group (`system`) is always kept,
+/// because every caller may see who leads it.
 fn show_only(status: &mut NodeStatus, shows: impl Fn(u64) -> bool) {
     status.readers.retain(|reader| shows(reader.journal_id));
     status.groups.retain(|group| group.id() == JournalId::SYSTEM || shows(group.id().0));
@@ -124,8 +126,9 @@ impl ServiceContext {
         self.rules.decide_any(caller(extensions), journal).map_err(denied)
     }
 
-    /// Whether the caller may learn that the journal exists. Other nodes always may, because they show the cluster to
-    /// operators. Leaving a journal out of a list is not a refusal, so it is not counted as a denial.
+    /// Whether the caller may learn that the journal exists. Other nodes always may, because they collect the status of
+    /// all nodes to show it to operators. A `false` only leaves the journal out of a list and refuses no request, so it
+    /// is not counted in `journal_denied_total`.
     fn shows(&self, caller: &Caller, id: u64) -> bool {
         let caller_is_node = *caller != Caller::Anonymous && self.rules.decide_node(caller).is_ok();
         caller_is_node || {

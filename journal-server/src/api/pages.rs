@@ -1,7 +1,7 @@
 //! The HTTP pages for operators, health probes and Prometheus: `/`, `/livez`, `/readyz`, `/metrics`, `/status.json`.
 //!
-//! They are served on the same port as the services, over HTTP/1.1 and HTTP/2, and on a listener of their own if one is
-//! configured. They show nothing about entries and change nothing.
+//! The pages are served over HTTP/1.1 and HTTP/2, on the same port as the gRPC services. If `metrics-listen` is set,
+//! they are served at that address, too. The pages show nothing about entries and change nothing.
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -15,7 +15,8 @@ use crate::api::caller::Caller;
 use crate::api::live_view::{LiveView, PAGE};
 use crate::process::health::{Health, Line};
 
-/// The Content Security Policy: the page may run its own script, and loads nothing but data from this node.
+/// The Content Security Policy of the page `/`: it may run its inline script and fetch data from this node, but may
+/// load nothing else.
 const PAGE_POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'";
 

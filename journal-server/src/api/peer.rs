@@ -25,13 +25,14 @@ use crate::refusal::{Reason, Refusal};
 use crate::state;
 use journal_log::WriterTable;
 
-/// Limits the bytes of entries in one answer to a repair request, including the overhead of each entry. The receiver
-/// accepts only a limited number of protobuf fields in a message, and this value keeps the answer below that number.
-/// Every entry is a field, and so is every distinct writer name.
+/// Limits the bytes of entries in one answer to a repair request, including the overhead of each entry. The purpose is
+/// to keep the answer within `FIELDS_MAX` protobuf fields, because the receiver accepts no more. An entry takes up to
+/// two fields: one for itself, and one if its writer's name is new in this answer. Each entry counts as at least
+/// `ENTRY_OVERHEAD_BYTES`, so this limit admits fewer than `FIELDS_MAX / 2` entries.
 const FETCH_BYTES_MAX: usize = (FIELDS_MAX / 2 - 16) * ENTRY_OVERHEAD_BYTES;
 
-/// Requests of one control stream that are handled at the same time. Enough for several heartbeats of each group. Votes
-/// come on another stream.
+/// How many requests of one control stream are handled at the same time. This is enough for several heartbeats of each
+/// group. Vote requests do not compete with heartbeats for this limit, because a peer sends them on a second stream.
 const CONTROL_CONCURRENCY: usize = 512;
 
 #[derive(Clone)]
@@ -104,7 +105,8 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn fetch(&self, request: Request<wire::FetchRequest>) -> Result<Response<wire::FetchReply>, Status> {
-        // Answer even if no group runs here, because a damaged node asks peers that may be damaged, too.
+        // Skip `admit`, because it refuses calls until this node's groups run. The caller needs entries to repair its
+        // log, and must get an answer even if this node cannot start its groups because it is damaged, too.
         self.admit_node(request.extensions())?;
         Handshake::check(request.metadata(), &self.identity)?;
         let wire::FetchRequest { group_id, from, to } = request.into_inner();
@@ -158,8 +160,8 @@ impl PeerService {
                 control_reply::Kind::PreVote(replica(request.group_id)?.pre_vote(request).await?)
             }
             control_request::Kind::Transfer(_) if self.node.disk.health() >= DiskHealth::Slow => {
-                // Refuse the leadership. The leader's view of this node's disk health must be out of date, because
-                // otherwise the leader would have chosen another successor.
+                // Refuse the leadership, because this node's disk is slow or has failed. A leader does not knowingly
+                // choose such a node as its successor, so its information about this disk is out of date.
                 let why = format!("the disk here is {}", self.node.disk.health());
                 control_reply::Kind::Transfer(wire::TransferReply { accepted: false, why })
             }
@@ -177,7 +179,8 @@ impl PeerService {
     }
 }
 
-/// Ends the stream at its first error, because the peer then opens another.
+/// Yields the requests, and ends at the first error. The error can be dropped, because the peer opens a new stream when
+/// this one ends.
 fn in_order_until_error<T>(requests: Streaming<T>) -> impl Stream<Item = T> + Send
 where
     T: Send + 'static,

@@ -32,7 +32,7 @@ impl Readers {
 }
 
 impl Reader {
-    /// The reader has been sent all entries below this position.
+    /// Records that all entries below `next` were sent to the reader.
     pub fn sent(&self, next: u64) {
         if let Some(reader) = self.readers.0.lock().get_mut(&self.number) {
             reader.next = next;

@@ -60,7 +60,8 @@ pub struct AccessDenied(String);
 pub struct Rules {
     source: Option<Arc<PathBuf>>,
     table: Arc<ArcSwap<Table>>,
-    /// Patterns of the names that nodes have. `None` without TLS, because then no name can be proven.
+    /// A caller counts as a node if a name in its certificate matches one of these patterns. `None` without TLS: no
+    /// caller can prove a name then, so every caller counts as a node.
     peer_names: Arc<Option<Vec<String>>>,
 }
 
@@ -106,7 +107,8 @@ impl Rules {
     }
 
     /// Whether the caller has at least one permission for the journal of this name. Any permission is enough to look
-    /// the journal up, because every action needs the journal's name, start, tail and leader.
+    /// the journal up, because a client needs the journal's name, start, tail and leader before it can perform any
+    /// action.
     pub fn decide_any(&self, caller: &Caller, journal: &str) -> Result<(), AccessDenied> {
         let table = self.table.load();
         if Action::ALL.into_iter().any(|action| table.permits(caller, action, journal)) {
@@ -137,7 +139,7 @@ impl Rules {
     }
 }
 
-/// A hint on what to write into the rules, for cases where a pattern does not match as an operator might expect.
+/// A hint to append to a refusal. Only `system` gets one, because an operator might expect `*` to match it.
 fn hint(journal: &str) -> &'static str {
     if journal == JournalName::SYSTEM {
         " (`*` does not include `system`, the cluster itself: write journals = [\"*\", \"system\"])"

@@ -23,8 +23,8 @@ pub const ENTRY_BYTES_CEILING: u64 = 16 << 20;
 /// Bytes that a message may have in addition to its entries.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;
 
-/// Timers of all Raft groups of this process fire at multiples of this, so that one wake-up serves them all. Heartbeats
-/// and election timeouts therefore have this resolution.
+/// The timers of all Raft groups in the process fire only at multiples of this interval, so that one wake-up serves
+/// them all. Heartbeats and election timeouts therefore have this resolution.
 pub const TICK: Duration = Duration::from_millis(200);
 
 /// All settings of a node.
@@ -99,8 +99,8 @@ pub struct Limits {
     /// Bytes of unanswered entries that one append stream may have.
     pub inflight_bytes: u64,
     pub segment_bytes: u64,
-    /// Bytes of recent entries kept in memory, for each journal. The limit for all journals together is a multiple of
-    /// this value.
+    /// Each journal keeps its recent entries in memory, in a ring of at most this many bytes. All rings of a node
+    /// together may use a fixed multiple of this value.
     pub ring_bytes: u64,
 }
 
@@ -121,20 +121,22 @@ pub struct SpaceThresholds {
     pub floor: SpaceThreshold,
 }
 
-/// Limits for the time that one write takes to reach the disk.
+/// Thresholds for the disk's latency, which is the time that one write takes to reach the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlowDisk {
+    /// From this latency on, the node logs a warning.
     pub degraded: Duration,
     /// From this latency on, the node transfers its leaderships.
     pub slow: Duration,
-    /// From this latency on, the node exits, provided that the other nodes with healthy disks are a majority.
+    /// From this latency on, the node exits, but only if enough other nodes have healthy disks to form a majority
+    /// without it.
     pub failed: Duration,
 }
 
 /// The scrubber reads old segments in the background, so that damage is found while other nodes still have the entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Scrub {
-    /// Bytes per second of all journals together; 0 turns the scrubber off.
+    /// How many bytes per second the scrubber reads, in all journals together; 0 turns the scrubber off.
     pub bytes_per_second: u64,
     /// Time from the start of one pass over everything to the start of the next.
     pub every: Duration,
@@ -394,8 +396,8 @@ fn check_limits(limits: &Limits, problems: &mut Vec<String>) {
     }
 }
 
-/// Checks the order of the thresholds. A percentage cannot be compared with bytes until the disk size is known, so the
-/// order is checked again then, with [`SpaceThreshold::bytes_of`].
+/// Checks the order of the thresholds. A percentage cannot be compared with bytes until the disk size is known, so such
+/// a pair passes here. Once the size is known, the node checks the order again, with [`SpaceThreshold::bytes_of`].
 fn check_thresholds(thresholds: &SpaceThresholds, problems: &mut Vec<String>) {
     let names = ["space-low", "space-urgent", "space-reserve", "space-floor"];
     let list = [thresholds.low, thresholds.urgent, thresholds.reserve, thresholds.floor];
@@ -641,7 +643,7 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("journal.toml");
-        // Forming and joining exclude each other; the example shows both.
+        // The example shows both `initial-cluster` and `join`, but a node may use only one of them. So turn `join` off.
         std::fs::write(&file, uncommented.replace("join = true", "join = false")).unwrap();
         load(&["--config", file.to_str().unwrap()]).unwrap();
         std::fs::write(&file, &text).unwrap();

@@ -8,7 +8,8 @@ use clap::{Arg, Command};
 
 use super::LoadError;
 
-/// One setting: `--name`, `JOURNAL_NAME`, and the key `name` of the file.
+/// One setting. A setting named `data-dir`, for example, can be given as the flag `--data-dir`, as the variable
+/// `JOURNAL_DATA_DIR`, or as the key `data-dir` in the file.
 pub struct Setting {
     pub name: &'static str,
     /// Placeholder of the value in the help text; empty for a switch.
@@ -197,7 +198,8 @@ impl GivenValues {
         if given.problems.is_empty() { Ok(given) } else { Err(LoadError::Invalid(given.problems)) }
     }
 
-    /// The parsed value of one setting. `None` without a usable value; the reason is added to `problems`.
+    /// The parsed value of one setting. `None` if the value is invalid or not given. Adds to `problems` if the value is
+    /// invalid, or if a required setting is not given.
     pub fn get<T>(
         &self,
         problems: &mut Vec<String>,
@@ -247,7 +249,8 @@ impl GivenValues {
         }
     }
 
-    /// Stores the value unless the setting already has one, because the sources are read in order of precedence.
+    /// Stores the value unless the setting already has one. The first value wins, because the sources are read from the
+    /// highest precedence to the lowest.
     fn set(&mut self, setting: &Setting, text: String, place: String) {
         self.values.entry(setting.name).or_insert(GivenValue { text, place });
     }

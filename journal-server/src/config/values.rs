@@ -146,9 +146,9 @@ pub fn pattern(text: &str) -> Result<String, String> {
     }
 }
 
-/// Checks log filter directives, and returns them with the defaults in front. `text` can override the defaults, because
-/// a later directive for the same target wins. openraft is off by default, because while a node is down it logs dozens
-/// of warnings a second, which hide all other lines.
+/// Checks the log filter directives in `text`, and returns them with the defaults in front. `text` can override the
+/// defaults, because a later directive for the same target wins. The defaults turn off openraft's logging, because
+/// openraft logs dozens of warnings a second while another node is down, and these hide all other lines.
 pub fn log_level(text: &str) -> Result<String, String> {
     match tracing_subscriber::EnvFilter::try_new(text) {
         Ok(_) => Ok(format!("info,openraft=off,{text}")),

@@ -3,18 +3,19 @@
 //!
 //! "The list" below is the value of `--initial-cluster`. Every node of the list starts with an empty directory. The
 //! first node of the list (by name) asks all others for their identity. When all have answered, agree on the list and
-//! belong to no cluster, the first node generates a cluster id. It writes the id and the members' node ids durably to
-//! its node file, and offers this cluster to the other nodes until each has accepted. Each of the others accepts only
-//! one offer, and only from the first node of its own list. It syncs the offer to disk before it answers, and belongs
-//! to the cluster from then on.
+//! belong to no cluster, the first node generates a cluster id. The first node writes this id and the members' node ids
+//! durably to its node file (the file that stores its identity), and offers this cluster to the other nodes until each
+//! has accepted. Each of the others accepts only one offer, and only from the first node of its own list. The accepting
+//! node syncs the offer to disk before it answers, and belongs to the cluster from then on.
 //!
-//! A node that already belongs to a cluster says so in its answer, and that answer stops the asking node from forming a
-//! new cluster. So when a wiped node comes back with its old flags, it learns from the others that the cluster exists
-//! without it. The wiped node then waits to be added.
+//! When a node is asked for its identity (a probe), it also says whether it already belongs to a cluster. If it does,
+//! the asking node does not form a new one. So when a wiped node comes back with its old flags, it learns from the
+//! others that the cluster exists without it. The wiped node then waits to be added.
 //!
 //! Every node initialises the catalogue's Raft group (`system`) with exactly the members of the offer. That group can
-//! elect a leader only with a majority of *those node ids*, and each node id accepts only one offer. So one list can
-//! never form two clusters, whichever nodes are wiped in between.
+//! elect a leader only with a majority of *those node ids*, and each node id accepts only one offer. A wiped node gets
+//! a new id, so it no longer counts for the offer that it accepted earlier. Two offers can therefore never both have a
+//! majority. So one list can never have two working clusters at once, whichever nodes are wiped in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +45,7 @@ pub fn first(list: &InitialCluster) -> &str {
     list.members.keys().next().expect("a list that was parsed has members")
 }
 
-/// A node's answer to a probe.
+/// A node's answer to a probe, the request for its identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeAnswer {
     pub node_id: NodeId,
@@ -60,7 +61,7 @@ pub struct Offer {
     pub cluster: ClusterId,
     pub list_hash: u64,
     pub members: Vec<Member>,
-    /// The cluster runs already: the node joins it instead of forming it.
+    /// True if the cluster is already running, so that the invited node joins it instead of helping to form it.
     pub join: bool,
 }
 
@@ -73,7 +74,8 @@ pub enum Step {
     Record(Vec<Member>),
     /// Offer the recorded cluster to these members.
     Offer(Vec<Member>),
-    /// All other members accepted the offer: record that durably, as [`Origin::Formed`].
+    /// No member needs an offer from this node any more. If the node file still says `Forming`, change that durably to
+    /// [`Origin::Formed`].
     Settle,
 }
 
@@ -108,7 +110,8 @@ impl Forming {
         self.answers.insert(name.to_owned(), answer);
     }
 
-    /// Records that the member accepted the offer, or never will.
+    /// Records that the member needs no further offer. Either it accepted, or it never will, because a different node
+    /// now answers at its address.
     pub fn settled(&mut self, node: NodeId) {
         self.settled.insert(node);
     }
@@ -172,8 +175,8 @@ impl Forming {
     }
 }
 
-/// Accepts an offer and records it in the node file, or returns why it is refused. Answer the offer only once the file
-/// is synced.
+/// Accepts an offer and records it in `file`, or returns why it is refused. This changes `file` only in memory, so the
+/// caller must write and sync the file before it answers the offer.
 pub fn take(file: &mut NodeFile, name: &str, list: Option<&InitialCluster>, offer: &Offer) -> Result<(), String> {
     if let Some(cluster) = &file.cluster {
         return if cluster.id == offer.cluster {
@@ -372,7 +375,8 @@ mod tests {
                 node.file = file;
             }
             let first = self.nodes.get_mut(first(&list)).unwrap();
-            // An answer reaches the process that asked, or is lost.
+            // Only the node that sent the offer can get the answer. If the first node was wiped since then, it has a
+            // new id, and the answer is lost.
             if taken.is_ok() && !crash && !answer_lost && first.file.node_id == offer.from {
                 first.forming.settled(id);
             }

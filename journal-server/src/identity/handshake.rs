@@ -18,9 +18,9 @@ const FROM: &str = "journal-from";
 const TO: &str = "journal-to";
 const LEVEL: &str = "journal-level";
 
-/// The lowest feature level that a calling node must know, because messages between nodes may change their meaning from
-/// one release to the next. There is no upper limit, because a newer node uses only features of the cluster's current
-/// level.
+/// A calling node must know at least this feature level. An older node is refused, because messages between nodes may
+/// change their meaning from one release to the next. A newer node is always accepted, because it uses only features of
+/// the level that is in force in the cluster.
 const LEVEL_MIN: u32 = 1;
 
 /// The metadata of a call from one node to another.

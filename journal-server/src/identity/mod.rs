@@ -1,9 +1,10 @@
 //! Node identity: the data directory's node id, its cluster, and the groups that it has opened.
 //!
-//! The id is a random number drawn when the directory is created. An empty directory is therefore always a new node,
-//! because a wiped disk has forgotten its votes and must not vote again under its old id. [`Identity`] owns the node
-//! file; nothing else writes it. [`forming`] decides how a cluster is formed, `crate::node::forming` sends the messages
-//! for that, and [`handshake`] is the metadata of every call between nodes.
+//! The id is a random number drawn when the directory is created. An empty directory is therefore always a new node.
+//! Raft needs this, because a node with a wiped disk has forgotten its votes, and could vote twice in one term if it
+//! kept its old id. [`Identity`] owns the node file, which stores the identity; nothing else writes that file.
+//! [`forming`] decides how a cluster is formed, `crate::node::forming` sends the messages for that, and [`handshake`]
+//! is the metadata of every call between nodes.
 
 pub mod forming;
 pub mod handshake;
@@ -123,7 +124,8 @@ impl Identity {
         };
         for group in file.groups.keys() {
             let group_dir = group_dir(dir, *group);
-            // Only a segment proves that the log is there: `lost+found` or an unfinished spare segment does not.
+            // Require a segment, not just any file. A directory whose log is lost may still contain `lost+found` or an
+            // unfinished spare segment.
             if !holds(&env, &group_dir, journal_log::is_segment).map_err(unusable)? {
                 return Err(IdentityError::LostGroup { dir: dir.to_owned(), group: *group, group_dir });
             }
@@ -177,8 +179,9 @@ impl Identity {
         group_dir(&self.0.dir, group)
     }
 
-    /// Records that a group was opened here. Once this is recorded, a missing directory counts as data loss. So call
-    /// this after the group's directory and first segment are durable, and before the group acknowledges anything.
+    /// Lists the group in the node file. From then on, a start of the node reports data loss if the group's directory
+    /// is missing. So call this after the directory and its first segment are durable, or a crash could cause a false
+    /// report. Call it before the group acknowledges anything, or a real loss could go unnoticed.
     pub async fn note_opened(&self, group: JournalId) -> io::Result<()> {
         self.change(|file| {
             file.groups.entry(group).or_default();
@@ -186,8 +189,8 @@ impl Identity {
         .await
     }
 
-    /// Records that a group is deleted. Call this before the group's files are unlinked, because a crash in between
-    /// must not leave a listed group without files.
+    /// Removes a deleted group from the node file. Call this before the group's files are unlinked. In the other order,
+    /// a crash could leave a listed group without files, which the next start would report as data loss.
     pub async fn note_closed(&self, group: JournalId) -> io::Result<()> {
         self.change(|file| {
             file.groups.remove(&group);
@@ -208,7 +211,7 @@ impl Identity {
     /// Changes the node file. The change is durable when this returns. After an error this process keeps the old
     /// content, and the disk may hold either version.
     ///
-    /// A write that has begun is finished and published even if the caller is cancelled.
+    /// Once the write has begun, it finishes and updates the content in memory even if the caller is cancelled.
     pub async fn change<T>(&self, change: impl FnOnce(&mut NodeFile) -> T) -> io::Result<T> {
         let writing = self.0.writing.clone().lock_owned().await;
         let mut file = self.file();

@@ -23,9 +23,9 @@
 //! name, synced, and renamed over the old file, and then the directory is synced. A crash leaves either the old or the
 //! new file.
 //!
-//! Both copies are always written together, because an outdated copy might not list a group, and the loss of that
-//! group's directory would then go unnoticed. Since the copies are identical, one intact copy is enough, and the node
-//! restores the other at startup.
+//! Both copies are always written together, so that neither is ever outdated. The node uses the file's list of groups
+//! to detect a lost group directory, and would miss such a loss if it fell back on an older list. Since the copies are
+//! identical, one intact copy is enough, and the node restores the other at startup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -51,10 +51,12 @@ pub struct NodeFile {
 pub struct Cluster {
     pub id: ClusterId,
     pub origin: Origin,
-    /// Hash of the `--initial-cluster` list and the token with which the cluster was formed; 0 for a node that joined.
+    /// Hash of the `--initial-cluster` and `--cluster-token` values with which the cluster was formed; 0 for a node
+    /// that joined.
     pub list_hash: u64,
     /// The members that formed the cluster. Only these nodes initialise `system` (the catalogue's Raft group), and each
-    /// of them uses exactly this set as the voters. On a node that joined later, these are the nodes to contact.
+    /// of them uses exactly this set as the voters. On a node that joined later, this field holds the nodes to contact
+    /// instead.
     pub members: Vec<Member>,
 }
 
@@ -159,8 +161,8 @@ impl NodeFile {
             return Err(NodeFileError::NotOurs);
         }
         let (version, length, crc) = (header.u32()?, header.u32()?, header.u32()?);
-        // Verify the checksum before the version, to distinguish a newer format from damage. A newer format may have a
-        // different body, but keeps this header and checksum.
+        // Verify the checksum before the version, so that a damaged version field is not mistaken for a newer format.
+        // This works for newer formats too, because they may change the body, but keep this header and checksum.
         let Some(body) = header.0.get(..length as usize) else {
             return Err(NodeFileError::Damaged("its length is wrong"));
         };
@@ -173,8 +175,8 @@ impl NodeFile {
         NodeFile::decode_body(Reader(body))
     }
 
-    /// Encodes a file with this body. Fuzzers call it, too, because a mutated body without a valid checksum would never
-    /// reach the decoder.
+    /// Builds a whole file from an encoded body: adds the header with its checksum, pads the copy, and doubles it.
+    /// Fuzzers call this too, because a mutated body would otherwise fail the checksum and never reach `decode_body`.
     pub(crate) fn seal(body: &[u8]) -> Vec<u8> {
         let length = u32::try_from(body.len()).expect("a node file stays far below 4 GiB");
         let head = [&MAGIC[..], &VERSION.to_le_bytes(), &length.to_le_bytes()].concat();
@@ -255,7 +257,7 @@ fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>, NodeFileError> {
     Ok(bytes)
 }
 
-/// The checksum of a copy, over all of it except the checksum itself.
+/// The checksum of a copy. It covers `head` (the header up to the checksum field) and the body.
 fn checksum(head: &[u8], body: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(head);

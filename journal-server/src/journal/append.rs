@@ -1,11 +1,14 @@
-//! One append stream: admission, backpressure, feeding Raft in order, and the end of the stream at the first rejection.
+//! One append stream. It admits a client's entries, applies backpressure, gives the entries to Raft in order, and ends
+//! at the first rejection.
 //!
 //! - Once an entry is refused, the stream gives Raft no more entries, so the committed entries keep their order.
-//! - When the stream ends, the entries that Raft has received but not decided become `Unknown`. The entries that never
-//!   reached Raft are refused, and the stream's last message gives the reason. So no client waits for a deposed leader.
-//! - A client that does not read its answers holds up only itself. The server then stops polling that client's stream.
-//!   Other streams continue, because the stalled stream releases its part of the node's byte budget (inflight bytes) as
-//!   its entries are decided, and does not wait in the queue for that budget.
+//! - If this node loses its leadership, or Raft rejects an entry, the stream ends at once. The entries that Raft has
+//!   received but not decided get the outcome `Unknown`, so that no client waits for a deposed leader. The entries that
+//!   never reached Raft are refused, and the stream's last message gives the reason.
+//! - All streams of a node share one byte budget for undecided entries (inflight bytes). If a client does not read its
+//!   answers, the server stops polling that client's stream. This does not hold up the other streams: the stalled
+//!   stream still releases its part of the budget as Raft decides its entries, and it does not wait in the queue for
+//!   more budget.
 //! - If the leader's disk is slower than the followers' disks, the followers alone form the majority that commits.
 //!   Entries are then decided, and their part of the budget is released, before the leader has written them. So a
 //!   separate limit applies to the bytes that the leader's log still has to write. Above that limit, new entries wait,
@@ -27,8 +30,9 @@ use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
 use crate::refusal::{self, Reason, Refusal};
 use journal_log::{Kind, Stamp};
 
-/// New entries must wait while a journal's log has more than this many bytes left to write. This separate limit is
-/// needed because the inflight budget does not count entries that are committed but not written here yet.
+/// New entries must wait while a journal's log has more than this many bytes left to write. The node's byte budget
+/// cannot bound these bytes: an entry releases its budget once it is committed, and the followers can commit it before
+/// the leader has written it.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// Interval at which a stream that waits for the log checks whether the log has caught up.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -73,15 +77,19 @@ pub struct AppendStream {
     term: u64,
     leadership: watch::Receiver<Leadership>,
     outcomes: Arc<AppendOutcomes>,
-    /// For each message given to Raft: the outcome slot after its last entry, and when that entry was proposed.
+    /// One pair for each client message whose entries went to Raft and are not all answered yet: the value of `issued`
+    /// after the message's last entry, and the time at which that entry was proposed.
     fed: VecDeque<(u64, Instant)>,
+    /// Number of entries that this stream has given to Raft.
     issued: u64,
+    /// Number of entries whose outcomes `take` has returned.
     answered: u64,
     waiting: Option<Waiting>,
     /// Entries that waited, and have their part of the byte budget now.
     granted: Option<GrantedEntries>,
     ended: Option<Refusal>,
-    /// The leadership ended, and all undecided entries are settled: later changes of the leadership do not matter.
+    /// Set once the leadership has ended and every undecided entry has got the outcome `Unknown`. Later changes of the
+    /// leadership do not matter to this stream.
     deposed: bool,
 }
 
@@ -98,8 +106,8 @@ struct GrantedEntries {
     permit: OwnedSemaphorePermit,
 }
 
-/// The resources that a message holds until Raft has decided all its entries: a part of the node's byte budget, and a
-/// guard that delays a transfer of the leadership.
+/// The resources that a client's message holds until Raft has decided all its entries: a part of the node's byte
+/// budget, and one count in `messages`. A transfer of the leadership waits until that counter is 0.
 #[derive(Debug)]
 struct UndecidedMessage {
     _permit: OwnedSemaphorePermit,
@@ -143,10 +151,10 @@ impl Group {
         })
     }
 
-    /// Whether the disk is so far behind, for this journal or for the whole node, that new entries must wait. The logs'
-    /// ring buffers keep all unwritten entries in memory, even if that exceeds the buffers' memory budget. The node
-    /// counts as behind once the excess is above `NODE_INFLIGHT_BYTES`, because undecided entries have a separate
-    /// budget of that size.
+    /// Whether the disk is so far behind, for this journal or for the whole node, that new entries must wait. For the
+    /// whole node, the measure is memory. Each log keeps its unwritten entries in its ring buffer, even if all rings
+    /// together then exceed their budget. Undecided entries alone can cause an excess of up to `NODE_INFLIGHT_BYTES`,
+    /// so only a larger excess shows that the disk is behind.
     fn is_log_behind(&self) -> bool {
         self.replica.log().queued_bytes() > QUEUED_BYTES_MAX
             || self.shared.options.ring_budget.excess() > NODE_INFLIGHT_BYTES
@@ -270,9 +278,9 @@ impl AppendStream {
 
     /// Waits until an outcome may be ready, waiting entries have got their budget, or the leadership has changed.
     pub async fn changed(&mut self) {
-        // Leave the semaphore's queue whenever this function returns, because this stream may not be polled again for a
-        // long time. A stream that stayed in the queue would be granted budget without using it, and would block all
-        // streams behind it.
+        // The `budget` future waits in the queue of the semaphore `inflight`. It is local, so that the stream leaves
+        // the queue whenever this function returns. The stream may not be polled again for a long time. If it stayed in
+        // the queue, it would be granted budget without using it, and would block all streams behind it.
         let budget = async {
             let Some(waiting) = &self.waiting else { return std::future::pending().await };
             while self.group.is_log_behind() {
@@ -283,8 +291,8 @@ impl AppendStream {
         tokio::select! {
             biased;
             () = self.outcomes.changed() => {}
-            // Watch the leadership even after the stream has ended, because its entries are undecided until Raft
-            // decides them or the leadership is lost.
+            // Watch the leadership even after the stream has ended, because the stream may still have undecided
+            // entries. If the leadership is lost, they must get the outcome `Unknown`.
             changed = self.leadership.changed(), if !self.deposed => self.on_leadership_change(changed.is_ok()),
             budget = budget => {
                 let Some(Waiting { entries, since, .. }) = self.waiting.take() else { return };
@@ -308,7 +316,8 @@ impl AppendStream {
         }
     }
 
-    /// Forgets the messages that are answered. If they were committed, records how long that took.
+    /// Removes from `fed` the messages whose entries are all answered. If they were `committed`, records their
+    /// latencies.
     fn measure(&mut self, committed: bool) {
         let settled = self.outcomes.settled();
         while let Some((_, fed)) = self.fed.front().filter(|(upto, _)| *upto <= self.answered) {
@@ -337,7 +346,8 @@ impl AppendStream {
             _ => None,
         });
         if let (Some(why), None) = (rejection, &self.ended) {
-            // Raft refused an entry when it was proposed, but later entries may still be committed.
+            // Raft rejected an entry, so the stream ends. Raft has already received the later entries and may still
+            // commit them, so they get the outcome `Unknown`.
             self.end(why);
             self.settle_open();
             runs.extend(self.outcomes.take());

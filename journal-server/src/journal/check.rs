@@ -1,4 +1,6 @@
-//! CheckTail (ReadIndex), coalesced: all callers that arrive during one quorum round share the next round.
+//! Answers CheckTail requests, which ask for the journal's linearizable tail. For each answer, a majority must confirm
+//! that this node still leads (a quorum round; Raft's ReadIndex). All callers that arrive during one round share the
+//! next round.
 
 use std::sync::Arc;
 

@@ -57,8 +57,8 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Ends the writer and the keeper. Once this returns, neither uses the files any more, and the writer has written
-    /// its clean-stop mark, unless the disk failed.
+    /// Ends the writer and the keeper. Once this returns, neither uses the files any more, and the writer has recorded
+    /// in the log that it stopped cleanly (unless the disk failed).
     pub async fn close(&self) {
         self.log.close();
         self.drivers.close();

@@ -1,10 +1,10 @@
 //! Admission by the kind of journal. According to its record in the catalogue, a journal accepts entries, the pieces of
 //! a checkpoint, or nothing.
 //!
-//! A finished checkpoint frees disk space, because its journal can then be trimmed up to the checkpoint. So the pieces
-//! of a checkpoint are admitted even while ordinary entries are refused for lack of space. The rate limit of urgent
-//! entries does not apply to pieces, because the pieces would exhaust that limit and delay the urgent entries of the
-//! adapters for minutes.
+//! A finished checkpoint frees disk space, because the journal whose state it holds can then be trimmed up to the
+//! checkpoint's position. So the pieces of a checkpoint are admitted even while ordinary entries are refused for lack
+//! of space. Urgent entries are admitted then, too, but under a rate limit. That limit does not apply to pieces,
+//! because they would exhaust it and delay the adapters' urgent entries for minutes.
 
 use super::Admission;
 use super::append::OfferedEntry;
@@ -21,7 +21,7 @@ pub enum Intake {
     Entries { quota_bytes: u64 },
     /// The pieces of a checkpoint that is being written.
     Pieces { bytes_max: u64 },
-    /// The journal accepts nothing, because the checkpoint is registered.
+    /// The journal accepts nothing, because it stores a checkpoint that is complete and registered.
     Closed,
 }
 

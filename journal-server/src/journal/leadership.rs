@@ -1,8 +1,8 @@
 //! Whether this node leads the group and may serve clients as its leader.
 //!
 //! Being Raft's leader is not enough. Until an entry of its own term is committed, a leader does not know the tail. And
-//! a leader that has not heard from a majority for an election timeout may be deposed already. Append streams end as
-//! soon as the state is anything but `Leading` with their term.
+//! a leader that has not heard from a majority for an election timeout may be deposed already. An append stream ends as
+//! soon as the state is no longer `Leading` with the term in which the stream was opened.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,8 @@ impl Handle {
     }
 
     /// Stops the group from taking entries until the returned guard is dropped. Returns None if a transfer is already
-    /// under way. With two transfers at once, the first to end would let entries in again while the second still runs.
+    /// under way. Only one transfer may run at a time, because otherwise the first to end would let entries in again
+    /// while the second still runs.
     pub fn begin_transfer(&self, why: Refusal) -> Option<TransferGuard> {
         let begun = self.transfer.send_if_modified(|transfer| {
             let free = transfer.is_none();
@@ -125,8 +126,9 @@ async fn follow(
     publish.send_replace(Leadership::Not(refusal::shutting_down()));
 }
 
-/// The time until the leader may have lost its quorum. If the quorum is lost already, the time until the next check.
-/// Never zero, because a loop without a pause would starve the other tasks.
+/// The time until the leader counts its quorum as lost, which happens once the last answer of a majority
+/// (`quorum_age_ms`) is older than the longest election timeout. If the quorum is lost already, returns the time until
+/// the next check. Never zero, because the caller's loop would then starve the other tasks.
 fn until_lost(quorum_age_ms: Option<u64>, timing: Timing) -> Duration {
     let left = quorum_age_ms.and_then(|age| (timing.election_ms_max + 1).checked_sub(age));
     Duration::from_millis(left.filter(|left| *left > 0).unwrap_or(timing.heartbeat_ms))

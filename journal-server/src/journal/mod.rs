@@ -55,7 +55,7 @@ pub struct Group {
     intake: Mutex<Intake>,
     /// The label `journal` of the group's metrics.
     metrics_label: String,
-    /// Number of append messages whose entries Raft has received but not all decided yet.
+    /// Number of client messages that have at least one entry which Raft has received but not decided yet.
     undecided: Arc<AtomicU64>,
     stages: append::Stages,
     /// Cancelled when this group is closed or the node stops.
@@ -83,7 +83,8 @@ impl Group {
     /// Opens the group from its directory, which is created if it does not exist. If the group is new and this node is
     /// among `voters`, this node initialises the group with these voters. Members that join later never initialise it.
     /// A damaged log is repaired first, however long that takes. After an error no task of the group is left running.
-    /// `options` configures the group's log.
+    /// `options` configures the group's log, and `genesis` is the replicated state of a new group. `lost` receives the
+    /// ids of followers that lost entries which they had acknowledged.
     pub async fn open(
         shared: Arc<Shared>,
         id: u64,
@@ -95,7 +96,8 @@ impl Group {
     ) -> anyhow::Result<Arc<Group>> {
         loop {
             let (log, writer, keeper) = open_log(&shared, id, &options, &opening).await?;
-            // From here on the node file lists the group, so a missing directory means a lost disk.
+            // Record the group in the node file. If the group's directory is missing at a later start, the node then
+            // knows that the log was lost, and that the group is not new.
             shared.identity.note_opened(JournalId(id)).await?;
             let engine = Engine::start(&shared, id, log, writer, keeper).await?;
             let stop = shared.stop.child_token();
@@ -109,10 +111,10 @@ impl Group {
                     let damaged = !engine.log.holes().is_empty();
                     stop.cancel();
                     engine.close().await;
-                    // Recovery may trust a segment's footer and skip its frames. Raft is then the first to find damage
-                    // in that segment. If no peer can repair the damaged frame, the log may have to be truncated there,
-                    // which is possible only before the group starts. So open the log again, and this time read every
-                    // frame.
+                    // When a log is opened, recovery may trust a segment's footer and skip its frames. Raft is then the
+                    // first to find damage in that segment, and fails to start. If no peer can repair the damaged
+                    // frame, the log may have to be truncated there, and only the repair in `open_log` can do that. So
+                    // open the log again and read every frame, so that `open_log` finds the damage.
                     if !damaged || options.read_all {
                         return Err(error);
                     }
@@ -233,8 +235,9 @@ impl Group {
         self.leadership.watch()
     }
 
-    /// The current term, if this node leads and can transfer its leadership. A leader can do so even while it serves no
-    /// clients because an entry above its feature level has frozen its replicated state.
+    /// The current term, if this node leads and can transfer its leadership. This includes a leader whose replicated
+    /// state is frozen, because it met an entry above its feature level. Such a leader serves no clients, but can still
+    /// transfer.
     pub fn transferable_term(&self) -> Option<u64> {
         match self.leadership() {
             Leadership::Leading { term } => Some(term),
@@ -249,9 +252,10 @@ impl Group {
         self.shared.limits
     }
 
-    /// Whether the replica stopped by itself and may be opened again. This is true in two cases: damage stopped the
-    /// replica and is repaired now, or reads failed for too long and the log has no holes. In both cases the reopened
-    /// replica is expected to keep running. After a failed write, the process must be restarted instead.
+    /// Whether the replica stopped by itself and may be opened again. This is true in two cases. Either damage stopped
+    /// the replica, and the damage is repaired now. Or the replica stopped because reads failed for too long, although
+    /// the log has no holes. In both cases no known damage is left, so the reopened replica is expected to keep
+    /// running. After a failed write, the process must be restarted instead.
     pub fn is_to_be_reopened(&self) -> bool {
         let log = self.replica.log();
         let stopped = self.replica.status().role == Role::Stopped && !self.stop.is_cancelled();
@@ -293,8 +297,8 @@ impl Group {
         }
         let outcome = self.replica.command(command).await?;
         if let (Outcome::Refused(_), Some(frozen)) = (&outcome, self.replica.frozen()) {
-            // The replicated state is frozen here, so this node cannot know the outcome: the others may execute the
-            // command.
+            // This node has met an entry above its feature level, and executes no commands any more (its state is
+            // frozen). So its refusal is not the real outcome: the other members may execute the command.
             return Err(CommandError::Unknown(frozen));
         }
         match outcome {
@@ -329,8 +333,8 @@ impl Group {
 
     /// Transfers the leadership to `to`, or to the follower that holds most of the log. The target must pass `may_lead`
     /// and hold enough of the log. This node stops proposing entries, waits until all proposed entries are committed,
-    /// then asks the target to take over. Only entries that were never proposed are refused, with `Moved`. Returns the
-    /// new leader, which may be another node if the target did not take over within a heartbeat interval.
+    /// then asks the target to take over. Meanwhile new entries are refused with `Moved`. Returns the new leader, which
+    /// may be another node if the target did not take over within a heartbeat interval.
     pub async fn transfer(&self, to: Option<u64>, may_lead: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let status = self.status();
         let Some(term) = self.transferable_term() else {
@@ -390,7 +394,7 @@ impl Group {
     }
 
     /// Stops the group on this node. Its files stay. Once this returns, no task or thread of the group uses them any
-    /// more, and the writer has written its clean-stop mark, unless the disk failed.
+    /// more, and the log's writer has recorded in the log that it stopped cleanly (unless the disk failed).
     pub async fn close(&self) {
         self.stop.cancel();
         self.replica.shutdown().await;
@@ -423,11 +427,13 @@ async fn open_log(
     }
 }
 
-/// Follows the replicated start of the journal: takes a snapshot at the trim point and purges the log below it.
+/// Applies trims to this node's log. Whenever a trim moves the journal's start, this task takes a Raft snapshot there
+/// and purges the entries below the start.
 async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, stop: CancellationToken) {
     let mut progress_changes = progress.watch();
     let mut done = 0;
-    // Log the same error only once, because damage at the trim point may stay until the next trim.
+    // Log the same error only once, because a failed purge is retried every second, and damage at the journal's start
+    // can make it fail until the next trim.
     let mut last_error = String::new();
     loop {
         let start = progress_changes.borrow_and_update().start;
@@ -459,8 +465,8 @@ async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, sto
     }
 }
 
-/// Writes the committed members into the node file whenever they change, because the repair of a damaged log must ask
-/// these members for entries before the group runs.
+/// Writes the group's committed members into the node file whenever they change. A damaged log is repaired before the
+/// group runs, when Raft cannot name the members yet. So the repair reads from the node file whom to ask for entries.
 async fn note_members(
     shared: Arc<Shared>,
     id: u64,
@@ -473,7 +479,7 @@ async fn note_members(
     loop {
         let status = replica.status();
         let committed = async {
-            // Wait for the commit, because Raft uses a membership before it is committed.
+            // Wait until this membership is committed, because `status` shows a membership as soon as it is in the log.
             if let Some(at) = status.members_at {
                 drop(progress_changes.wait_for(|progress| progress.tail > at).await);
             }
@@ -522,7 +528,8 @@ async fn report_failure(log: journal_log::Log, failed: mpsc::Sender<Failure>, st
     }
 }
 
-/// Makes the node recheck its groups once this replica has stopped by itself.
+/// Waits until this replica has stopped by itself. Then makes the node recheck its groups, so that the node can open
+/// the group again.
 async fn report_stop(shared: Arc<Shared>, replica: Arc<Replica>, stop: CancellationToken) {
     let mut changes = replica.watch_status();
     let stopped = async { while replica.status().role != Role::Stopped && changes.changed().await {} };

@@ -13,7 +13,8 @@ use crate::process::offload::Offload;
 use journal_log::{Damaged, Log, LogEntry, LogId, Vote};
 
 /// A log that waits for its repair. The repair task shares it with the code that answers the repair requests of peers.
-/// Access to the log may block on the disk; reading the counters never blocks.
+/// Access to the log may block on the disk, so each access copies the log's two counters into atomics, which can be
+/// read without blocking.
 pub(super) struct LogUnderRepair {
     /// The journal's name in log lines.
     pub(super) name: String,
@@ -72,11 +73,12 @@ pub(super) struct Registration {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
     pub entries: Vec<LogEntry>,
-    /// Durable before the answer is sent.
+    /// This node's vote. It is durable before the answer is sent.
     pub vote: Option<Vote>,
     pub last: Option<LogId>,
     /// The first position that this log can hold.
     pub first: u64,
+    /// The requested positions that this node cannot read either.
     pub damaged: Vec<u64>,
     /// The purge mark, and the chain checksum at it.
     pub cut: Option<(LogId, u64)>,
@@ -92,8 +94,9 @@ impl Repairs {
     /// Returns the entries that this node holds in `[from, to)`, up to about `max_bytes`. `None` if it has no such
     /// group.
     ///
-    /// Entries and vote are read first and made durable afterwards. So if the answer shows that an entry is missing
-    /// here, the peer may rely on its absence for as long as this node's vote is unchanged.
+    /// This function first reads the entries and the vote, and then waits until the log is synced, so that a crash
+    /// cannot undo what the answer reports. So if the answer shows that an entry is missing here, the peer may rely on
+    /// its absence for as long as this node's vote is unchanged.
     pub async fn answer(
         &self,
         offload: Offload,

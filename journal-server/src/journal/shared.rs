@@ -1,7 +1,8 @@
 //! The resources that all groups of a node share, and the limits on their memory.
 //!
-//! Two limits on undecided entries give clients backpressure: [`NODE_INFLIGHT_BYTES`] for the whole node, and
-//! `Limits::stream_bytes` for each append stream. At either limit the node reads no more entries from a stream.
+//! Two limits give clients backpressure: [`NODE_INFLIGHT_BYTES`] on the undecided entries of the whole node, and
+//! `Limits::stream_bytes` on the unanswered entries of each append stream. At either limit the node reads no more
+//! entries from a stream.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -27,8 +28,9 @@ use journal_log::Options;
 /// gives clients backpressure and bounds the node's memory.
 pub const NODE_INFLIGHT_BYTES: usize = 256 << 20;
 
-/// Memory for recent entries of all journals of a node, as a multiple of the limit for one journal (`ring-size`). Up to
-/// this many busy journals each get the full limit. If more journals are busy, they share this total.
+/// Each journal keeps its recent entries in memory, in a ring of at most `ring-size` bytes. All rings of a node
+/// together may use this many times `ring-size`. So up to this many busy journals each get a full ring, and more
+/// journals share the total.
 pub const RINGS_MAX: usize = 16;
 
 /// The resources that all groups of a node share.
@@ -85,8 +87,8 @@ pub trait Admission: Send + Sync + 'static {
     /// is low or the journal is over its quota.
     fn admit_urgent(&self, bytes: usize) -> Result<(), Refusal>;
 
-    /// Whether a piece of a checkpoint is admitted. Pieces need the same space level as urgent entries, but have no
-    /// rate limit.
+    /// Whether a piece of a checkpoint is admitted. Pieces are admitted as long as there is disk space for urgent
+    /// entries, but have no rate limit.
     fn admit_piece(&self) -> Result<(), Refusal>;
 }
 

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::refusal::{Reason, Refusal};
 
-/// Positions by which a successor may lag behind the leader's log. A follower that lacks more takes longer to catch up
-/// than an election takes.
+/// Positions by which a successor may lag behind the leader's log. A follower that lags further would need longer to
+/// catch up than an election would take.
 const LAG_MAX: u64 = 4096;
 
 /// The voters and their replication progress, from which a leader chooses a successor.

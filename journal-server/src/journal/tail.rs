@@ -27,7 +27,8 @@ pub enum TailEnd {
     Gap {
         start: u64,
     },
-    /// This node received a snapshot, so it lacks entries that the journal still has.
+    /// This node lacks the requested entries, although the journal still has them. The node caught up from a Raft
+    /// snapshot, so its log begins only at `holds_from`.
     Behind {
         holds_from: u64,
     },

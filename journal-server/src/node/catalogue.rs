@@ -28,10 +28,10 @@ use journal_log::Options;
 const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// How long a reopened replica must run before its restart backoff is reset. A replica that stops by itself is opened
-/// again after a pause, which doubles with each stop until this reset.
+/// A replica that stops by itself is opened again after a pause, which doubles with each stop. Once the reopened
+/// replica has run for this long, the pause is reset.
 const STABLE: Duration = Duration::from_secs(60);
-/// Number of stops in a row at which `/livez` fails, because a restart may help.
+/// Once a replica has stopped this many times in a row, `/livez` fails, because a restart of the process may help.
 const STOPS_UNTIL_NOT_LIVE: u32 = 5;
 
 /// Longest time that the start of the node waits for its journals to open. Slower ones continue to open in the
@@ -43,7 +43,7 @@ const OPENING_MAX: Duration = Duration::from_secs(2);
 const TRANSFER_FROZEN_EVERY: Duration = Duration::from_secs(1);
 
 /// Number of leadership transfers, or of groups being closed, that run at the same time. Each may wait seconds for a
-/// node that does not answer, so hundreds of them, one after another, would outlast any shutdown timeout.
+/// node that does not answer, so running hundreds of them one after another would outlast any shutdown timeout.
 const TRANSFERS_MAX: usize = 32;
 
 /// Bytes of entries that the log of a checkpoint keeps in memory: a few pieces, for followers that are a little behind.
@@ -71,7 +71,8 @@ pub struct Groups {
 
 struct Attempt {
     give_up: CancellationToken,
-    /// True once the opening has reported what it waits for. The channel closes when the attempt is over.
+    /// True once this attempt to open a journal has reported why it must wait, for example for a repair. The channel
+    /// closes when the attempt is over.
     reported: watch::Receiver<bool>,
 }
 
@@ -117,8 +118,8 @@ impl Stops {
 }
 
 impl Groups {
-    /// Opens `system`, and every journal that the catalogue lists, and follows the catalogue from then on. `voters` are
-    /// the members that the cluster was formed with, empty on a node that joins.
+    /// Opens `system` (the catalogue's group) and every journal that the catalogue lists, and follows the catalogue
+    /// from then on. `voters` are the members that the cluster was formed with, empty on a node that joins.
     pub async fn start(shared: Arc<Shared>, voters: BTreeMap<u64, Member>) -> anyhow::Result<Arc<Groups>> {
         let (lost, lost_nodes) = mpsc::channel(16);
         let id = JournalId::SYSTEM.0;
@@ -159,7 +160,7 @@ impl Groups {
         &self.system
     }
 
-    /// This node's copy of the catalogue: not linearizable.
+    /// This node's copy of the catalogue, which may lag behind the leader's.
     pub fn catalogue(&self) -> Arc<GroupState> {
         self.system.replica().state()
     }
@@ -179,7 +180,7 @@ impl Groups {
         }
     }
 
-    /// The name under which access rules match a group, as far as this node knows.
+    /// The name that is compared with the access rules when a client uses this group, as far as this node knows.
     pub fn name_for_rules(&self, id: u64) -> Option<String> {
         match id {
             0 => Some(JournalName::SYSTEM.to_owned()),
@@ -257,8 +258,9 @@ impl Groups {
         record.ok_or_else(|| refusal::no_such_journal(id).into())
     }
 
-    /// Waits until this node's catalogue has everything that was decided before the call. Only the catalogue's leader
-    /// can confirm that, by a quorum round (ReadIndex), because any other node may lag behind. Other nodes refuse.
+    /// Waits until this node's catalogue has everything that was decided before the call. Works only on the catalogue's
+    /// leader, which learns the current tail by a quorum round (ReadIndex). Other nodes refuse, because they may lag
+    /// behind without knowing it.
     pub async fn caught_up(&self) -> Result<(), Refusal> {
         let (tail, _) = self.system.check_tail().await?;
         self.applied(tail).await;
@@ -429,9 +431,9 @@ impl Groups {
                         "the journal cannot be opened, trying again: {error:#}"
                     );
                     on_wait(format!("{error:#}"));
-                    // A damaged log waits for its repair, and a full disk for free space. Any other disk failure ends
-                    // the process, as everywhere in this server. Recovery after the restart then determines what is on
-                    // the disk.
+                    // After damage or a full disk, keep trying, because a repair or freed space can help. Any other
+                    // disk failure ends the process, as everywhere in this server. Recovery after the restart then
+                    // determines what is on the disk.
                     if ExitReason::of(&error) == ExitReason::FailedDisk {
                         let why = format!("journal {id} cannot be opened: {error:#}");
                         drop(self.shared.failed.try_send(Failure { exit: ExitReason::FailedDisk, why }));
@@ -458,7 +460,7 @@ impl Groups {
 
     /// Removes the files of a journal that the catalogue no longer lists. Safe to repeat, even after a crash at any
     /// moment. The journal is removed from the node file first, so that its missing directory is never mistaken for a
-    /// lost disk. If a crash leaves the directory behind, the next start finds it.
+    /// lost disk. If a crash leaves the directory behind, the next start finds the directory and removes it.
     async fn remove(&self, id: u64) -> io::Result<()> {
         let identity = &self.shared.identity;
         identity.note_closed(JournalId(id)).await?;
@@ -534,8 +536,8 @@ impl Groups {
 }
 
 /// The options of a journal's log. The log of a checkpoint is written once and read rarely, so it needs no preallocated
-/// segment and little memory. A new checkpoint is written every few minutes, so all checkpoints share one label in the
-/// metrics.
+/// segment and little memory. All checkpoints share one label in the metrics, because otherwise each new checkpoint
+/// would add a label, every few minutes.
 fn log_options(options: &Options, record: &JournalRecord) -> Options {
     let options = Options { name: record.name.as_str().into(), ..options.clone() };
     match record.checkpoint {
@@ -549,9 +551,9 @@ fn log_options(options: &Options, record: &JournalRecord) -> Options {
     }
 }
 
-/// Waits until every journal is open or has reported what it waits for, but at most [`OPENING_MAX`]. Clients that
-/// connect after the start then find the healthy journals open, and a journal that opens slowly does not keep `system`
-/// and the other journals unavailable.
+/// Waits until every journal is open or has reported what it waits for, but at most [`OPENING_MAX`]. The wait lets
+/// clients find the healthy journals open right after the node's start. The limit keeps one slow journal from delaying
+/// access to `system` and the other journals.
 async fn wait_for_openings(attempts: Vec<watch::Receiver<bool>>) {
     let all = async {
         for mut reported in attempts {
@@ -570,9 +572,9 @@ async fn transfer_frozen(groups: Arc<Groups>) {
     }
 }
 
-/// Waits for the next change. If the sender is dropped, the replica of `system` has stopped, and this function waits
-/// for ever instead of failing. The tasks that follow the catalogue must keep running then, because the node has to
-/// react to that stop.
+/// Waits for the next change of a value that the replica of `system` publishes. If that replica has stopped and dropped
+/// the sender, this function waits for ever instead of failing. The calling loop then keeps running on its other
+/// events, which it must, because the node has to react to that stop.
 pub(super) async fn next_change<T>(watched: &mut watch::Receiver<T>) {
     if watched.changed().await.is_err() {
         std::future::pending::<()>().await;

@@ -116,7 +116,7 @@ impl Changes {
         let mut seen = BTreeMap::new();
         for (id, journal, status) in journals {
             let before = self.leaders.get(&id).copied().unwrap_or_default();
-            // A term has one leader, so a leader with a later term is a new leader.
+            // A term has at most one leader, so report a leader only if its term is above the last reported term.
             let leader = status.leader.filter(|_| status.term > before);
             seen.insert(id, if leader.is_some() { status.term } else { before });
             if let Some((_, member)) = leader {

@@ -3,8 +3,10 @@
 //!
 //! `state/checkpoints.rs` decides which checkpoints exist, and how far they allow a journal to be trimmed. The leader
 //! of a journal trims it according to its own copy of the catalogue, which is safe because a stale copy only trims
-//! less. The leader first waits until the voters hold the checkpoint that replaces the trimmed entries, so that any one
-//! voter can restore the journal if the others are lost. While a disk is short of space, a majority is enough.
+//! less. Before it trims, the leader waits until a majority of the voters, including itself, holds the checkpoint that
+//! replaces the trimmed entries. It also waits for every other voter that still sends health reports, so that any one
+//! of them can restore the journal if the others are lost. It does not wait for silent or fenced voters beyond that
+//! majority. While a voter's disk is short of space, the majority alone is enough (see `PeerDisks::lack_checkpoint`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,13 +26,15 @@ use crate::state::{BeginCheckpoint, Catalogue, Command, Outcome, Registered};
 
 /// Interval at which the journals that this node leads are trimmed as far as possible.
 const TRIM_EVERY: Duration = Duration::from_millis(500);
-/// Longest time to wait for one step, because the other steps wait meanwhile. The next round tries again.
+/// Longest time to wait for one trim, or for the deletion of older checkpoints, because the next round of trims cannot
+/// begin meanwhile. After a timeout, that round tries again.
 const STEP_MAX: Duration = Duration::from_secs(5);
 /// Number of journals that are trimmed at the same time.
 const TRIMS: usize = 32;
 
-/// Longest time to wait until this node learns of a commit that the caller has already seen. Leaders announce a commit
-/// with their next heartbeat at the latest.
+/// A client registers a checkpoint after it has seen the checkpoint's entries committed, but this node may learn of
+/// that commit later. This is the longest time to wait for it. Leaders announce a commit with their next heartbeat at
+/// the latest.
 const COMMIT_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a journal's checkpoints allow a trim now, or what the trim waits for.
@@ -76,8 +80,9 @@ impl Groups {
         if !self.with_catalogue(belongs) {
             return Err(refusal::no_such_journal(format!("{id}, or it is no checkpoint of journal {journal}")).into());
         }
-        // Check that the position is committed. A position beyond the journal's end would block all later checkpoints,
-        // because each checkpoint must cover more entries than its predecessor.
+        // Check that the checkpoint's position is committed in the journal, and that all its pieces are committed. A
+        // position beyond the journal's end would block all later checkpoints, because each checkpoint must cover more
+        // entries than its predecessor.
         self.await_commit(journal, registered.position.saturating_add(1)).await?;
         self.await_commit(id, registered.end).await?;
         let registered = Registered { time_ms: self.shared().env.wall_clock.now_ms(), ..registered };
@@ -130,7 +135,8 @@ impl Groups {
     }
 }
 
-/// Whether all entries below `end` are committed, synced on this node, and free of known damage.
+/// Whether this node holds the whole checkpoint: all its entries below `end` are committed and synced here, none is
+/// purged, and none is known to be damaged.
 fn is_complete(checkpoint: &Group, end: u64) -> bool {
     let log = checkpoint.replica().log();
     let durable = log.durable().map_or(0, |last| last.position + 1);
@@ -179,9 +185,10 @@ pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken)
     }
 }
 
-/// Deletes the older checkpoint of each journal, if this node leads the catalogue. Called while ordinary entries are
-/// refused for lack of space. Without this deletion, entries would be refused until the next checkpoint is registered,
-/// and the disk might lack the space to write that checkpoint.
+/// Deletes the older checkpoint of each journal, so that the journal can be trimmed up to the newest one. Does nothing
+/// unless this node leads the catalogue. Called while ordinary entries are refused for lack of space. Without this
+/// deletion, no space would be freed until the next checkpoint is registered, and the disk might lack the space to
+/// write that checkpoint.
 async fn keep_newest(groups: &Groups) {
     let Leadership::Leading { .. } = groups.system().leadership() else { return };
     for journal in groups.with_catalogue(Catalogue::trimmable_further) {

@@ -1,5 +1,6 @@
-//! Exchanges the messages that [`crate::identity::forming`] decides on: asks the other initial members for their
-//! identity, offers them the cluster, and answers the questions and offers of other nodes.
+//! Sends and receives the messages that form a cluster; [`crate::identity::forming`] decides which ones to send. One
+//! initial member asks the others for their identity (a probe), and then sends each an offer: the new cluster's id and
+//! members. This module also answers the probes and offers of other nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -161,8 +162,8 @@ impl Forming {
                 }
                 Step::Offer(members) => {
                     let Some(cluster) = self.0.identity.cluster() else { continue };
-                    // Report the check as healthy before the offers are accepted, because the cluster exists now and
-                    // needs only a majority of its members.
+                    // Report this node as healthy without waiting until every member has accepted the offer, because
+                    // the cluster exists now and needs only a majority of its members.
                     check.ok();
                     for member in members {
                         let request = self.offer_out(cluster.id, &cluster.members);
@@ -244,7 +245,8 @@ mod tests {
     use crate::process::health::Health;
     use crate::raft::fake_peer::Plain;
 
-    /// The last member may never accept the offer, for example because its disk is lost.
+    /// The node that offers the cluster must not wait for all members, because one of them may never accept the offer,
+    /// for example if its disk is lost.
     #[tokio::test]
     async fn the_first_node_is_ready_before_all_took_its_offer() {
         const NOWHERE: &str = "127.0.0.1:1";

@@ -13,7 +13,7 @@ use crate::state::TrimPolicy;
 
 /// The gauges of every group that ever ran in this process. A metrics recorder never removes a gauge, so obsolete
 /// gauges are set to 0. The groups that hold checkpoints have no gauges, because a new such group is created every few
-/// minutes.
+/// minutes, and their gauges would pile up.
 #[derive(Default)]
 pub struct Gauges {
     groups: BTreeMap<u64, OfGroup>,

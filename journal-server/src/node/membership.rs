@@ -1,10 +1,10 @@
 //! The membership reconciler: changes the members of each Raft group that this node leads, step by step, until they
 //! match the catalogue. It also records the initial members in the catalogue.
 //!
-//! The change itself is recorded in the catalogue; this module only executes it, in small steps from the group's
-//! current membership. Every node runs the reconciler whenever the catalogue changes, and also on a timer: five times a
-//! second while a change of members is under way, and every ten seconds otherwise. So the next leader finishes what a
-//! dead leader left half-way.
+//! The catalogue records which change of members is wanted. This module only executes that change, and computes each
+//! small step from the group's current membership. Every node runs the reconciler whenever the catalogue changes, and
+//! also on a timer: five times a second while a change of members is under way, and every ten seconds otherwise. So the
+//! next leader finishes what a dead leader left half-way.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,11 +24,12 @@ use crate::state::{self, Catalogue, Command, GroupView, MemberStep, Outcome};
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while a change is under way, or after a run that failed.
 const INTERVAL_BUSY: Duration = Duration::from_millis(200);
-/// `system`, the journal that stores the catalogue, is trimmed once it holds more than this number of catalogue
-/// versions. With more than `VERSIONS_MIN` versions, it is also trimmed once they use more than `VERSIONS_BYTES_MAX` of
-/// memory.
+/// `system`, the journal that stores the catalogue, keeps a copy of the catalogue (a version) for each change. `system`
+/// is trimmed once it holds more versions than this.
 const VERSIONS_MAX: usize = 256;
+/// With this many versions or fewer, `system` is never trimmed, however large they are.
 const VERSIONS_MIN: usize = 16;
+/// With more than `VERSIONS_MIN` versions, `system` is also trimmed once they use more memory than this.
 const VERSIONS_BYTES_MAX: usize = 1 << 20;
 /// Longest time to wait for the catalogue's leader, or for one membership step; the next run tries again. The wait is
 /// bounded because it holds up the membership changes of all groups.
@@ -61,13 +62,14 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
 
 /// Runs the reconciler once, over every group that this node leads. Returns true if there is more to do soon.
 async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
-    // The groups are being closed, because the node stops.
+    // `get` fails only if the node is stopping, and then there is nothing to do.
     let Ok(system) = groups.get(JournalId::SYSTEM.0) else { return Ok(false) };
     report_lost_entries(groups).await;
     let leads = |group: &Arc<Group>| matches!(group.leadership(), Leadership::Leading { .. });
     let led: Vec<_> = groups.all().into_iter().filter(leads).collect();
     let Some(one) = led.first() else {
-        // This node may be the next leader, so run the reconciler often while a change is under way.
+        // This node leads no group, but may become a leader at any time. So run the reconciler often while a change is
+        // under way.
         return Ok(groups.with_catalogue(|catalogue| catalogue.change.is_some()));
     };
     if system.status().role == Role::Stopped {
@@ -109,8 +111,9 @@ async fn record_initial_members(groups: &Groups) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Trims `system` once it holds many versions of the catalogue. Every change writes the whole catalogue, so older
-/// versions are never read; but they stay in memory, and are written again with every segment.
+/// Trims `system` once it holds many versions of the catalogue. Each version is a copy of the whole catalogue, so older
+/// versions are never read. But until they are trimmed, they stay in memory, and the log writes them again into every
+/// new segment.
 async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
     let system = groups.system();
     let log = system.replica().log();
@@ -160,9 +163,9 @@ async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
 
 /// Transfers all leaderships of this node. Called when this node cannot execute changes of members, which only a
 /// group's leader can do. There are two causes: this node's copy of the catalogue is no longer updated, or this node is
-/// fenced and must itself be replaced. The successor is chosen at random among the voters of `led`, one of the groups
-/// that this node leads. With a fixed choice, two nodes with the same problem could pass the leaderships to each other
-/// for ever.
+/// fenced and must itself be replaced. The successor is chosen at random, because with a fixed choice, two nodes with
+/// the same problem could pass the leaderships to each other for ever. `led` is any group that this node leads, and its
+/// voters are the candidates.
 async fn transfer_leaderships(groups: &Groups, led: &Group) {
     let view = led.replica().view();
     let mut others = view.answering.clone();
@@ -193,9 +196,10 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
         let view = replica.view();
         let step = state::next_step(catalogue, &view);
         // A node is removed from `system` (the catalogue's group) after all other groups, because a node that has left
-        // `system` can no longer change the members of the groups that it leads. But if `system` is in a joint
-        // configuration already, it always finishes that step, whatever was requested since. This is safe because the
-        // other groups removed the leaving nodes before that step began.
+        // `system` can no longer change the members of the groups that it leads. This wait does not apply if `system`
+        // is already half-way through a change of voters (a joint configuration, with two voter sets). It then finishes
+        // that change, whatever was requested since. This is safe because the other groups removed the leaving nodes
+        // before `system` began the change.
         let begins = view.configs.len() < 2;
         if group.id() == JournalId::SYSTEM.0 && begins && removes_node(&step, &view) && other_groups_pending(catalogue)
         {
@@ -217,8 +221,8 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
             }
             // If the step removes the leader, the leader transfers its leadership first, and its successor takes the
             // step. If every possible successor has a slow disk or is silent, the leader takes the step itself, and the
-            // others then elect a new leader. The step must go ahead, because this change may be the one that replaces
-            // the slow disks.
+            // others then elect a new leader. The leader must not wait for a healthy successor, because this change may
+            // be the one that replaces the slow disks.
             MemberStep::SetVoters(voters)
                 if !voters.contains(&own) && successors(&view, voters).into_iter().any(may_lead) =>
             {

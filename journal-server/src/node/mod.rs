@@ -63,9 +63,9 @@ struct Handover {
     failed: AtomicBool,
 }
 
-/// Whether this node was removed from its cluster. This node may never receive the entries that remove it. So every
-/// answer to its health reports says whether it was removed, and it trusts the peer that has applied most of the
-/// catalogue.
+/// Whether this node was removed from its cluster. Its own copy of the catalogue cannot tell, because a removed node
+/// may never receive the entries that remove it. So each peer, when it answers a health report, says whether this node
+/// was removed. This node trusts the peer that has applied most of the catalogue.
 #[derive(Debug, Default)]
 struct RemovalStatus {
     /// How far the trusted peer had applied the catalogue when it answered.
@@ -76,7 +76,8 @@ struct RemovalStatus {
 impl RemovalStatus {
     fn on_report(&self, health: &NodeHealth) {
         let mut as_of = self.as_of.lock();
-        // A node that reports position 0 has applied nothing of the catalogue, so its report is ignored.
+        // Accept only a report that is based on more of the catalogue than the last accepted one. `as_of` begins at 0,
+        // so this also ignores a node that has applied nothing.
         if health.catalogue_applied > *as_of {
             *as_of = health.catalogue_applied;
             let changed = |before: &mut bool| std::mem::replace(before, health.you_left) != health.you_left;
@@ -158,7 +159,7 @@ impl Node {
 
     /// The health report as an answer to `node`. It also tells `node` whether it still belongs to the cluster.
     pub fn answer(&self, node: NodeId, groups: &Groups) -> NodeHealth {
-        // Read the position first: the catalogue that is read afterwards is at least as new.
+        // Read `applied` before the catalogue, so that `you_left` reflects every entry below that position.
         let catalogue_applied = groups.system().progress().applied;
         let you_left = groups.with_catalogue(|catalogue| catalogue.removed.contains(&node.0));
         // `node` also counts as fenced if this node, as a leader, has detected that `node` lost entries. The catalogue
@@ -219,7 +220,8 @@ impl Node {
         let own = self.disk.space_level();
         let peer_disks = self.peer_disks.lock();
         if peer_disks.can_take_over(own, urgent) && !self.handover.failed.load(Ordering::Relaxed) {
-            // The client sends the entry again, and finds the next leader.
+            // Wake the maintenance loop, which transfers the leadership. The refusal `moved` makes the client send the
+            // entry again, and find the next leader.
             self.handover.wanted.notify_one();
             return Some(refusal::moved(None));
         }

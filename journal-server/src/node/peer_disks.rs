@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use crate::process::disk::{DiskHealth, SpaceLevel};
 
-/// Age at which a member's last report no longer counts. Members report every 500 ms, so a silent member missed
-/// several.
+/// Age at which a member's last report no longer counts. The member is then called silent. Members report every 500 ms,
+/// so a silent member has missed several reports.
 pub(super) const SILENCE: Duration = Duration::from_secs(2);
 
 /// The last report of a member.
@@ -73,7 +73,7 @@ impl PeerDisks {
     }
 
     /// The newest feature level that this node (`own`) and all these members support. `None` if a member has not
-    /// reported recently, because it may run any release.
+    /// reported recently, because that member may now run a release with a lower level.
     pub fn common_level(&self, own: u32, mut members: impl Iterator<Item = u64>) -> Option<u32> {
         members.try_fold(own, |common, node| Some(common.min(self.recent_report(node)?.level)))
     }
@@ -82,8 +82,9 @@ impl PeerDisks {
     /// voters whose recent report lacks the checkpoint. Silent voters are included, too, until a majority (counting
     /// this node) holds the checkpoint. A voter that was down gets the checkpoint from the others when it returns.
     ///
-    /// While this node (`own`) or another voter is short of disk space, a majority is enough. A full disk cannot store
-    /// the checkpoint, and only the trim frees space on it. If the trim waited, the other disks would fill up, too.
+    /// While this node (whose space level is `own`) or another voter is short of disk space, the result is empty as
+    /// soon as a majority holds the checkpoint. A voter with a full disk cannot store the checkpoint until the trim
+    /// frees space. If the trim waited for that voter, the other disks would fill up, too.
     pub fn lack_checkpoint(&self, checkpoint: u64, own: SpaceLevel) -> BTreeSet<u64> {
         let holds = |node: &u64| self.counted(*node).map(|report| report.checkpoints_held.contains(&checkpoint));
         let holders = self.voters.iter().filter(|node| holds(node) == Some(true)).count();
@@ -96,13 +97,13 @@ impl PeerDisks {
         self.voters.iter().filter(lacks).copied().collect()
     }
 
-    /// Whether a majority has disk space for ordinary or `urgent` entries (admission). `own` is this node's space
-    /// level.
+    /// Whether a majority of the voters has disk space for an entry, which is `urgent` or ordinary. `own` is this
+    /// node's space level.
     ///
     /// While all reporting members have enough space, silent members count as having enough, too, because detecting
-    /// dead members is Raft's job. Once a member is short of space, silent members count as full. They may be dead, and
-    /// then every remaining majority may need the member that is short. An entry that this member refuses would wait
-    /// for ever.
+    /// dead members is Raft's job. Once a member is short of space, silent members count as full. The reason is that
+    /// they may be dead. A commit may then need the member that is short of space, and if that member cannot store an
+    /// admitted entry, the entry would wait for ever.
     pub fn admit(&self, own: SpaceLevel, urgent: bool) -> bool {
         let others = self.voters.iter().map(|node| self.space_level(*node));
         let space_levels: Vec<Option<SpaceLevel>> = others.chain([Some(own)]).collect();
@@ -124,8 +125,9 @@ impl PeerDisks {
         self.space_level(node) == Some(SpaceLevel::Ok) && self.may_lead(node)
     }
 
-    /// Whether a transfer of the leadership would get ordinary or `urgent` entries admitted. This is true if this
-    /// node's space level (`own`) refuses the entries, a majority has space for them, and another voter is fit to lead.
+    /// Whether another leader would admit an entry (`urgent` or ordinary) that this node must refuse. This is true if
+    /// this node's space level (`own`) refuses the entry, a majority has space for it, and another voter is fit to
+    /// lead.
     pub fn can_take_over(&self, own: SpaceLevel, urgent: bool) -> bool {
         !own.admits(urgent) && self.admit(own, urgent) && self.voters.iter().any(|node| self.has_space_to_lead(*node))
     }
@@ -145,7 +147,8 @@ impl PeerDisks {
     }
 
     /// Whether this node may exit when its disk hangs. It may if the other voters with usable disks form a majority. If
-    /// shared storage hangs for all nodes, they must all keep running, because the cluster is then merely slow.
+    /// all nodes share storage that hangs, no such majority exists, and they all keep running: the cluster is then
+    /// merely slow, whereas their exit would take it down.
     pub fn may_exit(&self) -> bool {
         self.others_form_majority(|node| self.may_lead(node))
     }
@@ -191,7 +194,8 @@ mod tests {
             (SpaceLevel::Ok, [space_level(SpaceLevel::Low), space_level(SpaceLevel::Low)], false, true),
             (SpaceLevel::Ok, [space_level(SpaceLevel::Urgent), None], false, false),
             (SpaceLevel::Ok, [space_level(SpaceLevel::Urgent), space_level(SpaceLevel::Reserve)], false, false),
-            // Only this node is short: another one should lead, if a majority has space.
+            // Only this node is short of space. `admit` asks only whether a majority has space, because another node
+            // can then take over.
             (SpaceLevel::Low, [space_level(SpaceLevel::Ok), space_level(SpaceLevel::Ok)], true, true),
             (SpaceLevel::Low, [space_level(SpaceLevel::Ok), None], false, true),
         ];
@@ -255,7 +259,8 @@ mod tests {
     fn a_trim_waits_until_a_majority_holds_the_checkpoint() {
         const CHECKPOINT: u64 = 7;
         let (holds, lacks, silent) = (Some(true), Some(false), None);
-        // What the other voters report, and which of them must hold it first.
+        // Each row: what the other voters (nodes 2, 3, ...) report of the checkpoint, and the voters for which the trim
+        // waits.
         let table = [
             (vec![], vec![]),
             (vec![holds, holds], vec![]),
@@ -284,8 +289,8 @@ mod tests {
     #[test]
     fn no_trim_waits_for_a_full_disk_to_hold_the_checkpoint() {
         const CHECKPOINT: u64 = 7;
-        // The space levels of this node and of node 3, which lacks the checkpoint; whether node 2 holds it; and which
-        // nodes must hold it first.
+        // Node 3 never holds the checkpoint. Each row: this node's space level, node 3's space level, whether node 2
+        // holds the checkpoint, and the voters for which the trim waits.
         let table = [
             (SpaceLevel::Ok, SpaceLevel::Ok, true, vec![3]),
             (SpaceLevel::Ok, SpaceLevel::Floor, true, vec![]),
@@ -322,7 +327,7 @@ mod tests {
             // The disks of the others are slow, too.
             ([disk(Slow), disk(Slow)], false, false, false),
             ([disk(Failed), None], false, false, false),
-            // Two nodes are left, and each entry needs both.
+            // One voter is silent, so each commit needs both this node and the remaining voter.
             ([fit, None], false, false, false),
         ];
         for (report, leaves, hangs, slow) in table {

@@ -1,4 +1,4 @@
-//! Readiness: decides whether clients may be sent to this node, and reports each reason against it as a trouble.
+//! Readiness: decides whether clients may be sent to this node, and reports each reason why not as a trouble.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,13 +12,15 @@ use crate::process::health::{Check, Health};
 use crate::raft::Role;
 use crate::refusal::{self, Reason};
 
-/// A node that stays unready for longer than this no longer counts as starting.
+/// A node counts as starting for at most this long after it becomes unready. While it is starting, its readiness is
+/// checked more often.
 const STARTING_MAX: Duration = Duration::from_secs(10);
-/// Number of journals that are named for each trouble. A few are enough, because a cause that affects hundreds of
-/// journals is rarely in the journals themselves.
+/// The report of a trouble names at most this many of the affected journals, and only counts the rest. A few are
+/// enough, because a cause that affects hundreds of journals is rarely in the journals themselves.
 const REASONS_MAX: usize = 3;
 
-/// One health check for each trouble, so that every one of them appears in the metrics and raises its alert.
+/// Holds one health check for each current trouble. A check can report only one trouble, and every trouble must appear
+/// in the metrics and raise its alert.
 pub struct Readiness {
     checks: BTreeMap<Trouble, Check>,
     unready_since: Option<Instant>,

@@ -1,7 +1,7 @@
 //! Address overrides: a connection to a node goes to another address, for example through a proxy or NAT.
 //!
-//! Only the destination of the bytes changes; the list of members keeps the node's own address. With TLS, the node's
-//! certificate is checked against the name in the override.
+//! An override changes only where this node connects to. The list of members keeps the other node's original address.
+//! With TLS, the other node's certificate is checked against the host name in the override.
 
 use std::collections::BTreeMap;
 use std::io;

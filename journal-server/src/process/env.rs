@@ -64,7 +64,8 @@ impl Env {
                 Ok(value) => value,
                 Err(error) => match error.try_into_panic() {
                     Ok(panic) => std::panic::resume_unwind(panic),
-                    // The runtime is shutting down and has dropped the work. It drops the caller, too.
+                    // The runtime is shutting down and has dropped the work. Waiting for ever is harmless, because the
+                    // runtime drops the calling task, too.
                     Err(_) => std::future::pending().await,
                 },
             },
@@ -72,8 +73,8 @@ impl Env {
     }
 }
 
-/// The latency of a simulated disk. A delay is drawn before a write batch is executed, and again before its completion
-/// is reported. Not used with threads, because real disks have a latency of their own.
+/// The latency of a simulated disk. A log's writer waits for one delay before it executes a write batch, and for
+/// another before it reports the completion. Not used with threads, because real disks have a latency of their own.
 #[derive(Clone)]
 pub struct Pace(Arc<dyn Fn() -> Duration + Send + Sync>);
 

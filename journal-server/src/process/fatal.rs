@@ -1,13 +1,13 @@
 //! Fatal errors: after a fatal error, this process must never answer a request again.
 //!
-//! A failed write or sync is final, because the page cache and the disk may differ from then on. The first failure
-//! wins; the server then drops every socket and the process exits with the failure's code. [`FatalError::fail`] may be
-//! called from any thread and never blocks.
+//! A failed write or sync is final, because the page cache and the disk may differ from then on. Only the first failure
+//! counts: the server then drops every socket, and the process exits with that failure's code. [`FatalError::fail`] may
+//! be called from any thread and never blocks.
 //!
 //! A panic is fatal, too, because a task that panicked may leave its state inconsistent. The exception is a panic in
 //! the handler of one client's call or connection, which ends only that handler (see [`contained`]). This is safe
-//! because the handler owns no shared state. The exception is needed because an input that causes a panic would
-//! otherwise crash one node after another, for as long as the client retries.
+//! because the handler owns no shared state. Without the exception, a request that causes a panic would crash one node
+//! after another, because the client retries it on other nodes.
 
 use std::cell::Cell;
 use std::io;
@@ -45,9 +45,9 @@ pub enum ExitReason {
 }
 
 impl ExitReason {
-    /// Chooses the exit code for an error from opening the data directory. A shortage of resources may be temporary, so
-    /// it gets a code that allows a restart. Missing or damaged data gets a different code, because an operator must
-    /// repair the data.
+    /// Chooses the exit code for an error from opening the data directory. A shortage of resources gets `Start`, after
+    /// which systemd restarts the process, because the shortage may be temporary. Missing or damaged data gets
+    /// `DataDir`, which prevents a restart, because an operator must repair the data first.
     pub fn of(error: &anyhow::Error) -> ExitReason {
         use std::io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
         use std::io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
@@ -76,7 +76,7 @@ pub struct FatalError(Arc<Inner>);
 struct Inner {
     failure: Mutex<Option<Failure>>,
     set: CancellationToken,
-    /// Whether a watchdog ends the process if its sockets take too long to close.
+    /// Whether a failure starts a watchdog thread, which ends the process after `EXIT_TIMEOUT`.
     has_watchdog: bool,
 }
 

@@ -35,8 +35,9 @@ pub struct Line {
     pub name: String,
     pub live: bool,
     pub ready: bool,
-    /// The short name of the trouble, and the reason. Both are empty while the part is healthy.
+    /// The short name of the trouble. Empty while the part is healthy.
     pub trouble: String,
+    /// Why the part has that trouble. Empty while the part is healthy.
     pub reason: String,
 }
 
@@ -90,7 +91,8 @@ impl Health {
         troubles.values().filter_map(State::trouble).map(|(trouble, reason)| format!("{trouble}: {reason}")).collect()
     }
 
-    /// Replaces a check's state, and counts its trouble in the metrics.
+    /// Replaces a check's state, or removes the check if `state` is `None`. Also updates the gauge that counts how many
+    /// checks report each trouble.
     fn replace(&self, name: &str, state: Option<State>) {
         let gauge = |state: &Option<State>| {
             let (trouble, _) = state.as_ref()?.trouble()?;

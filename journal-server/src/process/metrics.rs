@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
-/// Bucket limits of durations, in seconds: from a sync of a good disk to one of a hung disk.
+/// Bucket limits of durations, in seconds. They range from the sync time of a good disk to that of a hung disk.
 const SECONDS: [f64; 19] = [
     0.00005, 0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2,
     6.4, 12.8,
@@ -198,8 +198,8 @@ fn process(text: &mut String) {
     // The command's name may contain blanks; the numbers begin after its closing parenthesis.
     let Some((_, fields)) = stat.rsplit_once(") ") else { return };
     let fields: Vec<u64> = fields.split(' ').map(|field| field.trim().parse().unwrap_or(0)).collect();
-    // Fields 14 and 15 of proc_pid_stat(5) are user and system time in ticks. The first two fields were cut off above.
-    // A tick is 1/100 s on every Linux.
+    // Fields 14 and 15 of proc_pid_stat(5) are user and system time in ticks. `fields` begins with field 3, so they are
+    // at the indexes 11 and 12. A tick is 1/100 s on every Linux.
     let (Some(user), Some(system)) = (fields.get(11), fields.get(12)) else { return };
     line(text, "process_cpu_seconds_total", (user + system) as f64 / 100.0);
     let resident = std::fs::read_to_string("/proc/self/status").ok().and_then(|status| {

@@ -1,5 +1,6 @@
-//! Where blocking work runs, mostly reads of cold segments. In production that is a pool of threads. In a simulation it
-//! is the calling task, because the simulated disk is memory and everything runs on one thread.
+//! Chooses where blocking work runs. Most of that work reads entries that are no longer in memory from their segments.
+//! In production it runs on a pool of threads. In a simulation it runs in the calling task, because the simulated disk
+//! is memory and everything runs on one thread.
 
 use std::io;
 

@@ -40,7 +40,8 @@ impl Acknowledged {
         record.last = record.last.max(Some(upto));
     }
 
-    /// Whether a follower whose log ends at `last` has lost what it acknowledged in `term`.
+    /// Whether a follower whose log ends at `last` has lost what it acknowledged in `term`. If so, the follower is
+    /// recorded as fenced, and later calls return true whatever its log holds.
     pub(super) fn has_lost(&self, follower: u64, term: u64, last: Option<journal_log::LogId>) -> bool {
         let mut inner = self.inner.lock();
         let record = inner.entry(follower).or_default();
@@ -56,7 +57,7 @@ impl Acknowledged {
     }
 
     /// The followers that have lost acknowledged entries, as far as this node has detected. Forgets followers that have
-    /// left the cluster, because they may be added again.
+    /// left the cluster, so that they are not still fenced if they are added again.
     pub fn detected_losses(&self) -> Vec<u64> {
         let mut inner = self.inner.lock();
         inner.retain(|node, _| !self.everywhere.has_left(*node));

@@ -1,10 +1,10 @@
-//! Leadership confirmation (ReadIndex): asks a majority, anew for every round of readers, whether this node still
-//! leads.
+//! Leadership confirmation (ReadIndex): asks a majority whether this node still leads. An answer counts only for reads
+//! that arrived before the question was sent.
 //!
-//! openraft's own ReadIndex relies on the times at which it sent its replication requests. When a follower answers one
-//! request, openraft may record the send time of a later request that ends at the same entry. The module `network`
-//! keeps several requests in flight, so an answer from before a read could then confirm the leadership for that read.
-//! Therefore this module does not use those times.
+//! This module does not use openraft's own ReadIndex. There, a follower's answer to a replication request confirms the
+//! leadership as of the time when that request was sent. But the module `network` keeps several requests in flight, and
+//! openraft may attribute an answer to a later request that ends at the same entry. An answer that the follower gave
+//! before a read arrived could then confirm the leadership for that read.
 //!
 //! Why the answers of a majority are enough: a leader of a later term needs the votes of a majority, too, and the two
 //! majorities have a voter in common. That voter answered after the read arrived, and had not yet voted in a later
@@ -38,12 +38,14 @@ impl LeaderClaim<'_> {
         let voters: BTreeSet<u64> = status.configs.iter().flatten().copied().filter(|id| *id != self.node).collect();
         let mut answers: FuturesUnordered<_> = voters
             .into_iter()
-            // A voter that lost entries it had acknowledged may have lost a vote, too.
+            // Do not ask a fenced voter. It has lost entries, so it may also have lost the record of its vote for a
+            // later leader.
             .filter(|id| !self.acknowledged.is_fenced(*id))
             .filter_map(|id| Some((id, status.nodes.get(&id)?.address.as_str())))
             .map(async |(id, address)| {
-                // Read the acknowledged position before the request is sent, because the answer need not include
-                // entries that the voter acknowledges afterwards.
+                // Below, an answer counts only if the voter's log still holds what the voter has acknowledged. Read the
+                // acknowledged position before the request is sent, because entries that the voter acknowledges later
+                // may rightly be missing from the answer.
                 let acknowledged = self.acknowledged.last_of(id, status.term);
                 (id, acknowledged, self.ask(id, address).await)
             })
@@ -80,7 +82,8 @@ fn is_majority(configs: &[BTreeSet<u64>], confirmed_by: &BTreeSet<u64>) -> bool 
 
 impl super::Replica {
     /// This node's answer to a leadership confirmation. Reads the end of the log first and the vote second. In the
-    /// opposite order, the answer could show a log that a later leader has truncated, together with the older term.
+    /// opposite order, a later leader could truncate the log between the two reads. The answer would then show the
+    /// shorter log with the old term, and the old leader would conclude that this node has lost entries.
     pub fn confirm(&self) -> peer::ConfirmReply {
         let last = self.log.written().map(|id| peer::LogId { term: id.term, position: id.position });
         peer::ConfirmReply { term: self.log.vote().map_or(0, |vote| vote.term), last }
@@ -97,7 +100,7 @@ mod tests {
 
     const TERM: u64 = 5;
 
-    /// Node 1 leads these configurations; the others are the nodes from 2 on.
+    /// A group that node 1 leads. `others` holds the fake nodes 2, 3, and so on.
     struct Scene {
         others: Vec<FakePeer>,
         status: ReplicaStatus,

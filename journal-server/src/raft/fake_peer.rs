@@ -22,7 +22,8 @@ use crate::identity::ClusterId;
 pub struct FakePeer {
     counts: Arc<Counts>,
     promised: Arc<Mutex<Option<peer::ConfirmReply>>>,
-    /// Each replication stream takes one permit before it reports the end of the follower's log.
+    /// Each replication stream waits for one permit before it sends its first reply, which reports the end of this
+    /// peer's log. There are no permits at first, so the test decides when that reply is sent.
     pub opening_permits: Arc<Semaphore>,
 }
 

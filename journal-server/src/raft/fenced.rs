@@ -1,25 +1,31 @@
 //! Fencing: nodes that hold less than they once acknowledged take no part in elections.
 //!
 //! **Why.** An entry is acknowledged once a majority holds it, and a later leader needs the votes of a majority. The
-//! two majorities share at least one node, and that node votes for no candidate that lacks the entry. A node that lost
-//! the entry would vote for such a candidate. That node may also have lost the record of its own vote, and could then
-//! vote twice in the same term. Therefore votes are neither requested nor granted between a fenced node and any other
-//! node, in either direction. It is enough that either the candidate or the voter knows of the fencing. Nodes learn of
-//! a fencing from the catalogue. In addition, the node that detected the loss notifies the fenced node within a second.
+//! two majorities share at least one node, and that node refuses its vote to any candidate that lacks the entry. A node
+//! that lost the entry would vote for such a candidate. That node may also have lost the record of its own vote, and
+//! could then vote twice in the same term. Therefore votes are neither requested nor granted between a fenced node and
+//! any other node, in either direction. It is enough that either the candidate or the voter knows of the fencing. Nodes
+//! learn of a fencing from the catalogue. In addition, the node that detected the loss notifies the fenced node within
+//! a second.
 //!
 //! **Detection is limited.** A leader detects only the loss of entries that were acknowledged to it in its current term
 //! (`acknowledged.rs`).
 //!
-//! **Fencing blocks only useless elections.** Leaders stop replicating to a fenced node, so a leader that needed the
-//! fenced node for its majority could commit nothing. If the remaining nodes are too few for a majority, committed
-//! entries may be lost permanently, and an operator has to decide.
+//! **Fencing blocks only useless elections.** Leaders stop replicating to a fenced node. So a candidate that could win
+//! only with the fenced node's vote would have no majority to replicate to, and could commit nothing. If the remaining
+//! nodes are too few for a majority, committed entries may be lost permanently, and an operator has to decide.
 //!
-//! **No healthy node stays fenced.** A replacement has a new id. A node may also be removed, and added again with its
-//! old directory. In that case one entry takes it off the fenced list, and only later entries make it a voter again.
-//! Any node that holds those later entries knows that the first entry is committed, and applies the first entry at
-//! every start. The node that detected the loss forgets the loss once the fenced node has left the cluster. Finally, a
-//! node believes a report that it is fenced only if the sender has applied at least as much of the catalogue as the
-//! node itself.
+//! **No healthy node stays fenced.** A node that replaces a fenced node has a new id, so the fencing does not apply to
+//! it. But a fenced node may also be removed, and added again with its old directory and id. The old fencing then no
+//! longer counts in any of the three places that knew of it:
+//!
+//! - The catalogue's list of fenced nodes. One entry takes the removed node off the list, and only later entries make
+//!   it a voter again. Any node that holds those later entries knows that the first entry is committed, and applies it
+//!   at every start.
+//! - The memory of the node that detected the loss. That node forgets the loss once the fenced node has left the
+//!   cluster.
+//! - A peer's report to a node that the node is fenced. The node believes the report only if the peer has applied at
+//!   least as much of the catalogue as the node itself, so it ignores a peer that has not yet applied the removal.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -29,7 +29,7 @@ pub trait ReplicationAdmission: Send + Sync + 'static {
 }
 
 impl Replica {
-    /// Serves one replication stream. The first message reports which entries are durable here.
+    /// Serves one replication stream. The first reply reports this node's term and the durable end of its log.
     ///
     /// The vote and the entries reach openraft in the order of the stream, and the replies keep that order. A request
     /// for which there is no disk space ends the stream before openraft sees it.
@@ -41,9 +41,10 @@ impl Replica {
     where
         S: Stream<Item = Result<peer::AppendEntries, tonic::Status>> + Send + Unpin + 'static,
     {
-        // Report the log as a crash would leave it now. `Log::durable` is unsuitable, because it already reflects
-        // truncations and snapshots that are still to be written. While a snapshot is being written, `Log::durable` is
-        // empty, and the leader would conclude that this node has lost entries.
+        // Report the end of the log as a crash would leave it now, which is what `confirm` returns (`Log::written`).
+        // `Log::durable` is unsuitable, because it already reflects truncations and snapshots that are not yet written.
+        // While a snapshot is being written, `Log::durable` is `None`, and the leader would conclude that this node has
+        // lost entries.
         let peer::ConfirmReply { term, last } = self.confirm();
         let opened = peer::AppendEntriesReply { term, outcome: Some(Outcome::Opened(peer::Opened { last })) };
 
@@ -60,8 +61,9 @@ impl Replica {
                     Ok(()) => match request_in(group, request) {
                         Ok(request) => {
                             contact.note(&request, Instant::now());
-                            // This wait cannot deadlock, because openraft already has the earlier requests, and their
-                            // replies free space in the channel.
+                            // Queue the request's term, which its reply must carry. Waiting for space in the channel
+                            // cannot deadlock, because openraft already has the earlier requests, and each of their
+                            // replies takes one term out.
                             let _ = terms.send(types::segment_vote(&request.vote).term).await;
                             return Some((request, (requests, early_end)));
                         }
@@ -170,17 +172,20 @@ impl Replica {
         Ok(())
     }
 
-    /// Removes entries that a deposed leader wrote and that conflict with a snapshot at `at`. These entries have a
-    /// lower position than `at`, but a later term. openraft removes them only if the log reaches the snapshot's
-    /// position. If the log is shorter, openraft considers the log newer than the snapshot, and stops if its assertions
-    /// are compiled in.
+    /// Removes entries that a deposed leader wrote and that conflict with a snapshot at `at`. These entries are at or
+    /// before the snapshot's position, but have a later term than the snapshot.
+    ///
+    /// openraft removes them by itself only if the log reaches the snapshot's position. If the log is shorter, its
+    /// later term makes openraft consider the log newer than the snapshot. That fails an assertion, in builds that
+    /// include openraft's assertions.
     async fn remove_conflicts(&self, vote: types::Vote, at: journal_log::LogId) -> Result<(), String> {
         let bounds = self.log.term_bounds();
         let Some(first) = bounds.iter().find(|id| id.term > at.term && id.position <= at.position) else {
             return Ok(());
         };
-        // The leader that sent this snapshot does not have the entry `first`. So an empty append request whose previous
-        // entry is at the position of `first` makes openraft detect the conflict and truncate the log.
+        // The leader that sent this snapshot does not have the entry `first`. Pretend that this leader sent an empty
+        // append request, whose previous entry is at the position of `first` but has the snapshot's term. openraft then
+        // detects the conflict, and truncates the log from `first` on.
         let prev = journal_log::LogId { term: at.term, position: first.position };
         let probe = AppendEntriesRequest {
             vote,
@@ -218,8 +223,9 @@ fn leader_in(vote: Option<peer::Vote>) -> Result<types::Vote, Malformed> {
     }
 }
 
-/// Checks that the positions are consecutive, and that the terms never fall or exceed the leader's term. Without this
-/// check, openraft would accept such entries and the log would then refuse them, which stops this replica.
+/// Checks that the entries have consecutive positions, that their terms never fall, and that no term exceeds the
+/// leader's. Without this check, openraft would accept such entries and the log would then refuse them, which stops
+/// this replica.
 fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malformed> {
     let mut last = request.prev_log_id.as_ref().map(types::segment_id);
     let term_max = types::segment_vote(&request.vote).term;
@@ -374,7 +380,7 @@ mod tests {
         const ENTRIES: u64 = 5000;
         let disk = FaultDisk::new(7);
         let (replica, writer) = follower(&disk).await;
-        // A program that trims after each append, and keeps half of its entries.
+        // Simulate a client that trims very often: every entry is a trim, which keeps the newer half of the journal.
         let trim = |at: u64| entry(1, at, Kind::Control, state::encode_command(&Command::Trim { before: at / 2 }));
         let request = peer::AppendEntries {
             group_id: 1,
@@ -477,8 +483,8 @@ mod tests {
         replica.log().close();
     }
 
-    /// If the deposed leader's entries stay in the log, openraft considers its own log newer than the snapshot, and
-    /// fails an assertion.
+    /// Entries of a deposed leader must be removed before a snapshot of an earlier term is installed. Otherwise
+    /// openraft considers the log newer than the snapshot, and fails an assertion.
     #[tokio::test]
     async fn a_snapshot_replaces_entries_of_a_deposed_leader() {
         let (replica, _) = follower(&FaultDisk::new(7)).await;

@@ -1,6 +1,6 @@
 //! Leader contact: when a group's leader last contacted this node, and which entries this node should hold by now. A
-//! follower needs this to know whether it is up to date. Its stored vote may name a leader that failed long ago, and
-//! its own log does not reveal which entries are missing.
+//! follower needs this to know whether it is up to date. Its own state cannot tell it that, because its stored vote may
+//! name a leader that failed long ago, and its log does not reveal which entries are missing.
 
 use std::time::Duration;
 
@@ -11,24 +11,27 @@ use tokio::time::Instant;
 
 use super::types::{self, TypeConfig};
 
-/// A contact is a series of requests from a leader, each within `timeout` of the one before. Its initial phase lasts
-/// `timeout / INITIAL_SHARE`. During this phase, the follower counts as behind until it has reached the latest commit
-/// index received from the leader. The phase lasts a quarter of the timeout, because the first requests may have been
-/// built before a retry delay and carry an old commit index.
+/// A contact is a series of requests from a leader, each within `LeaderContact::timeout` of the one before. The initial
+/// phase of a contact lasts that timeout divided by this number.
+///
+/// In the initial phase, the follower counts as behind until it has reached the latest commit index that the leader has
+/// sent. The index in the first request is not enough, because the leader may have built its first requests before a
+/// retry delay, so that their commit index is old.
 const INITIAL_SHARE: u32 = 4;
 
 /// Contact with the leader of one group, as this node observes it.
 #[derive(Debug)]
 pub(super) struct LeaderContact {
-    /// Without a request for this long, the leader counts as silent. A follower has between one and two timeouts to
-    /// receive the entries that the leader reports as committed.
+    /// Without a request for this long, the leader counts as silent. This is also the time that a follower gets to
+    /// catch up: it counts as behind if it still lacks entries one to two timeouts after the leader reported them as
+    /// committed.
     timeout: Duration,
     last: Mutex<Option<LastContact>>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct LastContact {
-    /// First request of this contact: the first one ever, or the first after a silence.
+    /// When this contact began: the time of the first request ever, or of the first request after a silence.
     since: Instant,
     at: Instant,
     term: u64,
@@ -55,10 +58,12 @@ impl LeaderContact {
             // Ignore the request, because it comes from a deposed leader.
             Some(before) if before.term > term => before,
             Some(before) if now.duration_since(before.at) <= self.timeout => {
-                // A new leader may not know yet how much is committed.
+                // Never lower the tail. A new leader may report a lower one, because it does not know yet how much is
+                // committed.
                 let tail = before.tail.max(tail);
                 let (due, next) = if now.duration_since(before.since) < self.timeout / INITIAL_SHARE {
-                    // The request may have been built before a retry delay, and then carries an old commit index.
+                    // In the initial phase, each reported tail is due at once, because the earlier requests may have
+                    // carried an old commit index (see `INITIAL_SHARE`).
                     (tail, (tail, now))
                 } else if now.duration_since(before.next.1) > self.timeout {
                     (before.next.0, (tail, now))

@@ -94,10 +94,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.scan(range).try_collect().await
     }
 
-    /// Streams the entries to apply. openraft's own implementation holds all of them in memory at once, and they may
-    /// amount to gigabytes. This happens when a new leader needs a lagging follower for its majority. The leader
-    /// commits nothing before its own first entry, so the follower receives its whole backlog before it can apply any
-    /// of it.
+    /// Streams the entries to apply. This replaces openraft's default implementation, which holds all of them in memory
+    /// at once, although they may amount to gigabytes. That many entries wait when a new leader needs a lagging
+    /// follower for its majority. The leader can commit nothing until the follower holds the first entry of the new
+    /// term. So the follower receives its whole backlog first, and then has to apply all of it in one go.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -110,9 +110,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Returning an error would stop
-    /// this replica, because openraft would treat it as a failed disk. The empty list is harmless: a purge waits for
-    /// all open replication streams, so the caller is a stream that openraft has already closed, and that stream ends
-    /// by itself.
+    /// this replica, because openraft would treat it as a failed disk. The empty list is harmless. openraft never
+    /// purges entries that an open replication stream still needs. So the caller must be a stream that openraft has
+    /// already closed, and such a stream ends by itself.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         match self.read(start, end, REPLICATE_BYTES_MAX).await {
             Err(_) if start < self.log.first_position() => Ok(Vec::new()),
@@ -288,7 +288,7 @@ mod tests {
     /// openraft waits for these calls in the task that also sends heartbeats and counts votes.
     #[tokio::test]
     async fn only_a_vote_waits_for_the_writer() {
-        // This store has no writer.
+        // No writer thread runs for this store, so a call that waits for the disk never returns.
         let mut store = unwritten_store();
         let id = |position| types::log_id(SegmentId::new(1, position));
         let calls = async {
@@ -331,7 +331,7 @@ mod tests {
         let mut reader = store.clone();
         let mut applied = std::pin::pin!(reader.entries_stream(0..10).await);
         applied.next().await.unwrap().unwrap();
-        // Of the remaining entries, only those that are in memory already can still be applied.
+        // Purge the whole log. The stream can then return only the entries that it has already read ahead.
         store.purge(types::log_id(SegmentId::new(1, 9))).await.unwrap();
         let ahead = applied.take_while(|entry| std::future::ready(entry.is_ok())).count().await;
         assert!(ahead < 4, "{ahead} more entries were in memory");

@@ -81,7 +81,7 @@ pub struct Parts {
     pub peers: Arc<Peers>,
     pub genesis: GroupState,
     pub timing: Timing,
-    /// Receives the ids of followers that lost entries they had acknowledged.
+    /// The replica sends into this channel the ids of followers that lost entries they had acknowledged.
     pub lost: mpsc::Sender<u64>,
 }
 
@@ -223,15 +223,15 @@ impl Replica {
         }
     }
 
-    /// Returns the linearizable tail (ReadIndex). First a majority confirms this node's leadership, which rules out
-    /// that another leader committed more before this call. Then the committed tail of this node is returned.
+    /// Returns the linearizable tail (ReadIndex). First a majority confirms this node's leadership, which proves that
+    /// no later leader committed anything before this call. Then this node's committed tail is returned.
     pub async fn check_tail(&self) -> Result<u64, Refusal> {
         let status = self.status();
         if status.role != Role::Leader {
             return Err(refusal::not_leader(status.leader.map(|(_, member)| member.address)));
         }
-        // Entries that earlier leaders committed lie below the first entry of this term, so the tail is complete only
-        // once that entry is committed.
+        // A new leader may not know how much earlier leaders have committed. All of it lies below the first entry of
+        // this term, so the tail is sure to include it once an entry of this term is committed.
         if self.progress.get().tail_term != status.term {
             return Err(refusal::nothing_committed());
         }
@@ -243,8 +243,8 @@ impl Replica {
             timeout: self.election_timeout,
         };
         claim.confirm(&status, || self.log.vote().map_or(0, |vote| vote.term)).await?;
-        // Read the tail again, because a follower may have reported a higher one meanwhile, and tails must never go
-        // back.
+        // Read the tail only after the confirmation. More entries may have been committed meanwhile, and a follower may
+        // already have reported that higher tail to a client, who must never see the tail go back.
         match self.progress.get() {
             progress if progress.tail_term == status.term => Ok(progress.tail),
             _ => Err(refusal::not_leader(None)),
@@ -298,7 +298,8 @@ impl Replica {
         let leader = metrics.current_leader.and_then(|id| nodes.get(&id).map(|member| (id, member.clone())));
         let matched = metrics.replication.iter().flatten();
         let matched = matched.filter_map(|(id, log_id)| Some((*id, log_id.as_ref()?.index()))).collect();
-        // openraft records when other nodes answer. A leader that is the only voter needs no answers.
+        // openraft computes the age of the quorum from the answers of other nodes. A leader that is the only voter is a
+        // majority by itself, so report an age of 0 for it.
         let alone = role == Role::Leader && membership.get_joint_config().iter().flatten().all(|id| *id == metrics.id);
         let quorum_age_ms = metrics.last_quorum_acked.map(|at| at.elapsed().as_millis() as u64);
         ReplicaStatus {
@@ -346,8 +347,8 @@ impl Replica {
     }
 
     pub async fn set_member(&self, node: u64, member: Member) -> Result<(), CommandError> {
-        // Update the address first, because the change may need the acknowledgement of the node whose address has
-        // changed.
+        // Connect to the new address before proposing the change, because committing the change may need the
+        // acknowledgement of the node that has moved.
         self.connections.set(self.peers.get(node, &member.address));
         let change = ChangeMembers::SetNodes([(node, member)].into());
         self.raft.change_membership(change, true).await.map(drop).map_err(command_error)
@@ -371,15 +372,16 @@ impl Replica {
         Ok(self.raft.trigger().transfer_leader(node).await?)
     }
 
-    /// Makes Raft's snapshot at the last trimmed position (the cut), and purges the log up to there.
+    /// Makes Raft's snapshot at the last trimmed position (`start - 1`, called the cut), and purges the log up to
+    /// there.
     pub async fn purge_below(&self, start: u64) -> anyhow::Result<()> {
         let Some(cut) = start.checked_sub(1).filter(|cut| *cut > 0) else { return Ok(()) };
         if self.log.purged().is_some_and(|purged| purged.position >= cut) {
             return Ok(());
         }
-        // Check first that the chain checksum at the cut can be read, because an error while openraft builds the
-        // snapshot would stop this replica. An error here only delays the purge, until the damage is repaired from a
-        // peer or a later trim removes the damaged entries.
+        // The snapshot includes the chain checksum at the cut. Check first that this checksum can be read, because an
+        // error while openraft builds the snapshot would stop this replica. An error here only delays the purge, until
+        // the damage is repaired from a peer or a later trim removes the damaged entries.
         state_machine::chain_at(&self.log, self.offload, cut).await?;
         self.raft.trigger().snapshot().await?;
         let mut built = self.raft.watch_snapshot_progress();
@@ -396,10 +398,11 @@ impl Replica {
     }
 }
 
-/// A learner counts as caught up if its lag behind the leader's log is within both of these limits, in entries and in
-/// bytes. The remaining entries arrive while the learner is being promoted. The byte limit is twice what may be in
-/// flight to the learner.
+/// A learner counts as caught up only if it lacks at most this many committed entries. It receives them while it is
+/// being promoted.
 const CAUGHT_UP_LAG: u64 = 4096;
+/// The entries that a caught-up learner lacks must also fit in this many bytes, which is twice what may be in flight to
+/// the learner.
 const CAUGHT_UP_BYTES: usize = 8 << 20;
 
 /// Whether the entries in `[from, tail)` are within `CAUGHT_UP_LAG` and `CAUGHT_UP_BYTES`. False if some of the entries
@@ -433,7 +436,8 @@ pub enum CommandError {
 
 /// Finds the last membership below `position`, whether or not it is committed, and returns its voter sets (two during a
 /// joint consensus). The result is empty if no membership is known. Used while a log is damaged and its group cannot
-/// run yet. `read(from)` returns the next entries starting at `from`, and a list of unreadable positions.
+/// run yet. `versions` are the log's stored copies of the state and the membership; the search begins at the last one
+/// below `position`. `read(from)` returns the next entries starting at `from`, and a list of unreadable positions.
 pub fn voters_below(
     position: u64,
     versions: &[Version],
@@ -477,7 +481,8 @@ fn command_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
 
 /// Overrides every openraft setting whose default is wrong for this server, each with its reason.
 fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
-    // Make a heartbeat due slightly before its tick, because the tick may come a little early or late.
+    // Raft's timers fire only at ticks, and a tick may come a little early or late. Shorten the interval by a fifth of
+    // a tick, so that a heartbeat is already due at an early tick, and need not wait for the next one.
     let heartbeat = timing.heartbeat_ms - crate::config::TICK.as_millis() as u64 / 5;
     let config = openraft::Config {
         cluster_name: format!("journal-{group}"),
@@ -486,13 +491,15 @@ fn config(group: u64, timing: Timing) -> anyhow::Result<openraft::Config> {
         election_timeout_max: timing.election_ms_max,
         // Skip the heartbeat after recent replication, because replication also shows that the leader is alive.
         heartbeat_min_interval: Some(heartbeat),
-        // Without this, the heartbeats of a leader that lost its quorum block elections in a partial partition. Such a
-        // leader must stay silent long enough for a follower to call an election: the follower's leader lease, plus its
-        // election timeout, plus one tick to notice the timeout.
+        // A leader that has lost its quorum pauses its heartbeats for this long. Otherwise, in a partial partition, the
+        // followers that still hear this leader would never call an election. The pause must cover a follower's leader
+        // lease (the time in which it still trusts the leader), plus its election timeout, plus one tick to notice the
+        // timeout.
         quorum_loss_probe_interval: Some(timing.election_ms_max * 5 / 2),
         // A node that was cut off must not depose the leader when it returns.
         enable_pre_vote: Some(true),
-        // A leader that resumed its leadership after a restart could serve reads that miss entries it had acknowledged.
+        // A restarted leader must win a new election. If it simply resumed its old term, it could serve reads that miss
+        // entries it had acknowledged before the restart.
         enable_leader_restore: Some(false),
         // Followers learn of entries at once, not at the end of openraft's event loop iteration.
         broadcast_submitted_on_append: Some(true),

@@ -41,8 +41,8 @@ const PIPELINE: usize = 4;
 /// same timeout applies to opening a stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request that carries only a commit index is delayed, so that a following request with entries can carry
-/// the index instead. The timer rounds up to its next millisecond, so the actual delay is half a millisecond on
-/// average.
+/// the index instead. The actual delay is longer than this value: tokio's timer rounds up to its next millisecond, so
+/// the request waits half a millisecond on average.
 const COMMIT_LINGER: Duration = Duration::from_micros(1);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -70,9 +70,10 @@ pub struct Network {
     pub peers: Arc<Peers>,
     pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<Acknowledged>,
-    /// Receives the id of every follower that has lost entries, so that the catalogue can record it as fenced. The
-    /// channel is bounded and may drop reports, because the membership reconciler also reports
-    /// [`Acknowledged::detected_losses`] repeatedly until the catalogue lists those nodes.
+    /// The links send into this channel the id of every follower that has lost entries, so that the catalogue can
+    /// record it as fenced. A report is dropped if the channel is full. That is harmless, because the membership
+    /// reconciler also reports [`Acknowledged::detected_losses`], again and again until the catalogue lists those
+    /// nodes.
     pub lost: mpsc::Sender<u64>,
 }
 
@@ -276,8 +277,8 @@ impl Link {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // Take a request before anything can fail, because openraft applies its backoff inside the request stream. If
-        // this call failed before it took a request, openraft would retry it without a pause.
+        // Take a request before anything can fail. After a failure, openraft backs off by delaying the next request of
+        // `input`. So if this call failed without waiting for a request, openraft would retry it without a pause.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         self.refuse_fenced()?;
         let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
@@ -312,7 +313,7 @@ impl Link {
         window.free.add_permits(PIPELINE);
         let state = (self, replies, window, Some(given_up));
         let results = stream::unfold(state, |(link, mut replies, window, given_up)| async move {
-            // `None` after a result that ended the stream.
+            // `given_up` is `None` if the previous result was a failure. The stream of results then ends here.
             let given_up = given_up?;
             let result = loop {
                 let waits = window.in_flight.load(Ordering::Relaxed) > 0;
@@ -345,7 +346,8 @@ impl Link {
         let Some(append_entries_reply::Outcome::Opened(opened)) = reply.and_then(|reply| reply.outcome) else {
             return Err(unreachable("the follower's first reply does not report the end of its log"));
         };
-        // A later leader may have truncated what the follower acknowledged to this leader, which is not a loss.
+        // If the follower is at a later term, do not check it for lost entries. A later leader may rightly have
+        // truncated what the follower acknowledged to this leader.
         if its_term > self.own_term() {
             return Err(unreachable(format!("the follower is at the later term {its_term}")));
         }
@@ -401,8 +403,9 @@ impl Link {
                 let at = conflict.at.ok_or_else(|| unreachable("a conflict without a position"))?;
                 let at = types::segment_id(&types::id_in(at).map_err(unreachable)?);
                 let seen = journal_log::LogId { position: at.position.saturating_sub(1), ..at };
-                // A conflict at an entry that the follower acknowledged is a loss, whether replication or a heartbeat
-                // reports it.
+                // The conflict shows that the follower lacks the entry `at`, so treat its log as ending just before
+                // `at`. If the follower had acknowledged that entry, it has lost entries. This holds for replies to
+                // heartbeats, too.
                 if self.has_lost(term, Some(seen)) {
                     self.refuse_fenced()?;
                 }
@@ -446,9 +449,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
         Some(request)
     }
 
-    /// Skips a request without entries if another request follows at once. The skipped request only reports a commit
-    /// index, and the later request reports the commit index too. openraft treats the reply to a later request as a
-    /// reply to all earlier ones, because the later request ends at the same entry or beyond it.
+    /// Skips a request without entries if another request follows at once. Nothing is lost, because the skipped request
+    /// only carries a commit index, and the later request carries one too. The skipped request needs no reply of its
+    /// own: openraft treats the reply to a later request as a reply to all earlier ones, because the later request ends
+    /// at the same entry or beyond it.
     async fn superseded(&mut self, mut request: AppendEntriesRequest<TypeConfig>) -> AppendEntriesRequest<TypeConfig> {
         while request.entries.is_empty() {
             match tokio::time::timeout(COMMIT_LINGER, self.input.next()).await {
@@ -583,7 +587,7 @@ mod tests {
         };
 
         follower.opening_permits.add_permits(2);
-        // The follower knows of a later term.
+        // The follower reports a later term, so opening the stream fails.
         follower.promise(peer::ConfirmReply { term: 2, last: None });
         assert!(link.replicate(requests()).await.is_err());
         ends("the requests must end if the stream cannot be opened").await;
@@ -597,8 +601,9 @@ mod tests {
         ends("the requests must end even if the window is full").await;
     }
 
-    /// As soon as openraft has received the failure, it may purge the entries that the next request would read.
-    /// openraft drops the stream of results only later, so the failure itself must end the requests.
+    /// When a replication stream fails, it must stop reading requests at once, because openraft may then purge the
+    /// entries that the next request would read. It would be too late to stop when openraft drops the stream of
+    /// results.
     #[tokio::test]
     async fn a_stream_that_fails_reads_no_more_entries() {
         let follower = FakePeer::default();

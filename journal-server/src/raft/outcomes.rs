@@ -1,8 +1,8 @@
 //! The outcomes of one append stream, in the order in which its entries arrived.
 //!
-//! Each entry gets a slot in [`AppendOutcomes`]. Raft's task settles a slot (sets its outcome) through the entry's
-//! responder, nearly always in order. The stream's task takes consecutive equal outcomes as one run, and answers each
-//! run with one message.
+//! Each entry gets a slot in [`AppendOutcomes`]. Raft's task settles a slot (sets its outcome) by calling the entry's
+//! `Responder`. Slots are nearly always settled in order. The stream's task takes consecutive equal outcomes as one
+//! run, and answers each run with one message.
 //!
 //! Invariants: every issued slot is answered exactly once, in order; an outcome that is set never changes; a settled
 //! slot holds no resources of the node, even if the stream never takes its outcome.
@@ -32,7 +32,7 @@ pub enum Outcomes {
     Unknown { count: u64, why: String },
 }
 
-/// Resources of the node that several entries share. They are released when the last of these entries is decided.
+/// Resources of the node that several entries share. They are released when the last of these entries has its outcome.
 pub type EntryResources = Arc<dyn Debug + Send + Sync>;
 
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ struct Slot {
 
 #[derive(Debug)]
 enum Outcome {
-    /// The resources are released when the entry is decided.
+    /// No outcome yet. Setting one replaces this variant, which drops the entry's share of the resources.
     Open(#[expect(dead_code, reason = "held only so that dropping it releases the resources")] EntryResources),
     At(u64),
     Settled(Settled),
@@ -95,7 +95,8 @@ impl AppendOutcomes {
         let Some(slot) = slots.pending.get_mut(index as usize) else { return };
         if matches!(slot.outcome, Outcome::Open(_)) {
             slot.outcome = outcome;
-            // Only the front of the queue can be answered.
+            // Wake the stream's task only for the front slot, because answers go out in order, so a later slot has to
+            // wait for the front anyway.
             if index == 0 {
                 slots.settled = Some(Instant::now());
                 drop(slots);

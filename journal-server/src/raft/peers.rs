@@ -41,16 +41,16 @@ impl SenderIdentity {
     }
 }
 
-/// Limits the calls that wait for one control stream of a peer. The limit is high because at a tick all groups send
-/// their heartbeats at once.
+/// Limits the calls that wait for one control stream of a peer. The limit is high because the Raft timers of all groups
+/// fire at the same tick, so all groups send their heartbeats at once.
 const CONTROL_QUEUE: usize = 1024;
-/// Limits how long opening a control stream may take. The next call tries again.
+/// Limits how long opening a control stream may take. After a timeout, the next call tries to open the stream again.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits the size of a message between nodes, in bytes. Messages carry runs of entries, so the largest entry and its
 /// frame must fit.
 pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 
-/// All peers of this node, by id. An address that changed gets new connections.
+/// All peers of this node, by id. If a peer's address changes, the peer gets new connections.
 pub struct Peers {
     dial: Arc<dyn Dial>,
     sender_identity: SenderIdentity,
@@ -63,8 +63,9 @@ pub struct Peer {
     address: String,
     bulk: Channel,
     control: mpsc::Sender<ControlCall>,
-    /// Votes have a stream of their own, so that they cannot delay heartbeats. A vote waits for the peer's disk, and
-    /// the peer handles only a limited number of calls per stream at a time.
+    /// Votes have a stream of their own, so that they cannot delay heartbeats. The peer answers a vote only after
+    /// writing it to disk, and handles only a limited number of calls per stream at a time. So on a shared stream,
+    /// votes that wait for a slow disk could use up that number.
     votes: mpsc::Sender<ControlCall>,
     sender_identity: SenderIdentity,
 }

@@ -41,7 +41,7 @@ pub async fn read(log: &Log, offload: Offload, from: u64, to: u64, max_bytes: us
                     return Err(Error::Damaged { hole }.into());
                 }
             }
-            // `Invalid` means that the read saw bytes from before a repair.
+            // `Invalid` is retried, too, because the read may have seen bytes from before a repair.
             Err(Error::Io { .. } | Error::Invalid { .. }) if Instant::now() + pause < deadline => {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(RETRY_MAX);

@@ -35,7 +35,7 @@ impl<T: Send + 'static> responder::Responder<TypeConfig, T> for Responder<T> {
 
     fn on_complete(mut self, result: T) {
         let Some(outcomes) = self.outcomes.take() else { return };
-        // Only reached without a commit, because `on_commit` comes first and takes the outcomes.
+        // The entry was not reported as committed, because otherwise `on_commit` would have taken `self.outcomes`.
         let outcome = (self.settle)(result);
         let unknown = || Settled::Unknown("the entry was applied, but its commit was not reported".into());
         outcomes.settle(self.slot, outcome.unwrap_or_else(unknown));
@@ -50,8 +50,9 @@ impl<T> Drop for Responder<T> {
     }
 }
 
-/// The outcome of an entry that openraft refused. The outcome is `Rejected` only if openraft refused the entry before
-/// writing it to the log, and `Unknown` otherwise.
+/// The outcome of an entry for which openraft returned an error; `None` if there was no error. Only `ForwardToLeader`
+/// gives `Rejected`, because it means that openraft refused the entry before writing it to the log. Every other error
+/// gives `Unknown`.
 fn settled(result: WriteResult) -> Option<Settled> {
     match result {
         Ok(_) => None,

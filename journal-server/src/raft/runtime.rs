@@ -23,9 +23,9 @@ thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Makes all randomness of Raft on this thread a function of `seed`. Also turns off the alignment of ticks (`on_grid`),
-/// because many simulated nodes share the thread, and their ticks must be as independent as the ticks of separate
-/// processes.
+/// Makes all randomness of Raft on this thread a function of `seed`. Also turns off `on_grid`, which makes all Raft
+/// ticks on a thread coincide. Many simulated nodes share the thread, and they must tick independently, as separate
+/// processes do.
 pub fn seed_thread(seed: u64) {
     SEED.set(Some(seed));
     GRID.set(Grid::Off);
@@ -41,13 +41,13 @@ fn next_seed() -> u64 {
 }
 
 /// How long a candidate waits for a vote. The timeout is long because a vote is written to disk before it is granted,
-/// and all disks may be slow at the same time. A late vote still counts as long as the candidate has not begun another
-/// campaign. Another campaign needs a majority of pre-votes, and a node answers a pre-vote only after it has finished
-/// writing its vote.
+/// and all disks may be slow at the same time. A late vote is worth waiting for, because it counts until the candidate
+/// begins another campaign. Slow disks delay that campaign too: it needs a majority of pre-votes, and a node answers a
+/// pre-vote only after it has finished writing its vote.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A sleep whose deadline is at least this far ahead counts as a Raft tick, and is aligned by `on_grid`.
 const TICK_MIN: Duration = Duration::from_millis(2);
-/// Shorter waits than this yield a few times before they use a timer.
+/// A sleep that is shorter than this yields a few times before it uses a timer (see `Sleep`).
 const BRIEF: Duration = Duration::from_micros(10);
 
 #[derive(Clone, Copy)]
@@ -79,9 +79,11 @@ fn on_grid(deadline: Instant) -> Instant {
 }
 
 /// A sleep that always lasts until its deadline. If it ended early, a caller that computes its next deadline from the
-/// clock would spin. A very short sleep first yields a few times, which usually takes long enough, and only then uses a
-/// timer. This matters because openraft sleeps for a microsecond between two disk completions, and a timer would
-/// stretch that sleep to a millisecond.
+/// clock would spin.
+///
+/// A very short sleep first yields a few times, and uses a timer only if its deadline has still not passed. It avoids
+/// the timer because openraft sleeps for a microsecond between two completed disk writes, and a timer would stretch
+/// that sleep to a millisecond.
 #[derive(Debug)]
 pub enum Sleep {
     Timer(Pin<Box<tokio::time::Sleep>>),
@@ -151,9 +153,10 @@ impl AsyncRuntime for Runtime {
     }
 
     /// openraft wraps its calls to other nodes in this timeout, and would wait for a vote only for the shortest
-    /// election timeout. Storage that is slower than that would prevent every election. So this timeout is at least
-    /// `VOTE_TIMEOUT`, the longest timeout of any call, and `network` limits each kind of call itself. (openraft also
-    /// uses this timeout to wait for its core task after that task has stopped, but that wait ends at once.)
+    /// election timeout. Storage that is slower than that would prevent every election. So this function raises every
+    /// timeout to at least `VOTE_TIMEOUT`, the longest that any call needs. The module `network` applies its own
+    /// timeout to each kind of call. (openraft also uses this timeout to wait for its core task after that task has
+    /// stopped, but that wait ends at once, so the longer timeout does no harm.)
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration.max(VOTE_TIMEOUT), future)
     }
@@ -190,8 +193,8 @@ mod tests {
 
     type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
-    /// A ticker that is woken early asks for the same deadline again, at once, until the clock has reached the
-    /// deadline. A simulated clock does not advance while a task runs, so the ticker would spin for ever.
+    /// If a sleep ended early, the task that drives Raft's ticks would ask for the same deadline again and again, until
+    /// the clock reached it. A simulated clock does not advance while a task runs, so that task would spin for ever.
     #[tokio::test(start_paused = true)]
     async fn no_sleep_ends_before_its_deadline() {
         for wait in [0, 1, 9, 10, 500, 999, 1_000, 1_999, 2_000, 19_999, 20_000, 100_000] {

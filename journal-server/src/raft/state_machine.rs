@@ -3,17 +3,21 @@
 //! Only control entries and memberships change the state. Ordinary entries only advance the applied position. After
 //! every change, the whole state is written to the log as a *version*, labelled with the entry that caused the change.
 //! As an exception, trims that follow each other closely share one version, and the applied position on disk does not
-//! advance until that version is saved. A snapshot is taken at the *cut*, the last trimmed position, and consists of
-//! the version in force there. So a joining node receives all entries from `start` on, and a purge never removes
-//! entries that a reader may still ask for.
+//! advance until that version is saved.
+//!
+//! A snapshot is taken at the *cut*: the last trimmed position, just below the first readable one (`start`). It
+//! consists of the newest version at or before the cut. Raft purges the log only up to the snapshot, and sends a
+//! joining node all entries after the snapshot. So a joining node receives all entries from `start` on, and a purge
+//! never removes entries that a reader may still ask for.
 //!
 //! A control entry that needs a higher feature level than this build supports *freezes* the state: that entry and all
-//! later ones have no effect. `apply` still consumes them, because openraft would otherwise stop the group. The applied
-//! position on disk stays below that control entry, so the node applies the skipped entries when it restarts after an
-//! upgrade. A node reports `upgrade-needed` for a frozen group. If it leads that group, it transfers the leadership.
+//! later ones have no effect. `apply` skips these entries instead of failing, because openraft would otherwise stop the
+//! group. The applied position on disk stays below that control entry, so the node applies the skipped entries when it
+//! restarts after an upgrade. A node reports `upgrade-needed` for a frozen group. If it leads that group, it transfers
+//! the leadership.
 //!
-//! The catalogue's leader raises the level in force once every member has reported that it supports a higher level
-//! (`Node::level_raise`). Until then, commands of a higher level are refused (`Group::command`).
+//! The catalogue's leader raises the cluster's feature level once every member has reported that it supports a higher
+//! level (`Node::level_raise`). Until then, commands of a higher level are refused (`Group::command`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,9 +38,9 @@ use crate::state::{self, BadState, GroupState, Outcome};
 use journal_log::{self, Kind, Log, Version};
 
 /// After a trim, the state is saved as a version only once the last version is at least this many positions old.
-/// Versions above the trim point stay in memory and are written again with every segment, so a program that trims after
-/// each append would otherwise fill memory and disks with versions. After a restart, at most this many entries are
-/// applied again.
+/// Without this limit, a program that trims after each append would fill memory and disks with versions, because the
+/// log keeps each version above the trim point in memory, and writes it again with every segment. The cost is that a
+/// restart applies the entries from the unsaved trim on again, which are at most this many.
 const TRIM_VERSION_DISTANCE: u64 = 1024;
 
 /// The content of a snapshot: one version, and the chain checksum at its position.
@@ -89,8 +93,8 @@ impl StateMachine {
             }
             None => (genesis, StoredMembership::default()),
         };
-        // Publish the recovered commit position, because Raft reports only new commits. The tail of an idle journal
-        // would otherwise stay unknown.
+        // Publish the recovered commit position, because the journal's tail is derived from it. Raft reports only new
+        // commits, so the tail of an idle journal would otherwise stay unknown.
         if let Some(committed) = log.recovered_commit().max(applied) {
             progress.committed(committed);
         }
@@ -180,7 +184,7 @@ impl StateMachine {
         Builder { log: self.log.clone(), offload: self.offload, at, version, current: self.current.clone() }
     }
 
-    /// The snapshot at `at`: the version in force there.
+    /// A builder for the snapshot at `at`, which holds the newest version at or before `at`.
     fn snapshot_at(&self, at: journal_log::LogId) -> Option<Builder> {
         let versions = self.log.versions();
         let version = versions.into_iter().rev().find(|version| version.at.position <= at.position)?;
@@ -213,8 +217,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let meta = SnapshotMeta { last_log_id: Some(types::log_id(at)), last_membership: membership };
         let snapshot = SnapshotData { version: self.version.clone(), chain };
         let mut current = self.current.lock();
-        // Return the newer snapshot if there is one. A superseded snapshot must not reach followers, because it may
-        // lack its chain checksum.
+        // Return the newer snapshot if there is one. A superseded snapshot must not reach followers, because its chain
+        // checksum may be the placeholder 0 from above.
         if let Some((newest, snapshot)) = current.clone().filter(|(newest, _)| *newest > at) {
             return with_meta(newest, snapshot);
         }
@@ -263,7 +267,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<openraft::storage::EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        // The only command of a journal is a trim.
+        // Saving a new version may wait only after a trim. A journal has no command other than trim, so saving may wait
+        // after any of its entries except a membership (`may_wait`).
         let is_journal = matches!(**self.state.borrow(), GroupState::Journal(_));
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
@@ -296,7 +301,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Some(self.get_snapshot_builder().await);
         }
         let applied = types::segment_id(self.applied.as_ref()?);
-        // The cut: everything below `start` may be purged.
+        // Take the snapshot at the last trimmed position (the cut), so that Raft purges only entries below `start`.
         let cut = self.state.borrow().start().checked_sub(1)?;
         if cut == 0 || cut > applied.position {
             return None;
@@ -341,19 +346,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let Some(cut) = self.log.purged() else { return Ok(None) };
         match self.snapshot_at(cut) {
             Some(mut builder) => builder.build_snapshot().await.map(Some),
-            // The log was purged and has no version at the cut. Recovery refuses such a log before Raft starts; only
-            // openraft's test suite gets here.
+            // The log was purged, and has no version at or before its last purged entry. Recovery refuses such a log
+            // before Raft starts; only openraft's test suite gets here.
             None => Ok(None),
         }
     }
 }
 
 /// Makes the empty log of a new group begin at the `start` of its state instead of at position 0, as if a snapshot had
-/// been installed. Call it before Raft starts, only on founders, and in place of [`super::Replica::initialize`].
+/// been installed. Call it only on the group's first voters (its founders), before Raft starts, and in place of
+/// [`super::Replica::initialize`].
 ///
-/// The founders are the group's first voters. Each writes the same voters, purge mark and chain checksum. So the first
-/// leader's log matches the logs of all founders. Any other node, including a founder that has not called this yet,
-/// receives the same snapshot from the leader. The purge mark has term 0, in which no node leads.
+/// Each founder writes the same voters, purge mark and chain checksum. So the first leader's log matches the logs of
+/// all founders. Any other node, including a founder that has not called this yet, receives the same snapshot from the
+/// leader. The purge mark has term 0. No node leads in that term, so the mark cannot be confused with an entry that a
+/// leader wrote.
 pub async fn begin_log(log: &Log, genesis: &GroupState, voters: &BTreeMap<u64, state::Member>) -> anyhow::Result<()> {
     let at = journal_log::LogId::new(0, genesis.start() - 1);
     let membership = Membership::new(vec![voters.keys().copied().collect()], voters.clone())?;

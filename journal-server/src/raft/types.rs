@@ -17,7 +17,7 @@ use super::runtime::Runtime;
 use crate::state::{Member, Outcome};
 use journal_log::{self, Kind, Stamp, WriterTable};
 
-/// openraft's parameters. A log id is (term, position), because a term has at most one leader.
+/// openraft's parameters. A log id is (term, position). It needs no node id, because a term has at most one leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 
@@ -145,8 +145,8 @@ pub(super) fn id_out(id: &LogId) -> peer::LogId {
     peer::LogId { term: id.term, position: id.position }
 }
 
-/// Terms and positions from a peer must be below this limit, which is half of the log's own limit, so that an accepted
-/// term or position can keep increasing without reaching the log's limit.
+/// Terms and positions from a peer must be below this limit. It is half of the highest number that the log can store,
+/// so that an accepted term or position still has room to grow.
 const NUMBERS_END: u64 = journal_log::NUMBERS_END / 2;
 
 fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
@@ -192,7 +192,8 @@ pub fn writers_out(writers: &WriterTable) -> Vec<String> {
     writers.names().iter().map(|name| name.to_string()).collect()
 }
 
-/// The checksum is checked here, because an entry that was damaged on the wire must not reach the disk.
+/// Converts an entry from the wire. Also verifies its checksum, because an entry that was damaged on the wire must not
+/// reach the disk.
 pub fn log_entry_in(from: peer::LogEntry, writers: &WriterTable) -> Result<journal_log::LogEntry, Malformed> {
     let id = segment_id(&id_in(peer::LogId { term: from.term, position: from.position })?);
     let kind = u8::try_from(from.kind).ok().and_then(Kind::from_u8);

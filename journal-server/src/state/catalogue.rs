@@ -1,9 +1,9 @@
 //! The catalogue is the state of the group `system`. It records which journals exist, which nodes are members, and
 //! which change of members is under way.
 //!
-//! The catalogue holds the *desired* state. The leader of each group brings its group to that state (membership
-//! reconciler) and reports [`Command::ChangeCarried`]. Because the change is recorded before any group acts on it, a
-//! new leader can continue the change.
+//! The catalogue holds the *desired* state. The leader of each group runs the membership reconciler until the group has
+//! the catalogue's members, and then reports [`Command::ChangeCarried`]. Because the change is recorded before any
+//! group acts on it, a new leader can continue the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,8 +66,9 @@ pub struct PendingChange {
     pub what: MemberChange,
     /// The groups that have not completed the change yet. Group 0 is `system`.
     pub groups: BTreeSet<u64>,
-    /// Nodes that this change removes, including those of an unfinished change that it displaced (see `may_displace`).
-    /// Until this change ends, these nodes still vote in some groups, and may lead.
+    /// Nodes that this change removes. If it took the place of an unfinished change (see `may_displace`), the set also
+    /// has the nodes that the earlier change was removing. Until this change ends, these nodes still vote in some
+    /// groups, and may lead.
     pub leaving: BTreeSet<u64>,
 }
 
@@ -102,7 +103,7 @@ impl Catalogue {
         journals.find(|(_, record)| record.name == name).map(|(id, record)| (*id, record))
     }
 
-    /// The members that vote or are being promoted.
+    /// The members that the catalogue lists as voters. This includes a node whose promotion is still under way.
     fn voters(&self) -> impl Iterator<Item = (u64, &Member)> {
         self.members.iter().filter(|(_, record)| record.voter).map(|(node, record)| (*node, &record.member))
     }
@@ -194,8 +195,9 @@ impl Catalogue {
 
     /// Adds a journal whose id is `position`.
     pub(super) fn add(&mut self, position: u64, new: JournalRecord) -> Outcome {
-        // The proposer read the voter set from an earlier state of the catalogue. Without this check, the new group
-        // could consist of former members. In a cluster that was just formed, it could have no voters at all.
+        // The proposer took `new.voters` from an earlier state of the catalogue, so the set may be out of date. Without
+        // this check, the new group could consist of former members. It could even have no voters, if the cluster was
+        // just formed and its members were not recorded yet.
         if new.voters.is_empty() || new.voters != self.founders() {
             return Outcome::Refused(Refused::OtherMembers);
         }
@@ -311,10 +313,11 @@ impl Catalogue {
     }
 }
 
-/// Whether a change may displace the one that is under way. A change never ends if it waits for a dead node. For
-/// example, a promotion waits for the promoted node, and a removal waits for a majority of the remaining voters. So an
-/// operator may still remove or replace such a node, or change its address. This is safe because the membership
-/// reconciler brings a group to the catalogue's members from any state.
+/// Whether `change` may take the place of `pending`, the change that is under way. An operator may remove or replace a
+/// node that `pending` waits for, or change that node's address, because `pending` would never end if the node is dead.
+/// A promotion or a replacement waits for its new voter. A removal waits for a majority of the remaining voters, so it
+/// may be waiting for any node. Displacing a change is safe because the membership reconciler brings a group to the
+/// catalogue's members from any state.
 fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
     use MemberChange::{AddLearner, Promote, Remove, Replace, SetAddress};
     let (Remove { node: about } | SetAddress { node: about, .. } | Replace { old: about, .. }) = change else {

@@ -33,7 +33,7 @@ pub struct Checkpoint {
 /// The metadata of a checkpoint that is written completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Registered {
-    /// The last entry of the parent journal that the checkpoint covers.
+    /// The position, in the parent journal, of the last entry that the checkpoint covers.
     pub position: u64,
     /// The end of the checkpoint's own journal: the pieces are the entries below this position.
     pub end: u64,
@@ -51,7 +51,7 @@ pub struct BeginCheckpoint {
     /// The unfinished checkpoint that the new one replaces, or 0 if there is none.
     pub replaces: u64,
     pub bytes_max: u64,
-    /// As for every new journal, exactly these nodes initialise the group.
+    /// The first voters of the checkpoint's own journal. As for every new journal, only they initialise its Raft group.
     pub voters: BTreeMap<u64, Member>,
     pub lineage: u64,
     pub time_ms: u64,
@@ -60,12 +60,14 @@ pub struct BeginCheckpoint {
 impl Catalogue {
     /// The checkpoints of a journal, each with its id: first the registered ones, by position, then the unfinished one.
     pub fn checkpoints(&self, journal: u64) -> impl Iterator<Item = (u64, &Checkpoint)> {
-        // A child is created after its parent, so its id is higher.
+        // A checkpoint is a child of `journal`. It was created later and so has a higher id, which lets the search
+        // begin at `journal`.
         let children = self.journals.range(journal..).filter(move |(_, record)| record.parent == journal);
         children.filter_map(|(id, record)| Some((*id, record.checkpoint.as_ref()?)))
     }
 
-    /// The position below which a journal may be trimmed, and the checkpoint that replaces the trimmed entries.
+    /// The position below which a journal may be trimmed, and the id of the checkpoint that replaces the trimmed
+    /// entries.
     pub fn trim_point(&self, journal: u64) -> Option<(u64, u64)> {
         let covered = self.journals.get(&journal)?.covered;
         let covers = |it: &Checkpoint| it.registered.is_some_and(|registered| registered.position == covered);
@@ -134,8 +136,8 @@ impl Catalogue {
         Outcome::Done
     }
 
-    /// Deletes the registered checkpoints of a journal except the `count` newest ones. If `count` checkpoints remain,
-    /// the journal may from now on be trimmed up to the oldest of them.
+    /// Keeps the `count` newest registered checkpoints of a journal, deletes the older ones, and allows the journal to
+    /// be trimmed up to the oldest one that is kept. Does nothing if fewer than `count` are registered.
     pub(super) fn keep_newest(&mut self, journal: u64, count: usize) {
         let registered = self.checkpoints(journal).filter_map(|(id, it)| Some((id, it.registered?.position)));
         let registered: Vec<(u64, u64)> = registered.collect();

@@ -103,7 +103,8 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
     })
 }
 
-/// The membership is encoded next to the state and is opaque here: only `raft/` knows its meaning.
+/// Encodes a version: the state, and next to it the Raft membership with the id of the entry that set it. This module
+/// only copies the membership; `raft/` interprets it.
 pub fn encode_version(state: &GroupState, membership: (Option<peer::LogId>, peer::Membership)) -> Bytes {
     use wire::version::State as Wire;
     let state = match state {

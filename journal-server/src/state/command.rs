@@ -54,8 +54,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The feature level that a node must know to apply this command. A command that is added later returns the level
-    /// that introduced it.
+    /// The feature level that a node must know to apply this command. So far, all commands have level 1. For a command
+    /// that a later release adds, return the level that introduces it.
     pub fn level(&self) -> u32 {
         1
     }

@@ -70,8 +70,8 @@ pub fn next_step(catalogue: &Catalogue, view: &GroupView) -> MemberStep {
         if !lagging.is_empty() {
             return MemberStep::WaitFor(lagging);
         }
-        // The new voters must be able to commit this change themselves, because the change takes effect as soon as it
-        // is written, and is irreversible.
+        // Wait until a majority of `target_voters` answers. The change takes effect as soon as it is written, and
+        // cannot be undone. From then on, the group can commit nothing without that majority.
         let answers = |node: &u64| view.caught_up.contains(node) || view.answering.contains(node);
         let silent: BTreeSet<u64> = target_voters.iter().copied().filter(|node| !answers(node)).collect();
         if 2 * silent.len() >= target_voters.len() {
@@ -160,8 +160,8 @@ mod tests {
         assert!(!view.nodes.contains_key(&2));
     }
 
-    /// A removal takes effect as soon as it is written. If too few of the remaining voters answer, it can never be
-    /// committed.
+    /// A removal takes effect as soon as it is written. So the reconciler must wait while too few of the remaining
+    /// voters answer, because they could not commit the removal.
     #[test]
     fn no_member_leaves_if_the_majority_would_be_lost() {
         let (mut state, mut view) = formed();

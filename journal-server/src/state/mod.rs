@@ -66,7 +66,7 @@ impl GroupState {
             GroupState::Journal(journal) => &mut journal.start,
             GroupState::Catalogue(catalogue) => &mut catalogue.start,
         };
-        // A trim never reaches beyond its own entry, because only the entries before it are applied.
+        // Limit the trim to `position`, the trim's own entry, because the entries after that one are not applied yet.
         *start = before.min(position).max(*start);
         Outcome::Trimmed { start: *start }
     }

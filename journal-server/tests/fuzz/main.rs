@@ -1,6 +1,6 @@
-//! Runs the fuzz targets on a stable compiler. The inputs are seeded mutations of each target's corpus, and every input
-//! that ever broke a target. `chaos/fuzz/` has the same targets for libFuzzer; `docs/TESTING.md` explains how to run
-//! both.
+//! Runs the fuzz targets on a stable compiler. Each target gets its corpus, every input that ever broke it, and random
+//! mutations of these, which a seed makes repeatable. `chaos/fuzz/` has the same targets for libFuzzer;
+//! `docs/TESTING.md` explains how to run both.
 
 // In tests, a panic from `unwrap` is the intended way to fail.
 #![allow(clippy::unwrap_used)]
@@ -53,7 +53,8 @@ fn no_input_makes_a_target_panic() {
         }
         let most = ends.iter().map(|(end, count)| format!("{end} {count}")).collect::<Vec<_>>().join(", ");
         print_uncaptured(&format!("fuzz target {}: {} inputs ({most})", target.name, cases + corpus.len() as u64));
-        // If all inputs end in the same way, they do not get past the target's first check.
+        // `ends` counts the inputs by the outcome that the target returned. Expect several outcomes, because a single
+        // one means that no input got past the target's first check.
         assert!(ends.len() > 1, "{}: everything was {ends:?}", target.name);
     }
 }
@@ -116,7 +117,8 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut SmallRng) {
     match rng.random_range(0..9) {
         0 => input[at] ^= 1 << rng.random_range(0..8),
         1 => input[at] = rng.random(),
-        // Overwrites an aligned integer. The alignment is counted from the second byte.
+        // Overwrites an aligned integer. The alignment is counted from the second byte, because targets use the first
+        // byte for flags or to select a message type.
         2..=4 => {
             let width = [1, 2, 4, 8][rng.random_range(0..4)];
             let at = if at > 0 { (at - 1) / width * width + 1 } else { 0 };

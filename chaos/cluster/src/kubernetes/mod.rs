@@ -1,6 +1,6 @@
-//! Kubernetes' own control plane on this machine: API servers with the storage that a test chooses, a scheduler, a
-//! controller manager, and the driver. The driver is the Go program in `chaos/peers/kubernetes`, which sends requests
-//! to the API servers and checks the responses.
+//! Runs Kubernetes' own control plane on this machine: API servers, a scheduler and a controller manager. A test
+//! chooses the storage of the API servers, such as adapters or etcd. This module also runs the driver: the Go program
+//! in `chaos/peers/kubernetes`, which sends requests to the API servers and checks the responses.
 //!
 //! This module owns the keys, ports, logs and processes of these components, and kills each process when its handle is
 //! dropped. The module uses the storage only through its etcd client endpoints.
@@ -127,8 +127,8 @@ impl ControlPlane {
             "--storage-media-type=application/vnd.kubernetes.protobuf".into(),
             "--bind-address=127.0.0.1".into(),
             format!("--secure-port={port}"),
-            // The address that other components see. Kubernetes refuses loopback addresses, so use an address that
-            // belongs to no machine.
+            // Kubernetes refuses to advertise a loopback address, so advertise an address that belongs to no machine
+            // (192.0.2.0/24 is reserved for documentation). The other components connect to 127.0.0.1 all the same.
             format!("--advertise-address=192.0.2.{}", number + 1),
             format!("--tls-cert-file={}", serving.cert.display()),
             format!("--tls-private-key-file={}", serving.key.display()),

@@ -15,7 +15,7 @@ use local_cluster::{Cluster, Options, SlowDiskLibrary};
 
 pub const NAMES: [&str; 2] = ["hung_disk", "slow_disk"];
 
-/// The fault, and how much longer each sync takes.
+/// For each of `NAMES`: a description of the fault, and how much longer each sync takes.
 const KINDS: [(&str, Duration); 2] =
     [("hangs", Duration::from_secs(600)), ("takes 1.5 s for a sync", Duration::from_millis(1500))];
 const RATE: u64 = 1_000;
@@ -63,7 +63,8 @@ async fn affected_for(
     disks.slow_down(leader, by)?;
     sleep(WATCHED).await;
     let history = traffic.stop().await;
-    // Restart the node, because the slow disk may have made it exit. The new process is not slowed down.
+    // Restart the node, because the slow disk may have made it exit. The restart also ends the fault, because the
+    // slowdown applies only to the old process.
     leader.kill9();
     leader.start()?;
     cluster.wait_ready().await?;

@@ -15,8 +15,9 @@ use local_cluster::{Cluster, Options};
 pub const NAMES: [&str; 3] = ["failover_gap", "transfer_gap", "transfer_failures"];
 
 const RATE: u64 = 1_000;
-/// Time to observe after a kill, and after a transfer.
+/// How long the load continues after a leader is killed.
 const AFTER_KILL: Duration = Duration::from_secs(5);
+/// How long the load continues after a leadership transfer.
 const AFTER_TRANSFER: Duration = Duration::from_millis(1_500);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
@@ -79,7 +80,7 @@ async fn kill(cluster: &Cluster, journal: &Arc<RemoteJournal>) -> anyhow::Result
     verify(journal, &history).await?;
     cluster.node(leader).start()?;
     cluster.wait_ready().await?;
-    // Give the node time to catch up, so that it votes again.
+    // Give the restarted node time to catch up, because the next round kills another leader and needs this node's vote.
     sleep(Duration::from_secs(1)).await;
     Ok(history.longest_gap(killed, killed + AFTER_KILL))
 }
@@ -96,7 +97,8 @@ async fn transfer(cluster: &Cluster, journal: &Arc<RemoteJournal>) -> anyhow::Re
     Ok((history.longest_gap(begun, begun + AFTER_TRANSFER), failed))
 }
 
-/// Checks the answers against the journal, because a figure is valid only if the answers were correct.
+/// Checks the answers that the client recorded in `history` against the journal's entries, because a figure is valid
+/// only if the answers were correct.
 pub async fn verify(journal: &RemoteJournal, history: &History) -> anyhow::Result<()> {
     use journal_client::Journal;
     let entries = read_all(journal).await?;

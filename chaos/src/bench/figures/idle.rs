@@ -15,8 +15,8 @@ use local_cluster::{Cluster, Options};
 pub const NAMES: [&str; 2] = ["idle_cpu", "idle_memory"];
 
 const JOURNALS: usize = 8;
-/// Bytes to append to each journal. They slightly overfill the ring buffer in which a node keeps the journal's newest
-/// entries.
+/// Bytes to append to each journal. A node keeps each journal's newest entries in memory, in a ring buffer. This amount
+/// slightly overfills the ring, so that the memory figure includes full rings.
 const FILL_BYTES: usize = 20 << 20;
 const ENTRY_BYTES: usize = 64 << 10;
 

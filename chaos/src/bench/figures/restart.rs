@@ -90,7 +90,8 @@ async fn fill(journal: &RemoteJournal, bytes: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Appends one entry with a new client, so that the measurement includes no client backoff.
+/// Appends one entry, and retries until that succeeds. Uses a new client, because the old one may still be backing off
+/// after its failed connections, and that wait would count as startup time.
 async fn first_append(cluster: &Cluster, journal: &RemoteJournal) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(60);
     let settings = Settings { leader_timeout: Duration::from_secs(60), ..Settings::default() };
@@ -113,7 +114,7 @@ fn drop_page_cache(dir: &Path) -> anyhow::Result<()> {
             drop_page_cache(&path)?;
         } else if path.is_file() {
             let file = File::open(&path)?;
-            // The kernel drops only pages that are on disk.
+            // Sync first, because the kernel does not drop dirty pages.
             file.sync_all()?;
             sys::drop_page_cache(&file);
         }

@@ -82,8 +82,8 @@ impl Table {
         self.figures.push(figure);
     }
 
-    /// If one part of the run has failed, records its error in `missing`. The run continues, so that it keeps the
-    /// figures of the other parts, which take an hour to measure.
+    /// If one part of the run has failed, records its error in `missing`. The error does not end the run, because that
+    /// would lose the figures of the other parts, which take an hour to measure.
     pub fn record_part(&mut self, part: &str, result: anyhow::Result<()>) {
         if let Err(error) = result {
             eprintln!("    {part}: not measured: {error:#}");

@@ -24,16 +24,16 @@ pub const NAMES: [&str; 6] = [
     "tail_lag_p99",
 ];
 
-/// The pause after the closed-loop loads. These loads write gigabytes to each node, and the journal is trimmed when
-/// they end. The trim keeps the disk busy (on a virtual machine, the host's disk), so for a while every sync takes
-/// hundreds of milliseconds.
+/// The pause between the loads at full speed and the measurement of a tail reader's lag. Those loads write gigabytes to
+/// each node, and the journal is trimmed when they end. The trim keeps the disk busy (on a virtual machine, the host's
+/// disk), so for a while every sync takes hundreds of milliseconds. The pause lets that time pass.
 const PAUSE_AFTER_LOAD: Duration = Duration::from_secs(20);
 
 /// The results of one pair of runs.
 #[derive(Default)]
 struct Pair {
     p50_ratio: f64,
-    /// Ratios to etcd: (number of appenders, ratio of puts/s, ratio of p99).
+    /// The journal's results divided by etcd's: (number of appenders, ratio of the rates, ratio of p99).
     against_etcd: Vec<(u64, f64, f64)>,
     tail_lag_ms: f64,
 }
@@ -112,7 +112,8 @@ async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyh
     let ping = number(&baseline["ping"]["p50_us"])?;
 
     let cluster = Cluster::start(Options { dir: Some(dir.path().join("journal")), ..Options::default() }).await?;
-    // Create the journal here, so that its leader is known and it outlives each run of `journal bench`.
+    // Create the journal here instead of leaving that to `journal bench`. Then the same journal serves both runs of
+    // `journal bench`, and we can find its leader and choose a follower for the tail reader.
     let journal = cluster.journal("figures").await?;
     let leader = cluster.leader_of(journal.id()).await?;
     let follower = cluster.others(leader).next().context("three nodes run")?.1.endpoint().to_string();

@@ -16,7 +16,8 @@ use super::headers::{Encoder, Ending};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
-/// Flow-control window for received data. Refilled once a quarter is used.
+/// The flow-control window for received data, in bytes. The client sends a window update whenever the server has used a
+/// quarter of it.
 const WINDOW: u32 = 1 << 30;
 /// Of a unary response, only the first `HEAD_BYTES` bytes are kept. That is enough for etcd's response header.
 pub const HEAD_BYTES: usize = 96;
@@ -75,10 +76,11 @@ pub struct Connection {
     next_id: u32,
     /// An incomplete header block: its stream, its flags and its bytes.
     block: Option<(u32, u8, Vec<u8>)>,
-    /// The server's flow-control windows: `send_window` for the connection, and `stream_window` for each new stream.
+    /// How many more bytes the server's flow control lets this client send on the whole connection.
     send_window: i64,
+    /// How many bytes the server's flow control lets this client send on a new stream.
     stream_window: i64,
-    /// Requests that wait for the flow-control window.
+    /// Calls that wait for room in `send_window`. Each tuple holds the arguments of [`Connection::call`].
     waiting: std::collections::VecDeque<(u64, &'static str, Vec<u8>, bool)>,
     unacknowledged: u32,
     closing: bool,
@@ -90,7 +92,8 @@ impl Connection {
         socket.set_nodelay(true)?;
         socket.set_nonblocking(true)?;
         let mut out = PREFACE.to_vec();
-        // Disables server push, and lets the server send without waiting for us.
+        // Setting 2 disables server push. Setting 4 gives each stream a large window, so that the server never has to
+        // wait for a window update.
         let settings = [(2u16, 0u32), (4, WINDOW)];
         frame(SETTINGS, 0, 0, settings.len() * 6, &mut out);
         for (name, value) in settings {
@@ -290,7 +293,8 @@ impl Connection {
             frame(WINDOW_UPDATE, 0, id, 4, &mut self.out);
             self.out.extend(std::mem::take(&mut stream.taken).to_be_bytes());
         }
-        // Usually a frame contains complete messages, so that nothing is copied.
+        // A message that spans frames is assembled in `pending`. Usually a frame contains only complete messages, which
+        // are parsed in place without a copy.
         let mut joined = std::mem::take(&mut stream.pending);
         let mut rest = if joined.is_empty() {
             data

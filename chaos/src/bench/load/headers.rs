@@ -47,7 +47,7 @@ impl Encoder {
     }
 }
 
-/// The parts of a call's result that one header block contains.
+/// What one header block of a response says about how the call ended. A field is `None` if the block lacks it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ending {
     pub status: Option<u32>,
@@ -96,7 +96,8 @@ mod tests {
     #[test]
     fn the_status_of_a_call_is_read() {
         let mut decoder = Decoder::default();
-        // "grpc-status" and "0" as Go's server writes them, then the same header by its table index.
+        // The block holds `:status: 200` and `grpc-status: 0`, as Go's server writes them. It also adds `grpc-status:
+        // 0` to the dynamic table, so the second read below finds that header at index 62.
         let block = [0x88, 0x40, 0x88, 0x9a, 0xca, 0xc8, 0xb2, 0x12, 0x34, 0xda, 0x8f, 0x81, 0x07];
         let ended = Ending { status: Some(0), ..Ending::default() };
         assert_eq!(Ending::read(&mut decoder, &block), Ok(ended.clone()));

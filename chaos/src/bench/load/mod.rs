@@ -1,8 +1,8 @@
 //! Load generator for any server that implements the etcd API, with requests like those of kube-apiserver.
 //! The client needs so little CPU time that it does not dominate the measurement.
 //!
-//! `plan` has the parameters of a load, `profile` the requests, `connection` (with `headers`) the transport,
-//! `run` the loop, `report` and `plot` the results.
+//! `plan` has the parameters of a load, and `profile` builds its requests. `connection` and `headers` implement HTTP/2.
+//! `run` has the loop that sends the requests. `report` and `plot` present the results.
 
 mod connection;
 mod headers;

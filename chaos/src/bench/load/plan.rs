@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use super::profile::Profile;
 
-/// The commit time of each watched put, keyed by its stamp: the send time that the client wrote into the value. A task
-/// that reads the journal during the load fills this map.
+/// The commit time of each put in a load with watchers. The map's key is the put's stamp: the send time that the client
+/// wrote into the value. A task that reads the journal during the load fills this map.
 pub type Commits = Arc<Mutex<HashMap<u64, Instant>>>;
 
 /// The parameters of one load against one set of servers.

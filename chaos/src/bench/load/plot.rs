@@ -27,7 +27,8 @@ pub fn svg(title: &str, sides: &[(&str, &Outcome)]) -> String {
     let seconds = |outcome: &Outcome| -> Vec<(f64, f64)> {
         outcome.each_second.iter().enumerate().map(|(second, count)| (second as f64, *count as f64)).collect()
     };
-    // The axis is logarithmic, because percentiles near 100 matter most: 0, 0.9, 0.99 and so on are evenly spaced.
+    // The percentile axis is logarithmic, because the highest percentiles matter most. The shares 0, 0.9, 0.99 and so
+    // on are evenly spaced on it.
     let nines = |outcome: &Outcome| -> Vec<(f64, f64)> {
         outcome.curve.iter().map(|(share, us)| (-(1.0 - share).log10(), *us as f64 / 1000.0)).collect()
     };

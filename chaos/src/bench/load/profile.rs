@@ -1,7 +1,7 @@
 //! The operations of the clients: how requests are built, and which answers count as a success.
 //!
-//! This module does no I/O and reads no clock. The caller passes in the timestamps that are written into watched
-//! values.
+//! This module does no I/O and reads no clock. In the profile `watch`, each put carries its send time in its value, so
+//! that the delay of its event can be measured. The caller passes in that time, which is called the stamp.
 
 use std::fmt::Write as _;
 
@@ -27,8 +27,8 @@ const PAGES_TO_A_PUT: u32 = 50;
 const RANGE_KEYS: u64 = 1000;
 /// Updates of an object between its creation and its deletion.
 const UPDATES: u32 = 8;
-/// Step between consecutive object numbers of one client. The step is larger than the number of clients, so that no two
-/// clients use the same object.
+/// Client `n` begins with object number `n`, and adds this step for each new object. The step is larger than the number
+/// of clients, so that no two clients use the same object.
 const OBJECTS_APART: u64 = 1_000_000;
 /// Size of the Lease object that a kubelet writes for its node. This is the object that Kubernetes writes most often.
 const LEASE_BYTES: usize = 579;
@@ -104,7 +104,8 @@ pub struct Work {
     profile: Profile,
     keys: u64,
     value_bytes: usize,
-    /// Random, so that keys differ from those of an earlier run on the same store.
+    /// A random number that is part of the keys of objects and Leases, so that these keys differ from those of an
+    /// earlier run on the same store.
     run: u64,
     rng: SmallRng,
     clients: Vec<Client>,
@@ -118,14 +119,17 @@ pub struct Work {
 
 #[derive(Debug, Clone, Default)]
 struct Client {
-    /// The current object: its number, the revision of its last change, and its number of updates.
+    /// The number of the object that the client is writing.
     object: u64,
+    /// The revision of that object's last change, or 0 if the object does not exist yet.
     revision: i64,
+    /// How often that object has been updated.
     updates: u32,
     /// The index in `Work::leases` of the client's current Lease object.
     lease: usize,
-    /// The current list: its revision and its next page.
+    /// The revision at which the client reads its current list, or 0 before the first page is answered.
     list: i64,
+    /// The number of the list's next page, counted from 0.
     page: u64,
     doing: Option<Kind>,
     on_lease: bool,
@@ -240,7 +244,7 @@ impl Work {
             Some(Kind::Create) => (client.revision, client.updates) = (answer.revision, 0),
             Some(Kind::Update) => (client.revision, client.updates) = (answer.revision, client.updates + 1),
             Some(Kind::Delete) => client.begin_another(),
-            // This profile keeps reading at the revision of its first answer.
+            // `OldPage` keeps reading at the revision of its first answer, so `list` stays as it is once it is set.
             Some(Kind::FirstPage) if profile == Profile::OldPage && client.list != 0 => {}
             Some(Kind::FirstPage) => (client.list, client.page) = (answer.revision, 1),
             Some(Kind::NextPage) => client.page += 1,
@@ -415,8 +419,8 @@ struct Head {
 }
 
 impl Head {
-    /// Parses the header (field 1) and the flag after it (field 2, only in transactions). Parts that are cut
-    /// off or have another form are ignored.
+    /// Parses the start of a protobuf response: etcd's response header (field 1), and a transaction's `succeeded` flag
+    /// (field 2). Ignores parts that are cut off or have another form.
     fn read(head: &[u8]) -> Head {
         let mut answer = Head::default();
         let mut rest = head;
@@ -432,7 +436,7 @@ impl Head {
                 answer.revision = value as i64;
             }
         }
-        // An absent flag means false.
+        // These two bytes encode field 2 with the value true. Protobuf omits the field if it is false.
         answer.succeeded = after.starts_with(&[0x10, 1]);
         answer
     }

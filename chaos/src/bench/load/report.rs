@@ -59,7 +59,8 @@ pub struct Outcome {
     pub event_lag: Option<Latency>,
     pub event_after_commit: Option<Latency>,
     pub each_second: Vec<u64>,
-    /// Latency in microseconds by rising percentile, for a plot.
+    /// Points for a plot, in rising order: (a share of the answers, the latency in microseconds that this share does
+    /// not exceed).
     pub curve: Vec<(f64, u64)>,
 }
 
@@ -107,8 +108,8 @@ impl Counters {
         }
     }
 
-    /// Records the initial CPU times, at the first call after the warm-up. Call it often, so that this happens
-    /// promptly.
+    /// The first call after the warm-up records the CPU times from which the measurement starts; other calls do
+    /// nothing. Call it often, so that the times are recorded soon after the warm-up ends.
     pub fn tick(&mut self, now: Instant) {
         if self.cpu.is_none() && now >= self.from {
             self.cpu = Some(self.cpu_now());

@@ -140,8 +140,9 @@ impl Driver {
         let mut free: VecDeque<usize> = (0..self.calls.len()).collect();
         let mut events = Events::with_capacity(1024);
         let mut answered = Vec::new();
-        // `stamps` holds the timestamp of each client's current put. `answers` maps a put's timestamp to the time of
-        // its answer. Together they give the delay of watch events.
+        // A put's stamp is its send time, which is written into its value and so comes back in its watch event.
+        // `stamps` holds the stamp of each client's current put, and `answers` maps a stamp to the time at which the
+        // put was answered. Together they give the delay from a put's answer to its event.
         let mut stamps = vec![0; self.calls.len()];
         let mut answers: HashMap<u64, Instant> = HashMap::new();
         let mut last_answer = begun;
@@ -198,8 +199,9 @@ impl Driver {
                             let after_answer = since(answers.get(&stamp));
                             counters.event_latency(now.saturating_duration_since(sent), after_answer);
                             if let Some(commits) = &plan.commits {
-                                // The task that records commit times may see a commit only after the put was answered.
-                                // The real commit always precedes the answer, so use the larger of the two delays.
+                                // A recorded commit time can be too late: the task that reads the journal may see the
+                                // commit only after the put was answered. The real commit precedes the answer, so the
+                                // delay since the commit is at least the delay since the answer.
                                 counters.event_after_commit(since(commits.lock().get(&stamp)).max(after_answer));
                             }
                         });
@@ -310,7 +312,7 @@ fn resolve(endpoint: &str) -> anyhow::Result<(SocketAddr, String)> {
     Ok((address.with_context(|| format!("`{endpoint}` has no address"))?, authority.to_owned()))
 }
 
-/// Calls `on_stamp` with the timestamp in the value of each event of a response.
+/// Calls `on_stamp` for each event of a watch response, with the stamp (the put's send time) in the event's value.
 fn each_stamp(message: &[u8], mut on_stamp: impl FnMut(u64)) {
     let Ok(response) = WatchResponse::decode(message) else { return };
     for event in response.events {
@@ -321,8 +323,8 @@ fn each_stamp(message: &[u8], mut on_stamp: impl FnMut(u64)) {
     }
 }
 
-/// The schedule of an open loop. A dedicated thread wakes the loop when operations are due, because the timeouts of
-/// socket polling are rounded to milliseconds.
+/// The schedule of an open loop. A dedicated thread wakes the loop when operations are due. The timeout of the loop's
+/// own socket polling is too coarse for that, because it is rounded to milliseconds.
 struct Pacer {
     every: Duration,
     begun: Instant,

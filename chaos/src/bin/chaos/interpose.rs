@@ -13,7 +13,8 @@ use chaos::sim::clock;
 
 type ClockGettime = unsafe extern "C" fn(libc::clockid_t, *mut libc::timespec) -> c_int;
 
-/// The C library's own `clock_gettime`, which is faster than a system call.
+/// The address of the C library's own `clock_gettime`, looked up at the first use. Calling it is faster than making the
+/// system call.
 static REAL_CLOCK: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
 /// SAFETY: the signature is that of the C library; the caller guarantees `len` writable bytes at `buffer`.
@@ -23,7 +24,8 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uint) -
         // SAFETY: passes on the caller's arguments unchanged.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) } as isize;
     };
-    // SAFETY: see above; a null buffer is only ever passed with length 0.
+    // SAFETY: the caller guarantees `len` writable bytes. A buffer may be null only if `len` is 0, and no slice is made
+    // in that case.
     let bytes = match len {
         0 => return 0,
         _ => unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), len) },

@@ -36,7 +36,8 @@ const CLIENT_HOST: Host = Host(111);
 const PROBE: u32 = 800;
 /// The first client number for keepers, the clients that each keep one lease alive.
 const FIRST_KEEPER: u32 = 700;
-/// A lease that is not renewed must expire within this time, which includes its TTL.
+/// After the clients have stopped, each lease that is no longer renewed must expire within this time. The time includes
+/// the lease's TTL.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the adapters' states are recorded, and at which waiting loops poll.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -230,15 +231,16 @@ impl Adapters {
                 Ok(check(&reference, &self.history))
             }
             Err(error) => {
-                // The history is incomplete, so check only for writes that were applied twice.
+                // The run did not finish, so the history of calls is incomplete. Only the check for writes that were
+                // applied twice works without a complete history.
                 check_duplicates(&reference, &self.history);
                 Err(error)
             }
         }
     }
 
-    /// Stops the clients, and waits until watchers, adapters and readers have received everything. Returns each
-    /// adapter's `HashKV` result, with its revision.
+    /// Stops the clients, and waits until watchers, adapters and readers have received everything. Returns, for each
+    /// adapter, its name, the last revision, and its `HashKV` result at that revision.
     async fn finish(&mut self) -> anyhow::Result<Vec<(String, i64, u32)>> {
         self.all_answer().await?;
         self.stop_clients.cancel();
@@ -298,7 +300,8 @@ impl Adapters {
         let mut client = self.client(PROBE);
         let deadline = Instant::now() + RECOVERY;
         let mut goal = 0;
-        // Write `key(0)`, because every watcher watches that key. The revision of this write is the watchers' goal.
+        // Make one last write. Each watcher stops once it has reached the revision of that write, its goal. The write
+        // goes to `key(0)`, because every watcher watches that key.
         while goal == 0 {
             if let Outcome::Done { revision } = client.put(key(0), 0).await {
                 goal = revision;
@@ -336,9 +339,10 @@ fn machine(
     host: Host,
     rng: &mut StdRng,
 ) -> Arc<Machine> {
-    // To test deduplication, half of the adapters also get the addresses of spare machines, where no node runs yet.
-    // Trying these addresses delays the reconnection of the adapter's tail stream. The adapter then resends unanswered
-    // commands before it can see that they were committed.
+    // To test deduplication, make some adapters resend commands that are already committed. Half of the adapters also
+    // get the addresses of spare machines, where no node runs yet. After a connection breaks, such an adapter loses
+    // time on these addresses before its tail stream is back. Meanwhile it cannot see that its unanswered commands were
+    // committed, so it resends them.
     let endpoints = if rng.random_bool(0.5) {
         world.nodes.iter().map(|node| node.host.address()).collect()
     } else {

@@ -1,10 +1,10 @@
-//! Checks the answers that clients got against the contents of the journal.
+//! Checks the answers that clients got against the reference, which is a replay of the journal without any fault.
 //!
 //! - An acknowledged write has exactly one effect, at the revision in its answer. A refused write has no effect. A
 //!   write with an unknown outcome has at most one.
 //! - A call sees everything that was answered before the call began, so revisions never go backward on any adapter. A
-//!   write takes effect after everything that was answered before the write began. Because each revision has exactly
-//!   one state, these two rules amount to strict serializability.
+//!   write takes effect after everything that was answered before the write began. Together these two rules give strict
+//!   serializability: revisions put all states in one order, and the rules make that order agree with real time.
 //! - A read returns what existed at the revision that it names.
 //! - A watcher receives every change from its start revision on, exactly once, in order, and in whole revisions. A
 //!   progress notification never precedes the changes that it covers. A watch is cancelled with a compaction error only
@@ -129,7 +129,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Every answer has to include everything that was answered before the call.
+    /// Checks real-time order: each answer must reflect everything that any client was told before the call began.
     fn order(&self, calls: &[Call]) {
         // Starts and ends of calls, in the order in which they happened.
         let mut moments: Vec<(u64, bool, usize)> = Vec::new();

@@ -1,9 +1,9 @@
 //! Scenarios that test checkpoints. In some, the adapter that uploads a checkpoint is killed, is replaced or has
 //! diverged. In others, disks or nodes fail.
 //!
-//! Each scenario runs until the journal has been trimmed up to newer checkpoints. Then an adapter starts without a
-//! store. At the end, the usual checks compare each registered checkpoint with the journal, and compare the adapters
-//! with each other.
+//! Each scenario runs until the journal has been trimmed up to a checkpoint that was written after the fault. Then an
+//! adapter starts without a store, so it must load a checkpoint. At the end, the checks of every simulation compare
+//! each registered checkpoint with the journal, and compare the adapters with each other.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -39,15 +39,16 @@ use crate::sim::node;
 use crate::sim::profile::DiskSpeed;
 use crate::sim::world::World;
 
-/// Size and number of the values that scenarios write. Together they make a checkpoint of several pieces.
+/// The size of each value that the scenarios write.
 const VALUE_BYTES: usize = 90_000;
+/// The number of keys that get such a value. Together, the values make a checkpoint of several pieces.
 const VALUES: u64 = 4;
 /// Pause between two writes.
 const WRITE_EVERY: Duration = ms(400);
 /// The number of old revisions that remain readable when a scenario compacts.
 const VERSIONS_KEPT: i64 = 2;
-/// Timeout for the journal to be trimmed up to a new checkpoint. If an adapter is killed during an upload, another
-/// adapter takes over only after the upload has been idle for a while.
+/// Timeout for the journal to be trimmed up to a new checkpoint. It is long, because if an adapter is killed during an
+/// upload, another adapter takes over only after the upload has been idle for a while.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(300);
 
 const fn ms(ms: u64) -> Duration {
@@ -80,7 +81,8 @@ pub async fn dead_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
 pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     let mut writer = adapters.client(100);
     if rng.random_bool(0.3) {
-        // Both adapters have decided that a checkpoint is due.
+        // Pause two adapters just after each has decided that a checkpoint is due, then release both at almost the same
+        // time.
         let (one, other) = (adapters.uploads.hold(Step::Begin), adapters.uploads.hold(Step::Begin));
         let one = write_until(&mut writer, one).await?;
         let other = write_until(&mut writer, other).await?;
@@ -88,7 +90,8 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
         sleep(ms(rng.random_range(0..10))).await;
         drop(other);
     } else {
-        // The first adapter stalls until the second takes over, and then continues.
+        // Pause the first adapter's upload until a second adapter has replaced it with its own upload. Then let the
+        // first adapter continue: it must leave the second upload alone.
         let steps = [Step::Begun, Step::Piece(1), Step::Written, Step::Register];
         let first = adapters.uploads.hold(*steps.choose(rng).expect("not empty"));
         let first = write_until(&mut writer, first).await?;
@@ -109,8 +112,8 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
 pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     adapters.history.allow_exit("other adapters have another state");
     if rng.random_bool(0.7) {
-        // With a third adapter, a majority has the correct state. With only two adapters there is no majority, so each
-        // drops its store in turn.
+        // With a third adapter, a majority has the correct state. In the other runs there are only two adapters, so
+        // neither state has a majority, and each adapter drops its store in turn.
         start(adapters, "a3").await?;
     }
     let mut writer = adapters.client(100);
@@ -209,7 +212,7 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
     let journal = adapters.journal.id().0;
     let nodes = &cluster.world.nodes[..cluster.world.profile.nodes];
     let survivor = nodes.choose(rng).expect("a cluster has nodes").clone();
-    // A slow disk may make the survivor store checkpoints later than the other nodes.
+    // In some runs, slow down the survivor's disk, so that it may store a checkpoint later than the other nodes do.
     let least = ms(*[0, 0, 100, 400].choose(rng).expect("not empty"));
     survivor.set_speed(DiskSpeed { least, ..cluster.world.profile.disk });
     let before = start_of(adapters);
@@ -351,7 +354,7 @@ fn start_of(adapters: &Adapters) -> Position {
     Position(groups.map(|group| group.progress().start).max().unwrap_or(0))
 }
 
-/// The checkpoint that is being written.
+/// The id of the checkpoint that is being written, according to the node with the most up-to-date catalogue.
 fn unfinished(adapters: &Adapters) -> Option<u64> {
     let nodes = adapters.world.nodes.iter().filter_map(|node| node.server()?.groups());
     nodes.max_by_key(|groups| groups.system().progress().applied)?.with_catalogue(|catalogue| {

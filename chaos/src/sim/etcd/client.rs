@@ -142,10 +142,11 @@ impl Client {
             Ok(Err(status)) => refused_or_unknown(&status),
             Err(_) => Outcome::Unknown { text: "no answer".into() },
         };
-        // Switch endpoints, because another adapter may be healthy.
+        // If the outcome is unknown, this adapter may be down, so choose a random adapter for the next call.
         if matches!(outcome, Outcome::Unknown { .. }) {
             self.at = self.rng.random_range(0..self.endpoints.len());
         }
+        // Record which process served the call only if the adapter did not restart meanwhile.
         let process = (start == machine.starts()).then_some((usize::from(machine.host.0), start));
         let answered = self.history.moment();
         self.history.call(Call { called, answered, process, operation, outcome: outcome.clone() });

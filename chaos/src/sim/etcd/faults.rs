@@ -73,7 +73,7 @@ impl Faults {
                     _ => End::Stop,
                 };
                 let flushed = self.rng.random_bool(0.5);
-                // Storage engines also flush by themselves at any time.
+                // In half of the cases, flush the store first, because a real storage engine may flush at any time.
                 if flushed {
                     machine.flush();
                 }

@@ -111,8 +111,9 @@ impl Outcome {
 /// One call, from its start to its outcome.
 #[derive(Debug, Clone)]
 pub struct Call {
-    /// When the call began and ended, as numbers in the global order of events.
+    /// When the call began, as a number in the global order of events (`CallHistory::moment`).
     pub called: u64,
+    /// When the call ended, in the same order.
     pub answered: u64,
     /// The adapter process that was called, as (host number, number of starts). `None` if the adapter restarted during
     /// the call.
@@ -201,7 +202,7 @@ impl CallHistory {
         self.inner.lock().expected.push(reason);
     }
 
-    /// Records that a process exited by itself.
+    /// Records that an adapter process exited by itself. That is a violation, unless `allow_exit` allowed the reason.
     pub fn exited(&self, name: &str, reason: &str) {
         let expected = self.inner.lock().expected.iter().any(|expected| reason.contains(expected));
         if !expected {

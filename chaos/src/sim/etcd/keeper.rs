@@ -10,7 +10,8 @@ use tokio_util::sync::CancellationToken;
 use super::client::{Client, key};
 use super::history::Outcome;
 
-/// The TTL of a keeper's lease in seconds. It leaves enough time to try every adapter once or twice.
+/// The TTL of a keeper's lease in seconds. It is long enough for a keeper to try every adapter once or twice before the
+/// lease expires.
 const TTL: i64 = 15;
 /// Timeout after which a keeper tries another adapter.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1500);

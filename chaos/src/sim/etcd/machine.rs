@@ -158,7 +158,7 @@ impl Machine {
         loop {
             let enabled = {
                 let mut state = self.state.lock();
-                // No process is running, so a request to end the process can only affect the store.
+                // No process is running, so there is nothing to end. But `KillEmpty` and `Power` still lose the store.
                 if let Some(end) = state.end_request.take()
                     && matches!(end, End::KillEmpty | End::Power)
                 {
@@ -220,8 +220,9 @@ impl Machine {
         }
     }
 
-    /// Handles a failure of the adapter. If the adapter's store has diverged or is too old, the real program restarts
-    /// with a new store. After any other failure, the program exits.
+    /// Handles a failure of the adapter as the real program does. If the adapter's store has diverged, or is so old
+    /// that the next entries were trimmed (a gap), the program restarts with a new store. After any other failure, it
+    /// exits.
     async fn failed(&self, error: anyhow::Error, adapter: Adapter) {
         let reason = format!("{error:#}");
         match error.downcast_ref() {
@@ -331,6 +332,7 @@ fn config(options: &MachineOptions) -> Config {
     ];
     let config = Config::load(flags, Default::default())
         .unwrap_or_else(|error| panic!("the simulation's flags are invalid: {error}"));
-    // A short idle time, so that another adapter takes over an abandoned upload while faults are still being injected.
+    // Another adapter takes over an upload that has been idle for `checkpoint_idle`. Keep that time short, so that the
+    // takeover happens while faults are still being injected.
     Config { checkpoint_every: Duration::from_secs(1), checkpoint_idle: Duration::from_secs(10), ..config }
 }

@@ -2,8 +2,8 @@
 //! received, and can inject bugs.
 //!
 //! Lease expiry is checked here, because only the probe knows both of the times involved: when the adapter process
-//! received a renewal, and when it proposed the expiry. The probe also reports the steps in which the adapter writes a
-//! checkpoint.
+//! received a renewal, and when it proposed the expiry. The probe also reports each step of a checkpoint upload to
+//! [`Uploads`], which may pause the upload there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -62,14 +62,16 @@ struct State {
     ttls: BTreeMap<i64, Duration>,
     /// The newest term from which this process received an entry.
     term: u64,
-    /// When this process received the first entry from the journal's newest leader. Leader changes count only once the
-    /// process has received an entry of its own. `None` until such a change.
+    /// When this process received the first entry from the journal's newest leader. `None` until the leader changes
+    /// after the process has received an entry of its own. Earlier changes do not matter, because the adapter's lease
+    /// clock starts only with that entry.
     leader_changed_at: Option<Instant>,
     /// The producer and sequence number of each proposed entry, to recognise entries that are sent again.
     proposed: BTreeSet<(Position, u64)>,
     /// For `PlantedBug::Renumbered`: the last sequence number given to an entry, by producer.
     renumbered: BTreeMap<Position, u64>,
-    /// The tail up to which this process has received the journal. `None` until it has received an entry of its own.
+    /// For `PlantedBug::UnaskedTail`: the tail up to which this process has received the journal. `None` until it has
+    /// received an entry of its own.
     received_to: Option<Tail>,
     /// For `PlantedBug::LostEntry`: counts down the received entries. The entry that brings it to 0 is dropped.
     until_lost: u32,
@@ -79,10 +81,11 @@ struct State {
 
 /// The longest time between an adapter's decision to expire a lease and the sending of that proposal.
 const PROPOSAL_DELAY: Duration = Duration::from_secs(2);
-/// A longer gap between two of its own entries that a process receives must not count towards a lease's TTL. The
-/// adapter's lease clock stops when the process's last applied entry of its own is two seconds old, and checks that age
-/// ten times a second. The remaining 0.5 s are a margin. A lease that ran out before that entry still expires, but the
-/// proposal can be delayed for as long as the clock is stopped.
+/// If a process receives none of its own entries for longer than this, that gap must not count towards a lease's TTL.
+///
+/// The adapter's lease clock stops when the last applied entry of its own is 2 s old. The adapter checks that age every
+/// 0.1 s, and the remaining 0.5 s are a margin. A lease whose TTL ran out before the gap still expires, but the adapter
+/// may delay that proposal for as long as its lease clock is stopped.
 const CLOCK_GAP_MAX: Duration = Duration::from_millis(2600);
 
 impl JournalProbe {
@@ -263,8 +266,8 @@ impl EntryChecks {
             let Some(ttl) = state.ttls.get(lease).copied() else { continue };
             let since = state.received_at.get(renewed_at).copied().unwrap_or(state.began);
             let now = Instant::now();
-            // Renewals may be lost while this process's own entries are not being committed, so that time does not
-            // count.
+            // Compute how much of the time since the renewal counts towards the TTL. Leave out each long gap in which
+            // this process received none of its own entries, because renewals may have been lost during such a gap.
             let times = || state.own_received_at.iter().copied().chain([now]);
             let gaps = times().zip(times().skip(1)).filter(|(from, to)| *to - *from > CLOCK_GAP_MAX);
             let (mut counted, mut resumed) = (now - since, None);
@@ -279,9 +282,9 @@ impl EntryChecks {
                     now - since
                 ));
             }
-            // After an outage or a leader change, all leases are safe for a period of `GRACE`. The check skips the
-            // first `PROPOSAL_DELAY` of that period, because the adapter may still send an expiry that it decided on
-            // earlier.
+            // No lease may expire for a period of `GRACE` after such a gap has ended or the journal's leader has
+            // changed. The check skips the first `PROPOSAL_DELAY` of that period, because the adapter may still send an
+            // expiry that it decided on before the period began.
             for (ended, what) in [
                 (resumed, "its entries were committed again"),
                 (state.leader_changed_at, "another leader's first entry"),
@@ -313,7 +316,8 @@ impl EntryChecks {
         let now = Instant::now();
         let mut state = self.state.lock();
         if run.term > state.term {
-            // The lease clock begins with the process's own first entry, and gives every lease its full TTL then.
+            // A new term means a new leader. Ignore the change if the process has not received an entry of its own yet,
+            // because its lease clock starts only with that entry, and then gives every lease its full TTL.
             state.leader_changed_at = (!state.own_received_at.is_empty()).then_some(now);
             state.term = run.term;
         }
@@ -346,8 +350,8 @@ impl EntryChecks {
 }
 
 impl State {
-    /// If the entry reports another adapter's content hash, replaces that hash with this process's hash for the same
-    /// marker.
+    /// For `PlantedBug::ContentUnchecked`: if the entry reports another adapter's content hash, replaces that hash with
+    /// this process's hash for the same marker. The adapter then never sees a disagreement.
     fn replace_content_hashes(&self, entry: &mut TailEntry) {
         let Ok(mut body) = command::decode(entry.payload.clone()) else { return };
         let mut changed = false;

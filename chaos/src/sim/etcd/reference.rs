@@ -33,10 +33,11 @@ pub struct Reference {
     /// For each lease that ended: the position of the entry that ended it, and whether it expired (`true`) or was
     /// revoked.
     pub ended: BTreeMap<i64, (Position, bool)>,
-    /// The number of adapters' entries that took effect, and of those that did not.
+    /// The number of adapters' entries that took effect.
     pub taken: usize,
+    /// The number of adapters' entries that had no effect, for example because they were duplicates.
     pub skipped: usize,
-    /// The state hashes that adapters reported.
+    /// The state hashes that adapters reported, each with the position up to which the adapter had applied the journal.
     pub reports: Vec<(Position, u128)>,
     /// The content hash at each checkpoint's marker entry, by position.
     pub contents: BTreeMap<Position, u128>,

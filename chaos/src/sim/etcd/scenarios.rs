@@ -89,7 +89,8 @@ async fn ride_on_resent(cluster: &TestCluster, adapters: &mut Adapters, rng: &mu
                 client.put(key(1), 0).await;
             });
         }
-        // The adapter's entries may or may not arrive, and the adapter does not learn the outcome.
+        // Cut one direction of the link between the first adapter and the leader. The adapter's entries may or may not
+        // reach the leader, and the adapter does not learn their outcome.
         sleep(ms(rng.random_range(0..5))).await;
         let link = if rng.random_bool(0.7) { (leader, first) } else { (first, leader) };
         wire.cut(link.0, link.1);
@@ -122,7 +123,8 @@ async fn late_stream(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut S
     let wire = cluster.world.wire.clone();
     let old = adapters.machines[0].clone();
     let leader = leader(cluster, adapters)?;
-    // From now on, everything that the old adapter sends is held back.
+    // A cut link holds data back instead of dropping it. So what the old adapter sends from now on reaches the leader
+    // only when the link is restored below.
     wire.cut(old.host, leader);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..3 {

@@ -1,7 +1,7 @@
 //! Pauses the upload of a checkpoint at a chosen step, so that a scenario can inject a fault exactly there.
 //!
-//! The probe between each adapter and its journal ([`super::probe`]) reports every step. Only the calls that write the
-//! checkpoint wait. The rest of the adapter keeps running, unless the scenario kills it.
+//! The probe between each adapter and its journal ([`super::probe`]) reports every step. A pause blocks only the calls
+//! that write the checkpoint. The rest of the adapter keeps running, unless the scenario kills it.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub enum Step {
     Piece(u32),
     /// All pieces are written, and the adapter has no answer to the last one yet.
     Written,
-    /// The adapters have confirmed the checkpoint's content hash, but the checkpoint is not registered yet.
+    /// The adapters agree on the checkpoint's content hash, but the checkpoint is not registered yet.
     Register,
     /// The checkpoint is registered, and the adapter has no answer yet.
     Registered,
@@ -51,7 +51,8 @@ struct Trap {
 pub struct Uploads(Arc<Mutex<Vec<Trap>>>);
 
 impl Uploads {
-    /// Pauses the next upload that reaches this step. Dropping the returned receiver before then cancels the request.
+    /// Pauses the next upload that reaches this step, and sends that upload to the returned receiver. If the receiver
+    /// is dropped before then, no upload is paused.
     pub fn hold(&self, step: Step) -> oneshot::Receiver<Held> {
         self.set(step, None)
     }

@@ -28,11 +28,13 @@ pub struct Watcher {
     pub from: i64,
 }
 
-/// The watcher closes a stream that has been silent for this long. Progress notifications come at shorter intervals.
+/// The watcher closes a stream that has been silent for this long. Adapters send progress notifications at a shorter
+/// interval, so a healthy watch that asked for them is never silent for so long.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 impl Watcher {
-    /// Watches until it has received all events up to the goal revision, and returns the next revision.
+    /// Watches until it has received all events up to the revision in `goal`, which is set at the end of the
+    /// simulation. Returns the first revision that the watcher has not received.
     pub async fn follow(mut self, goal: watch::Receiver<Option<i64>>) -> i64 {
         let mut watched = Watched {
             name: self.name.clone(),
@@ -124,7 +126,8 @@ impl Watcher {
             let deleted = event.r#type() == EventType::Delete;
             part.push((deleted, event.kv.unwrap_or_default()));
         }
-        // Only the last fragment of a response advances `next`, because after a reconnect all fragments are sent again.
+        // Advance `next` only at the last fragment of a response. If the stream breaks earlier, the watcher discards
+        // the fragments that it has, and the next stream must send the whole response again.
         if !response.fragment {
             if let Some((_, last)) = part.last() {
                 *next = last.mod_revision + 1;

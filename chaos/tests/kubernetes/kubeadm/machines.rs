@@ -14,7 +14,7 @@ const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kubernetes/kubead
 
 /// Some machines, and the network between them.
 pub struct Machines {
-    /// Dropped first, which ends all processes of the machines.
+    /// This field comes first so that it is dropped first. Dropping it ends all processes of the machines.
     machines: Vec<Machine>,
     network: Process,
     dir: Option<tempfile::TempDir>,
@@ -66,7 +66,7 @@ impl Machines {
         let linked =
             Command::new("nsenter").args([&format!("--net=/proc/{network}/ns/net"), "sh", "-c", &link]).status();
         assert!(linked.unwrap().success(), "{} has no network", machine.name);
-        // kubeadm uses the address of the default route.
+        // Add a default route, because kubeadm takes the machine's address from the interface that has this route.
         machine.run(&format!(
             "ip link set lo up; ip link set eth0 up
              ip address add {}/24 dev eth0; ip address add 10.0.0.{number}/24 dev eth0

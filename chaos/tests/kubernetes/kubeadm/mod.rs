@@ -31,7 +31,8 @@ fn kubeadm_makes_and_upgrades_a_cluster_on_adapters() {
         machine.run(&page.code("enable --now etcd-adapter\n"));
     }
 
-    // Declare an older version, so that there is something to upgrade. The binaries stay the same.
+    // Declare an older Kubernetes version, so that `kubeadm upgrade` below has something to do. The same binaries run
+    // before and after the upgrade.
     first.write("kubeadm.yaml", &(page.code("kind: ClusterConfiguration") + "kubernetesVersion: v1.36.2"));
     let output = kubeadm(first, &page.code("kubeadm init --config"));
     let join =
@@ -46,8 +47,8 @@ fn kubeadm_makes_and_upgrades_a_cluster_on_adapters() {
         let manifest = with_addresses(&document("etcd-adapter.pod.yaml"), machine);
         let file = "/etc/kubernetes/manifests/etcd-adapter.yaml";
         machine.write(file, &manifest);
-        // The manifest contains the name of the first machine, so the adapter on another machine exits until the name
-        // is corrected.
+        // The manifest in the docs says `--name=cp1`. On the second machine, the adapter must exit with status 3,
+        // because the first machine's adapter already uses that name. Check this, and then correct the name.
         if machine.name != "cp1" {
             machine.wait_for("grep 'etcd-adapter-cp2 ended: exit status 3' /var/log/kubelet.log");
             first.run("curl http://127.0.0.1:2381/readyz");

@@ -6,10 +6,12 @@
 //! page    = number:8, kind:2, count:2, number of overflow pages:4, elements, keys and values
 //! element = in a leaf:    flags:4, offset of the key from here:4, length of the key:4, length of the value:4
 //!           in a branch:  offset of the key from here:4, length of the key:4, number of the child:8
-//! bucket  = number of its root page:8, sequence:8. If that number is 0, the bucket's only page follows, unpadded
+//! bucket  = number of its root page:8, sequence:8. If the root page is 0, the bucket's only page follows, unpadded
 //! ```
 //!
-//! The root bucket's values are the other buckets. `name:N` is a field of N bytes. Numbers are little-endian.
+//! `name:N` is a field of N bytes. Numbers are little-endian. A meta is the file's header; of the two copies, the one
+//! with the higher transaction number is newer. The root bucket maps the name of each other bucket to its `bucket`
+//! value. A page whose content does not fit continues in the pages right after it, its overflow pages.
 
 mod read;
 mod write;
@@ -20,9 +22,11 @@ pub use write::{Differs, FIRST, Items, Layout, PAGE_BYTES, Tree, bucket, root};
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
-/// Lengths in bytes: of a page's header, of an element, and of a meta.
+/// Length of a page's header, in bytes.
 const HEADER: usize = 16;
+/// Length of an element, in bytes.
 const ELEMENT: usize = 16;
+/// Length of a meta, in bytes.
 const META: usize = 64;
 
 const BRANCH: u16 = 1;

@@ -10,8 +10,8 @@ use crate::Unreadable;
 
 /// The valid page sizes, in bytes. bbolt uses the memory page size of the machine that created the file.
 const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=1 << 16;
-/// Maximum length of a page including its overflow pages, in bytes. bbolt puts up to four values into one page,
-/// whatever their length, so this allows for requests of 256 MiB.
+/// Maximum length of a page including its overflow pages, in bytes. bbolt puts up to four values into one page, however
+/// long they are. So this limit is enough for values of up to 256 MiB each.
 const RUN_BYTES_MAX: u64 = 1 << 30;
 /// Maximum depth of a tree. Even with only two children per page, a tree this deep would not fit on any disk.
 const DEPTH_MAX: usize = 50;
@@ -35,7 +35,8 @@ pub struct Item {
 pub struct Cursor {
     /// The pages from the root to the current page, each with the index of its next element.
     path: Vec<(Page, usize)>,
-    /// How many more pages may be visited.
+    /// How many more pages this cursor may visit. It starts at the file's page count, so only a damaged tree can use it
+    /// up.
     left: u64,
 }
 
@@ -64,7 +65,8 @@ impl<F: Read + Seek> Database<F> {
                 let second = meta_at(first.page_bytes, 1)?;
                 second.filter(|second| second.transaction > first.transaction).unwrap_or(first)
             }
-            // The first meta is damaged, perhaps by a crash while it was written, so the page size is not known.
+            // The first meta is damaged, perhaps by a crash while it was written, so the page size is not known. The
+            // second meta begins one page into the file, so look for it with each possible page size.
             None => {
                 let mut second = None;
                 for page_bytes in (9..=16).map(|bits| 1 << bits) {

@@ -1,8 +1,10 @@
 //! Writes buckets in one pass, bottom-up, with memory for one page of each level of the tree.
 //!
-//! The lengths of all items must be known in advance ([`Layout`]), because the file begins with the number of the last
-//! page. The writer also follows two rules that the format does not require. If a tree breaks them, bbolt panics or
-//! damages the file when it modifies that tree:
+//! The lengths of all items must be known in advance ([`Layout`]), because the metas are written first, and they state
+//! how many pages the file has and where its root bucket is.
+//!
+//! The writer also follows two rules that the format does not require. If a tree breaks them, bbolt panics or damages
+//! the file when it modifies that tree:
 //!
 //! - A branch page has at least two children.
 //! - A child's key in its branch page is exactly the first key of the child, not just a lower bound.
@@ -14,7 +16,7 @@ pub const PAGE_BYTES: usize = 4096;
 const FREELIST_AT: u64 = 2;
 /// Maximum number of children of a branch page: as many as fit into one page with etcd's 18-byte revision keys.
 const FANOUT: u64 = 120;
-/// Up to this length, a bucket is stored inside the root bucket, as bbolt does it.
+/// As in bbolt, a bucket of up to this many bytes gets no pages of its own, and is stored inside the root bucket.
 const INLINE_MAX: usize = PAGE_BYTES / 4;
 
 /// The shape of a bucket, which follows from the lengths of its items in their order.
@@ -58,8 +60,8 @@ impl Layout {
         self.pages + pages(self.bytes) + levels(self.leaves).map(|(_, pages)| pages).sum::<u64>()
     }
 
-    /// The number of the root page, for a bucket that starts at page `first`. The root is the last page, or the only
-    /// leaf.
+    /// The number of the root page, for a bucket that starts at page `first`. The root is written last, so it is the
+    /// bucket's last page. If the bucket has a single leaf, that leaf is the root, and it begins at `first`.
     fn root(&self, first: u64) -> u64 {
         if self.leaves > 1 { first + self.pages() - 1 } else { first }
     }
@@ -73,8 +75,8 @@ impl Layout {
     }
 }
 
-/// The levels of branch pages above `leaves` leaves, lowest first. Yields `(children, pages)`, the two counts of each
-/// level.
+/// The levels of branch pages above `leaves` leaves, lowest first. For each level, yields `(children, pages)`: how many
+/// children its pages have in total, and how many pages it has.
 fn levels(leaves: u64) -> impl Iterator<Item = (u64, u64)> {
     let mut children = leaves;
     std::iter::from_fn(move || {
@@ -106,11 +108,13 @@ pub struct Tree {
 
 /// One level of branch pages.
 struct Branch {
-    /// Total number of children and of pages in this level.
+    /// Number of children that this level will have in total.
     children: u64,
+    /// Number of pages that this level will have in total.
     pages: u64,
-    /// Number of children added, and of pages written, so far.
+    /// Number of children added so far.
     added: u64,
+    /// Number of pages written so far.
     written: u64,
     page: Page,
 }
@@ -178,7 +182,8 @@ impl Page {
         self.data.extend_from_slice(value);
     }
 
-    /// Writes this page under the page number `next`, and empties it. Returns the page's first key and its number.
+    /// Appends this page to `out` with the page number `next`, advances `next` past it, and empties this page for
+    /// reuse. Returns the page's first key and its number.
     fn write(&mut self, kind: u16, next: &mut u64, out: &mut Vec<u8>) -> (Vec<u8>, u64) {
         let first = self.elements.first().map_or(0, |element| element.key);
         let (key, number) = (self.data[..first].to_vec(), *next);
@@ -200,7 +205,8 @@ impl Page {
                 _ => [flags_or_child as u32, at, key_length, value_length],
             };
             words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
-            // The offset counts from the element itself.
+            // An offset is relative to its own element. The next key is `key + value` bytes further on, and the next
+            // element `ELEMENT` bytes.
             offset = offset + key + value - ELEMENT;
         }
         out.append(&mut self.data);
@@ -246,8 +252,8 @@ fn tree(items: &Items, flags: u32, next: &mut u64, out: &mut Vec<u8>) -> u64 {
 /// The number of the first page after the metas and the list of free pages.
 pub const FIRST: u64 = FREELIST_AT + 1;
 
-/// Writes the root bucket at the end of the file, from page `next` on. Returns the beginning of the file: the pages
-/// before [`FIRST`].
+/// Writes the root bucket at the end of the file, from page `next` on. Returns the pages before [`FIRST`] (the metas
+/// and the freelist), which the caller must put at the beginning of the file.
 pub fn root(buckets: &Items, next: &mut u64, out: &mut Vec<u8>) -> Vec<u8> {
     let root = tree(buckets, IS_BUCKET, next, out);
     let mut first = Vec::with_capacity(FIRST as usize * PAGE_BYTES);
@@ -310,7 +316,7 @@ mod tests {
         }
     }
 
-    /// bbolt panics when it deletes from a page without siblings.
+    /// The only child of a branch page would have no siblings, and bbolt panics when it deletes from such a page.
     #[test]
     fn no_branch_page_has_a_single_child() {
         let one_per_page = vec![PAGE_BYTES - HEADER - ELEMENT - 8; FANOUT as usize + 1];

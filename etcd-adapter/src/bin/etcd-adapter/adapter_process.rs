@@ -31,7 +31,8 @@ const READINESS_CHECK_EVERY: Duration = Duration::from_millis(200);
 /// Capacity of the queue of pending orders. It can be small, because the supervisor waits until one order has been
 /// executed before it sends the next. Only the order to stop may come earlier.
 const ORDERS_MAX: usize = 4;
-/// If applying one entry takes longer than this, its progress is reported to the supervisor.
+/// Once one entry has been applying for longer than this, status reports tell the supervisor how far apply has got with
+/// that entry.
 const LONG_APPLY: Duration = Duration::from_secs(1);
 
 /// Runs the adapter until the supervisor stops it.
@@ -39,8 +40,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor died before
     // this call, this process notices that from the closed link.
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // A terminal or systemd sends signals to all processes of the group. This process ignores the signals, because they
-    // are meant for the supervisor.
+    // A terminal or systemd sends signals to all processes of the group, but only the supervisor should act on them. So
+    // install handlers that are never read, which makes this process ignore the signals.
     let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
     let stream = standby::inherited()?;
     let sockets = standby::take(&stream)?;
@@ -99,7 +100,8 @@ fn start_link(stream: UnixStream, status: Arc<Status>) -> io::Result<mpsc::Recei
     let (orders, arriving) = mpsc::channel(ORDERS_MAX);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name("supervisor".into()).spawn(move || {
-        // When the link ends, the sender `orders` is dropped, so the task that waits for orders ends, too.
+        // `run_link` drops the sender `orders` when it returns. The main thread then finds the channel closed, and ends
+        // the process.
         if let Err(error) = runtime.block_on(run_link(stream, status, orders)) {
             tracing::error!("the supervisor is gone: {error}");
         }
@@ -118,7 +120,7 @@ async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<
             order = link.receive() => {
                 match order? {
                     Order::Stats(stats) => stats.keep(),
-                    // An error means that this process is about to end.
+                    // Sending fails only if the receiver is gone, so this process is about to end.
                     order => if orders.send(order).await.is_err() { return Ok(()) },
                 }
                 continue;
@@ -215,8 +217,9 @@ impl AdapterProcess {
                 order = self.orders.recv() => match order.context("the supervisor is gone")? {
                     Order::Stop => return Ok(None),
                     Order::Stats(_) => {}
-                    // This order was meant for the adapter that ran before in this process. It counts as executed, and
-                    // the next report shows that clients are not accepted.
+                    // This order was meant for the previous adapter of this process, and the new adapter cannot execute
+                    // it yet. Count it as executed anyway, because the supervisor waits for that count. The next report
+                    // tells the supervisor that clients are not accepted.
                     Order::Accept { .. } | Order::SendAway => self.status.change(|state| state.orders += 1),
                 },
                 started = &mut starting => return started.map(Some),

@@ -111,7 +111,8 @@ pub fn usage(args: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// The average rate per second over [`SAMPLED`]. Counters reset when the adapter process restarts.
+/// The average rate per second over [`SAMPLED`]. It is 0 if `now` is below `before`, which happens if the adapter
+/// process restarted between the samples and so reset its counters.
 fn per_second(before: u64, now: u64) -> String {
     format!("{:.1}", now.saturating_sub(before) as f64 / SAMPLED.as_secs_f64())
 }
@@ -192,7 +193,7 @@ fn get(mut stream: impl Read + Write, host: &str, path: &str) -> anyhow::Result<
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
-        // A TLS peer may close the connection without a close notification.
+        // `UnexpectedEof` is harmless: it means that the server closed the connection without TLS's close notification.
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error.into()),
         _ => {}
     }

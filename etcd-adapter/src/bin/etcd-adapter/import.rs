@@ -47,7 +47,8 @@ pub fn run(kind: Kind, args: impl Iterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
-    // Reading the source blocks this thread for short periods, so the connections to the journal need a worker thread.
+    // Reading the source blocks this thread for short periods. A worker thread keeps the connections to the journal
+    // running meanwhile.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let done = runtime
         .context("cannot start the async runtime")
@@ -107,7 +108,7 @@ async fn import(kind: Kind, matches: &ArgMatches, journal: Journal) -> anyhow::R
     Ok(())
 }
 
-/// Reads a snapshot file, or a member's database and log.
+/// Reads a snapshot file, or the database and the WAL in the data directory of an etcd member.
 async fn read(source: &Path, wal_dir: Option<PathBuf>, store: Store) -> anyhow::Result<Content> {
     let member = source.join("member");
     let is_member = source.is_dir();

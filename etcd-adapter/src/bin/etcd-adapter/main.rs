@@ -1,8 +1,8 @@
 //! The entry point: reads the configuration, starts logging and a runtime, and runs in one of three roles. As the
 //! supervisor, it starts a second copy of this program, the adapter process. As the adapter process, it serves clients.
-//! With `--ephemeral`, it runs as an adapter without a supervisor, because the journal is in memory and would not
-//! survive a restart of the adapter process. The subcommands `hash` and `usage` print the state of running adapters,
-//! and `import` and `restore` create a journal from etcd's files.
+//! With `--ephemeral`, it runs as an adapter without a supervisor. Restarting an adapter process would be useless
+//! there, because the journal is in that process's memory and would be lost. The subcommands `hash` and `usage` print
+//! the state of running adapters, and `import` and `restore` create a journal from etcd's files.
 
 mod adapter_process;
 mod alone;
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         Ok(config) => config,
         Err(LoadError::Usage(usage)) => usage.exit(),
         Err(LoadError::Version) => {
-            // The format that scripts parse.
+            // The same lines as `etcd --version`, because scripts parse them.
             println!("etcd Version: {VERSION}");
             println!("Git SHA: {}", env!("CARGO_PKG_VERSION"));
             println!("Go Version: none");
@@ -63,8 +63,8 @@ fn main() -> ExitCode {
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
         tracing::warn!("the limit of open files cannot be raised: {error}");
     }
-    // In an adapter process, apply and the journal client run on this thread, and connections are distributed to other
-    // threads.
+    // A single-threaded runtime is enough. In an adapter process it runs apply and the journal client, while client
+    // connections go to serving threads with their own runtimes.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -89,7 +89,8 @@ fn main() -> ExitCode {
 }
 
 fn code_of(error: &anyhow::Error) -> ExitCode {
-    // The adapter process has logged why it ended.
+    // This process is the supervisor, and its adapter process has exited. Pass on the exit code without logging,
+    // because the adapter process has already logged the reason.
     if let Some(standby::AdapterExited(status)) = error.downcast_ref() {
         return status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from);
     }
@@ -103,7 +104,8 @@ fn begin_log(log: &Log) -> anyhow::Result<()> {
     let writer = writer.map_or_else(to_stderr, Ok)?;
     let filter = tracing_subscriber::EnvFilter::new(&log.level);
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
-    // If the reader of the log is gone, writing fails. Reporting that failure would fail, too, and end the process.
+    // Ignore failed writes to the log, which occur if its reader is gone. The subscriber would report them on stderr,
+    // and if that write failed too, the process would end.
     let builder = builder.log_internal_errors(false);
     if log.json {
         builder.event_format(EtcdJson).init()
@@ -123,7 +125,8 @@ fn writer(output: &Output) -> anyhow::Result<BoxMakeWriter> {
         Output::Stderr => to_stderr()?,
         Output::Stdout => BoxMakeWriter::new(std::io::stdout),
         Output::File(path) => {
-            // Log rotation may truncate the file. In append mode the next line is then written at its new end.
+            // Open in append mode, because log rotation may truncate the file. The next line then goes to the file's
+            // new end, and not to the old offset.
             let file = File::options().create(true).append(true).open(path);
             BoxMakeWriter::new(file.with_context(|| format!("the log {} cannot be written", path.display()))?)
         }

@@ -1,9 +1,9 @@
 //! The HTTP/2 protocol of one connection: consumes input bytes, starts and polls calls, and produces output bytes.
 //!
 //! The session owns the streams, their calls and the pending output. It does no I/O, so that tests and fuzzers can feed
-//! it any bytes. `requests` begins calls, `windows` does flow control, `pace` has the time slices and rate limits, and
-//! `send` writes responses. The rules are those of RFC 9113: a stream error resets the stream, and a connection error
-//! ends all streams with a GOAWAY frame that names the reason.
+//! it any bytes. Its methods are spread over several modules: `requests` begins calls, `windows` does flow control,
+//! `pace` has the time slices and rate limits, and `send` writes responses. The rules are those of RFC 9113: a stream
+//! error resets the stream, and a connection error ends all streams with a GOAWAY frame that names the reason.
 
 mod pace;
 mod requests;
@@ -28,33 +28,36 @@ use requests::Block;
 use windows::{CONNECTION_WINDOW, STREAM_WINDOW};
 
 /// Limit on pending output, in bytes. At the limit, the session stops polling calls and growing its receive windows.
-/// This is the backpressure for a client that does not read its responses. The client's input is still read, because
-/// some clients read nothing while they cannot write.
+/// This is the backpressure for a client that does not read its responses. The session still reads the client's input,
+/// because some clients read nothing while their own write is blocked, so both sides would wait forever.
 pub const OUT_BYTES_MAX: usize = 256 << 10;
-/// Limit on pending output, in bytes, at which reading stops. Only replies to pings, settings and stream errors can
-/// grow the output that far.
+/// Limit on pending output, in bytes, at which reading stops. Responses already stop at [`OUT_BYTES_MAX`], so only
+/// replies to pings, settings and stream errors can grow the output that far.
 pub const REPLY_BYTES_MAX: usize = 2 * OUT_BYTES_MAX;
-/// Limit on the response bytes that wait for the client's flow-control windows. It counts small responses and pages
-/// (non-gRPC responses). At the limit no call is polled, even if the connection's share of the memory would allow it.
+/// Limit on "parked" bytes: response bytes that wait for the client's flow-control windows. These are the bytes of
+/// small responses and of pages (non-gRPC responses); large responses have a memory budget of their own. At the limit
+/// no call is polled, even if the connection is still within its share of the memory.
 pub const PARKED_BYTES_MAX: usize = 16 << 20;
-/// Limit on calls that wait to be polled. At the limit, reading stops or new calls are refused.
+/// Limit on calls that wait to be polled. At the limit, reading stops. But if the calls wait for the client's
+/// flow-control windows, the session must keep reading to receive window updates, so it refuses new calls instead.
 const WAITING_MAX: usize = 10_000;
 /// Rate limit against the rapid reset attack, in calls per second. It counts the calls that a client cancels right
 /// after starting them, and the calls that end because of a client's protocol error.
 const RESETS_MAX: usize = 1000;
-/// Once in this interval, a client may cancel all its open calls regardless of the rate limit, because the program that
-/// made them may have exited.
+/// Once in this interval, a client may cancel all its open calls, and these cancellations do not count towards
+/// [`RESETS_MAX`]. That is legitimate, because the program that made the calls may have exited.
 const MASS_CANCEL_INTERVAL: Duration = Duration::from_secs(10);
-/// Burst allowance of the reset rate limit, in seconds. The allowance is needed because, after a stall, this process
-/// reads the resets of several seconds at once.
+/// A client may save up its unused allowance of [`RESETS_MAX`] for at most this many seconds. That is needed because,
+/// after a stall, this process reads the resets of several seconds at once.
 const STALL_SECONDS: u64 = 10;
-/// A cancellation counts as a rapid reset only if the call is younger than this. Older calls are exempt, because many
-/// callers may reach their deadlines together.
+/// A cancellation counts as a rapid reset only if the call is younger than this. Older calls are exempt, because a
+/// well-behaved client cancels many of them at once when they reach their deadlines together.
 const RAPID_RESET_AGE: Duration = Duration::from_millis(20);
-/// The slot number that wakes the connection but no stream.
+/// A slot number that no stream ever occupies. Waking it wakes the connection's task without polling a call.
 const NO_SLOT: usize = usize::MAX;
-/// Payloads of the server's two pings: the ping of a graceful close, and the keepalive ping to a silent client.
+/// Payload of the ping that the server sends during a graceful close.
 const PING_CLOSING: [u8; 8] = *b"closing!";
+/// Payload of the keepalive ping that the server sends to a silent client.
 const PING_ALIVE: [u8; 8] = *b"alive?\0\0";
 /// The highest stream id of the protocol.
 const STREAM_ID_MAX: u32 = (1 << 31) - 1;
@@ -65,9 +68,10 @@ enum Phase {
     /// The client has not sent its settings yet.
     Beginning,
     Open,
-    /// The first GOAWAY is sent. Streams that the client opened before it received that frame are still accepted.
+    /// A graceful close has begun: the first of its two GOAWAY frames is sent. Streams that the client opened before it
+    /// received that frame are still accepted.
     Closing,
-    /// New streams are ignored, and open ones finish.
+    /// The second GOAWAY is sent. New streams are ignored, and open ones finish.
     Closed,
     /// The client broke the protocol, and the connection is closed.
     Failed,
@@ -87,8 +91,9 @@ pub struct Session<A: Handler> {
     /// A header block whose CONTINUATION frames are still to come.
     block: Option<Block>,
     phase: Phase,
-    /// The highest stream id that the client has used, and the highest that was processed.
+    /// The highest stream id that the client has used.
     last_id: u32,
+    /// The highest stream id that was processed. Lower than `last_id` once `Phase::Closed` has ignored a new stream.
     last_processed_id: u32,
     concurrent_max: usize,
     resets: Rate,
@@ -99,20 +104,24 @@ pub struct Session<A: Handler> {
     pub(super) round: Round,
     /// Number of ready streams to poll before reading from the socket again. At most the length of `ready`.
     polls_before_read: usize,
-    /// This field and the next four are sums over all streams: of [`Stream::request_bytes`],
-    /// [`Stream::admitted_bytes`], [`Stream::body`], [`Stream::unsent`] and [`Stream::parked`].
+    /// The sum of [`Stream::request_bytes`] over all streams.
     pub(super) request_bytes: usize,
+    /// The sum of [`Stream::admitted_bytes`] over all streams.
     pub(super) admitted_bytes: usize,
+    /// The sum of [`Stream::body`] over all streams.
     pub(super) bodies: usize,
+    /// The sum of [`Stream::unsent`] over all streams.
     pub(super) unsent: usize,
+    /// The sum of [`Stream::parked`] over all streams.
     pub(super) parked: usize,
     pub(super) memory: Account,
-    /// Slots whose streamed responses are paused. They are polled again once the client has read other responses.
+    /// Slots whose streamed responses are paused, because `unsent` exceeds the connection's share of the memory. They
+    /// are polled again once the client has read enough of its other responses.
     pub(super) paused: BTreeSet<usize>,
     /// The slot after the one that was resumed last, so that paused slots take turns.
     pub(super) resume_at: usize,
-    /// Ids of the streams that wait for admission, oldest first. Each has a request message that is longer than the
-    /// stream's window.
+    /// Ids of the streams whose request message is longer than the stream's window, oldest first. Each waits for
+    /// admission, which grants a window for the whole message.
     waiting: BTreeSet<u32>,
     consumed: Arc<ConsumedBytes>,
     /// Wakes the connection when handlers have consumed enough bytes for a WINDOW_UPDATE.
@@ -122,11 +131,12 @@ pub struct Session<A: Handler> {
     receive_window: i64,
     /// Consumed bytes that no WINDOW_UPDATE has reported yet.
     unreported: usize,
-    /// The send window of the connection, and the initial send window of each stream.
+    /// The send window of the connection.
     pub(super) send_window: i64,
+    /// The initial send window of each stream, as the client's settings define it.
     pub(super) stream_window: i64,
-    /// The client asked for a smaller header table than the default. The next header block must announce that we use no
-    /// dynamic table.
+    /// Set when the client asks for a smaller header table than the default. HPACK then requires our next header block
+    /// to state our table size. We state 0, because we use no dynamic table.
     pub(super) announce_no_table: bool,
 }
 
@@ -151,12 +161,14 @@ impl From<hpack::BadBlock> for FrameError {
 impl<A: Handler> Session<A> {
     /// Creates a session with our SETTINGS frame as pending output. The caller must have read the client's preface.
     /// `pings_every` is the shortest allowed interval between pings. A client that keeps pinging more often is
-    /// disconnected. A ping is exempt if the client has received a response since its previous ping.
+    /// disconnected. But a ping never counts as too early if the client has received a response since its previous
+    /// ping.
     pub fn new(handler: A, concurrent_max: Option<u32>, pings_every: Duration, memory: Account) -> Self {
         let mut out = Vec::new();
         let mut settings =
             vec![(setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW), (setting::MAX_HEADER_LIST_SIZE, LIST_BYTES_MAX as u32)];
-        // Without a limit the setting is absent, because grpc-java reads 2^32 - 1 as -1 and never begins a call.
+        // If there is no limit, omit the setting instead of sending the largest value. grpc-java reads 2^32 - 1 as -1,
+        // and then never begins a call.
         settings.extend(concurrent_max.map(|most| (setting::MAX_CONCURRENT_STREAMS, most)));
         frame::write_settings(&settings, &mut out);
         frame::write_window_update(0, CONNECTION_WINDOW - frame::WINDOW_DEFAULT, &mut out);
@@ -298,12 +310,13 @@ impl<A: Handler> Session<A> {
     /// Polls the woken calls until the time slice is used up. Returns true if there may be more to do.
     pub fn run(&mut self) -> bool {
         self.wakes.drain(&mut self.ready);
-        // This waker signals evictions and consumed bytes. Rearm it before handling them, so that a later signal wakes
-        // the connection again.
+        // `window_wake` signals two things: that a response must be dropped, and that handlers have consumed request
+        // bytes. Rearm it before handling either, so that a later signal wakes the connection again.
         self.window_wake.rearm();
         self.reset_evicted();
         let mut done = false;
-        // Calls that are woken during this pass are polled in the next pass.
+        // Begin a new pass over the calls that are ready now, unless the last pass is unfinished. Calls that are woken
+        // during a pass are polled in the next one.
         if self.polls_before_read == 0 {
             self.polls_before_read = self.ready.len();
         }
@@ -361,7 +374,7 @@ impl<A: Handler> Session<A> {
     }
 
     /// Resets a stream on which the client violated the protocol. This counts towards the reset rate limit, because a
-    /// violation is as cheap for a client as cancelling the call.
+    /// client could otherwise evade the limit by provoking errors instead of cancelling its calls.
     fn reset_after_error(&mut self, id: u32, reason: Reason) -> Result<(), Reason> {
         let open = self.streams.find(id).is_some();
         self.reset(id, reason);
@@ -420,8 +433,8 @@ impl<A: Handler> Session<A> {
             kind::WINDOW_UPDATE => self.on_window_update(header.stream, payload),
             kind::PRIORITY if payload.len() != 5 => Err(FrameError::Stream(header.stream, Reason::FrameSize)),
             kind::PUSH_PROMISE => Err(Reason::Protocol.into()),
-            // GOAWAY needs no action: the client begins no more calls, and those in progress are answered. Frames of
-            // unknown kinds are ignored, as the protocol demands.
+            // A GOAWAY from the client needs no action: the client begins no more calls, and those in progress are
+            // answered. Frames of unknown kinds are ignored, as the protocol demands.
             _ => Ok(()),
         }
     }
@@ -435,8 +448,8 @@ impl<A: Handler> Session<A> {
         }
         let Some(stream) = self.streams.find(id).and_then(|slot| self.remove(slot)) else { return Ok(()) };
         let waited = self.round.began().duration_since(stream.begun);
-        // Cancelling an answered call never counts as a rapid reset, because some clients open and cancel one call for
-        // each lease renewal.
+        // Cancelling an answered call never counts as a rapid reset, because some clients open a stream for each lease
+        // renewal, and cancel it as soon as they have the response.
         if !stream.answered && waited < RAPID_RESET_AGE {
             self.count_reset(id)?;
         }
@@ -462,8 +475,8 @@ impl<A: Handler> Session<A> {
                 }
                 // Apply only the last value of the frame, so that many values in one frame cost nothing.
                 setting::INITIAL_WINDOW_SIZE => window = Some(i64::from(value)),
-                // The value is only validated, because our frames never exceed the smallest limit that a client may
-                // set.
+                // The value is validated but not stored, because our frames never exceed 16 KiB, the smallest limit
+                // that a client may set.
                 setting::MAX_FRAME_SIZE if !(16 << 10..1 << 24).contains(&value) => {
                     return Err(Reason::Protocol.into());
                 }
@@ -489,8 +502,8 @@ impl<A: Handler> Session<A> {
                 return Err(Reason::EnhanceYourCalm.into());
             }
         } else if payload == PING_CLOSING && self.phase == Phase::Closing {
-            // The client replied to the ping, so it has received the preceding GOAWAY, and all streams that it opened
-            // before that have arrived.
+            // The client replied to the ping, so it has received the GOAWAY before that ping and opens no more streams.
+            // All its earlier streams have arrived, so the second GOAWAY can name the last one.
             frame::write_go_away(self.last_processed_id, Reason::NoError, "", &mut self.out);
             self.phase = Phase::Closed;
         }

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Time slice of a round, after which other connections on the thread get their turn. Long enough that responses are
-/// still batched into one write if the thread is briefly preempted.
+/// Length of a time slice ([`Round`]), after which other connections on the thread get their turn. It is long enough
+/// that a brief preemption of the thread does not use it up, which would split a batch of responses into several
+/// writes.
 const ROUND_MAX: Duration = Duration::from_millis(4);
-/// Maximum number of steps (frames or polls) between two reads of the clock. The clock is read more often at the start
-/// of a round, because a single step may be slow.
+/// Maximum number of steps (frames or polls) between two reads of the clock. The gap begins at one step and doubles up
+/// to this maximum, so that a round of slow steps still ends soon after its time is up.
 const CLOCK_STEPS_MAX: usize = 16;
 const SECOND: Duration = Duration::from_secs(1);
 /// Number of consecutive too-early pings that a client may send before it is disconnected.
@@ -18,8 +19,9 @@ const EARLY_MAX: usize = 2;
 /// One time slice of a session: the work that it has done since it last yielded to other connections.
 pub(in crate::http2) struct Round {
     began: Instant,
-    /// Steps of work so far, and the step at which the clock is read next.
+    /// Steps of work so far.
     steps: usize,
+    /// The step at which the clock is read next.
     next_clock_read: usize,
     time_up: bool,
 }
@@ -82,7 +84,7 @@ pub(in crate::http2) struct Pings {
     every: Duration,
     last: Option<Instant>,
     early: usize,
-    /// Whether anything was sent to the client since its last ping.
+    /// Whether any part of a response was sent to the client since its last ping.
     pub(in crate::http2) has_sent: bool,
 }
 
@@ -128,7 +130,7 @@ mod tests {
         assert!(!rate.exceeds(10));
     }
 
-    /// After a stall of the process, the calls of several seconds are read at once.
+    /// The allowance is needed because, after a stall, the process reads the calls of several seconds at once.
     #[tokio::test(start_paused = true)]
     async fn idle_seconds_give_a_limited_burst_allowance() {
         let mut rate = Rate::new(3);

@@ -16,8 +16,9 @@ use crate::http2::inbox::{Inbox, inbox};
 use crate::http2::outgoing::Place;
 use crate::http2::streams::{Stream, Work};
 
-/// Limits for one header block, in bytes and in CONTINUATION frames. A larger block is treated as an attack.
+/// Limit on the bytes of one header block. A larger block is treated as an attack.
 const BLOCK_BYTES_MAX: usize = 2 * LIST_BYTES_MAX;
+/// Limit on the CONTINUATION frames of one header block. A block with more frames is treated as an attack.
 const CONTINUATIONS_MAX: usize = 16;
 /// Bytes of request body that a streaming call may always hold, however little memory is left. Most watch and lease
 /// requests are smaller.
@@ -76,7 +77,8 @@ impl<A: Handler> Session<A> {
         }
         self.last_id = id;
         if self.phase == Phase::Closed {
-            // The second GOAWAY told the client that these streams are not processed.
+            // The last GOAWAY of the graceful close told the client that newer streams are not processed. The block is
+            // still decoded, because it may change the header table.
             return Ok(self.heads.skip(block)?);
         }
         self.last_processed_id = id;
@@ -163,8 +165,9 @@ impl<A: Handler> Session<A> {
             return Err(Reason::FlowControl.into());
         }
         let content = header.content(payload)?;
-        // Count the whole frame as consumed, so that the connection's window also recovers from bytes that no handler
-        // reads. Bytes that are passed to a handler are subtracted again below.
+        // Count the whole frame as consumed, so that even bytes that no handler reads are added back to the
+        // connection's window. Bytes that go into a handler's inbox are subtracted again below, because they count when
+        // the handler reads them.
         self.unreported += length;
         let Some(slot) = self.streams.find(id) else {
             return if id > self.last_id { Err(Reason::Protocol.into()) } else { Ok(()) };
@@ -179,8 +182,8 @@ impl<A: Handler> Session<A> {
             return Err(FrameError::Stream(id, Reason::FlowControl));
         }
         // Clients retry a refused request, so refusing is safe only before the handler can have begun to execute it.
-        // The JSON gateway proposes a write as soon as it has read the JSON object, which may be before the request
-        // ends.
+        // Execution may begin before the request ends: the JSON gateway proposes a write as soon as it has read the
+        // JSON object. So a handler that has dropped the body (its inbox has no reader) may already be executing.
         let may_refuse = match &stream.work {
             Work::Gathering { .. } => true,
             Work::Serving(_) => stream.inbox.as_ref().is_some_and(Inbox::has_reader),
@@ -204,7 +207,8 @@ impl<A: Handler> Session<A> {
                     self.request_bytes += content.len();
                 }
                 let begins = begins_message(message, self.handler.message_bytes_max());
-                // The message is kept, so only the padding counts as consumed.
+                // The content stays in memory as part of `message`, so only the padding is added back to the stream's
+                // window.
                 stream.grow_window(length - content.len(), &mut self.out);
                 if !begins {
                     self.serve_gathered(slot)?;
@@ -230,8 +234,9 @@ impl<A: Handler> Session<A> {
                 stream.count_body(&mut self.bodies);
                 if stream.body > BODY_BYTES_FREE && !self.memory.allows(self.bodies) {
                     self.memory.count_refused();
-                    // The error code must not be REFUSED_STREAM, because earlier messages of this call were processed.
-                    // Clients resume watches and lease renewals after an internal error.
+                    // The error code must not be REFUSED_STREAM, because that code promises that nothing was done, and
+                    // earlier messages of this call were processed. An internal error is suitable, because clients
+                    // resume watches and lease renewals after it.
                     return Err(FrameError::Stream(id, Reason::Internal));
                 }
             }
@@ -266,7 +271,8 @@ impl<A: Handler> Session<A> {
         let Work::Gathering { head, message, .. } = std::mem::replace(&mut stream.work, Work::Sending) else {
             return Ok(());
         };
-        // The gathered bytes count as consumed.
+        // Add the gathered bytes back to the stream's window now, because the inbox does not count them as consumed
+        // when the handler reads them.
         stream.grow_window(message.len(), &mut self.out);
         self.serve(slot, &head, message.freeze())?;
         self.ready.push_back(slot);
@@ -293,8 +299,8 @@ impl<A: Handler> Session<A> {
 }
 
 impl<C> Stream<C> {
-    /// Updates `body`: the request bytes that a streaming call holds. (Such a call reads messages while it responds.)
-    /// Also updates `all`, the sum of `body` over all streams.
+    /// Updates `body`, the request bytes that a streaming call holds. A streaming call, such as a watch, still reads
+    /// request messages while it responds. Also updates `all`, the sum of `body` over all streams.
     pub(in crate::http2) fn count_body(&mut self, all: &mut usize) {
         let held = match (&self.work, &self.inbox) {
             (Work::Streaming(_), Some(inbox)) => inbox.held(),

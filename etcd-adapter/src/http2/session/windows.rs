@@ -1,8 +1,8 @@
 //! Flow control: how much clients may still send to us, and we to them.
 //!
 //! WINDOW_UPDATE frames are sent in large steps, and only for bytes that were consumed: this is the backpressure for
-//! clients. A request message that is longer than the window of its stream waits for admission. Once there is memory
-//! for the whole message, one WINDOW_UPDATE lets the client send all of it.
+//! clients. A request message that is longer than the window of its stream waits until there is memory for the whole
+//! message. Then it is "admitted": one WINDOW_UPDATE lets the client send all of it.
 
 use super::{FrameError, Session};
 use crate::http2::Handler;
@@ -10,9 +10,10 @@ use crate::http2::frame::{self, Reason};
 use crate::http2::outgoing::Place;
 use crate::http2::streams::{Stream, Work};
 
-/// Receive windows of a stream and of a connection, in bytes. A stream's window stays at the protocol's small default,
-/// because a granted window cannot be revoked and a client may open very many streams.
+/// Receive window of a stream, in bytes. It stays at the protocol's small default, because a client may open very many
+/// streams and fill all their windows, and a granted window cannot be revoked.
 pub(super) const STREAM_WINDOW: u32 = frame::WINDOW_DEFAULT;
+/// Receive window of a connection, in bytes.
 pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Consumed bytes after which a stream gets a WINDOW_UPDATE.
 pub(super) const WINDOW_STEP: usize = STREAM_WINDOW as usize / 2;
@@ -36,8 +37,9 @@ impl<A: Handler> Session<A> {
         if more == 0 {
             return Err(FrameError::Stream(id, Reason::Protocol));
         }
-        // A later SETTINGS frame may raise a window beyond the maximum. That is harmless and is not checked, because
-        // the check would iterate over all streams.
+        // The window is checked against the maximum only here. A later SETTINGS frame can still raise it beyond the
+        // maximum, by raising the initial window. That is harmless, and a check there would have to iterate over all
+        // streams.
         stream.credit += more;
         if stream.credit + self.stream_window > frame::WINDOW_MAX {
             return Err(FrameError::Stream(id, Reason::FlowControl));
@@ -61,9 +63,9 @@ impl<A: Handler> Session<A> {
                 && let Some(length) = stream.lacks_window()
             {
                 let rest = length - stream.message_bytes();
-                // The first message is admitted whatever its length, as long as other connections leave any memory.
-                // Further messages are admitted only while all requests fit into half of the connection's share of the
-                // memory, so that small requests can still be served.
+                // If no other message is admitted, this one may have any length, and only a full memory pool (checked
+                // next) refuses it. Further messages are admitted only while all requests fit into half of the
+                // connection's share of the memory, so that the other half is left for small requests.
                 if self.admitted_bytes > 0 && !self.memory.allows(2 * (self.request_bytes + rest)) {
                     return;
                 }
@@ -74,7 +76,7 @@ impl<A: Handler> Session<A> {
                 }
                 frame::write_window_update(id, length as u32, &mut self.out);
                 stream.receive_window += length as i64;
-                // The whole message counts from now on, because the client may send all of it.
+                // Count the whole message as memory in use from now on, because the client may send all of it.
                 stream.request_bytes += rest;
                 self.request_bytes += rest;
                 stream.admitted_bytes += length;

@@ -45,7 +45,8 @@ impl Handler for Slow {
         })
     }
 
-    /// Answers with one piece that exceeds the limit on data waiting for the client's windows.
+    /// Answers with a single piece that is larger than `PARKED_BYTES_MAX`, the limit on response data that may wait for
+    /// the client's windows.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
         let piece = Bytes::from(vec![0; PARKED_BYTES_MAX + 1]);
         let mut answer = Response::builder().header("content-type", "application/grpc");
@@ -141,8 +142,8 @@ async fn other_tasks_run_between_slow_calls() {
     frame::write_settings(&[], &mut out);
     (0..CALLS).for_each(|number| fuzz::write_call(2 * number as u32 + 1, "/Slow", b"x", &mut out));
     pipe.write_all(&out).await.unwrap();
-    // This task yields in the same way as the connection's task, so it runs after the tasks that are ready now, and
-    // before those that become ready later.
+    // This task counts how often it gets a turn. It yields in the same way as the connection's task, by waking itself.
+    // So it runs again after the tasks that are ready now, and before those that become ready later.
     let others = tokio::spawn(async move {
         let mut turns = 0;
         while slow.call_count() < CALLS {
@@ -160,8 +161,8 @@ async fn other_tasks_run_between_slow_calls() {
     assert!(turns >= CALLS / 2, "others had {turns} turns");
 }
 
-/// The response budget does not count small responses. So the server stops answering calls when too many small
-/// responses wait for the client's windows.
+/// The memory budget for responses does not count small ones, so they need a limit of their own. The server stops
+/// answering calls when too many small responses wait for the client's windows.
 #[test]
 fn a_full_connection_gets_no_more_small_answers() {
     const BYTES: usize = 16 << 10;
@@ -195,8 +196,8 @@ fn a_full_connection_gets_no_more_small_answers() {
     assert_eq!((echo.begun(), session.streams.len(), session.parked), (CALLS as usize, 0, 0));
 }
 
-/// A watch may have very many events to send at once, and the client may make another call before it reads those
-/// events.
+/// A watch may have very many events to send at once. The client may make another call and wait for its response before
+/// it reads those events, so the events must not block that call.
 #[test]
 fn a_large_blocked_watch_response_delays_no_other_call() {
     let mut session = begun(Slow::default(), &[(4, 100)]);
@@ -208,7 +209,8 @@ fn a_large_blocked_watch_response_delays_no_other_call() {
     assert_eq!(answered(&session.out), [1, 3]);
 }
 
-/// Some clients measure the round-trip time with a ping after each response. Those pings are allowed.
+/// A ping that follows a response is always allowed, because some clients measure the round-trip time in this way.
+/// Other pings must be `EVERY` apart.
 #[tokio::test(start_paused = true)]
 async fn too_many_pings_close_the_connection_with_a_reason() {
     const EVERY: Duration = Duration::from_secs(5);
@@ -257,7 +259,8 @@ fn a_partial_request_counts_until_it_is_complete_or_reset() {
     assert_eq!((session.streams.len(), session.request_bytes), (1, per_stream + 500));
 }
 
-/// Go's client sends one frame of each request in turn, as far as each window allows.
+/// The test sends like Go's client: one frame of each request in turn, as far as each window allows. Together the
+/// requests exceed the memory, so they can finish only if the server admits a few at a time.
 #[test]
 fn requests_above_the_budget_are_admitted_in_turn() {
     const CALLS: usize = 260;
@@ -272,7 +275,7 @@ fn requests_above_the_budget_are_admitted_in_turn() {
             fuzz::write(kind::HEADERS, flag::END_HEADERS, stream_of(call), &fuzz::request("/Fail"), out);
         }
     });
-    // The unsent rest of each message, and its window.
+    // For each call: the unsent rest of its message, and the send window of its stream.
     let mut calls = vec![(&message[..], frame::WINDOW_DEFAULT as usize); CALLS];
     while echo.begun() < CALLS {
         for (call, (rest, window)) in calls.iter_mut().enumerate() {
@@ -399,8 +402,9 @@ impl Handler for NeverFinishes {
     }
 }
 
-/// A client may end its request with an empty frame, after the handler has read the whole message. If the request were
-/// refused then, the client would retry it and write twice.
+/// A client may end its request with an empty frame, after the handler has read the whole message. By then the handler
+/// may be executing the request, so the server must not refuse it. Otherwise the client would retry, and the write
+/// would happen twice.
 #[test]
 fn a_request_that_its_handler_has_read_is_never_refused() {
     let mut session = begun_within(NeverFinishes, &[], 0);
@@ -416,7 +420,8 @@ fn a_request_that_its_handler_has_read_is_never_refused() {
     assert!(session.streams.find(1).is_some(), "the call must stay open");
 }
 
-/// If the slots were not freed, very many idle connections would keep the memory that they once needed.
+/// The table of slots is freed when the last stream of a burst ends. Otherwise each idle connection would keep the
+/// memory that it once needed, and there may be very many such connections.
 #[test]
 fn slots_are_freed_after_a_burst_of_streams() {
     let mut session = begun(Echo::default(), &[]);
@@ -433,7 +438,8 @@ fn slots_are_freed_after_a_burst_of_streams() {
     assert_eq!(answered(&session.out), [4001]);
 }
 
-/// Clients request `/metrics`, leave their requests open and grant no window.
+/// Clients request pages (non-gRPC responses such as `/metrics`), leave their requests open and grant no window. So the
+/// server can send none of the pages, and must limit how many it holds.
 #[test]
 fn unsent_pages_stay_within_the_memory_share() {
     let pool = Pool::new(fuzz::MEMORY_BYTES);
@@ -490,7 +496,8 @@ fn streamed_responses_stay_within_the_memory_share() {
     assert_eq!((session.streams.len(), session.unsent), (0, 0));
 }
 
-/// Without round-robin order, streams that always have more to send would starve the other paused ones.
+/// Paused streams take turns. Otherwise a stream that always has more to send would be resumed again and again, and
+/// would starve the others.
 #[test]
 fn paused_streams_resume_in_round_robin_order() {
     let mut session = begun(Echo::default(), &[]);
@@ -502,8 +509,8 @@ fn paused_streams_resume_in_round_robin_order() {
     assert_eq!(session.ready, [1, 5, 9, 1]);
 }
 
-/// If a response were charged twice, one large unread response would leave no memory for the other requests of the
-/// connection.
+/// A response that the memory budget for responses counts (`/RangeStream` here) does not also count in the connection's
+/// `unsent`. Otherwise one large unread response would leave no memory for the other requests of the connection.
 #[test]
 fn memory_of_answers_is_not_charged_to_the_connection_twice() {
     let mut session = begun(Slow::default(), &[(4, 0)]);
@@ -597,8 +604,8 @@ fn with_many_answers(settings: &[(u16, u32)]) -> Session<Echo> {
     session
 }
 
-/// If each cancellation walked over the queue, this would take minutes. Such a stall once made the supervisor kill the
-/// adapter.
+/// A cancellation must not walk over the queue of blocked streams, or this test would take minutes. Such a stall once
+/// made the supervisor kill the adapter.
 #[test]
 fn cancelling_very_many_queued_answers_takes_no_time() {
     let mut session = with_many_answers(&[]);
@@ -610,7 +617,7 @@ fn cancelling_very_many_queued_answers_takes_no_time() {
     assert!(took < Duration::from_secs(2), "{took:?}");
 }
 
-/// A new initial window also applies to streams that are open already.
+/// A new initial window also applies to streams that are open already, but the change must not walk over all of them.
 #[test]
 fn changing_the_window_of_very_many_streams_takes_no_time() {
     let mut session = with_many_answers(&[(4, 0)]);

@@ -89,8 +89,8 @@ async fn changing_send_windows_are_respected() {
     assert_eq!(client.receive().await.0.flags, END_BOTH);
 }
 
-/// The client needs the table size update before any other header, even if the next header block is the trailers of a
-/// response that has already begun.
+/// After a client asks for a smaller header table, the server's next header block must begin with a table size update.
+/// That holds even if the block is the trailers of a response that has already begun.
 #[tokio::test]
 async fn a_smaller_header_table_is_confirmed_once() {
     let mut client = Client::with(&[(4, 0)], 100).await;
@@ -239,7 +239,8 @@ async fn the_size_of_a_header_block_is_limited() {
     client.send().await;
     client.assert_gone(Reason::EnhanceYourCalm).await;
 
-    // A few bytes that decode to many, because each of them refers to a table entry of four thousand bytes.
+    // A short block that decodes to very long headers: it adds a table entry of 4000 bytes, and each of its last 5000
+    // bytes refers to that entry.
     let mut client = Client::new().await;
     let mut block = fuzz::request("/Echo");
     block.push(0x40);
@@ -269,7 +270,8 @@ async fn rapid_resets_close_the_connection() {
     assert!(client.echo.begun() < 1500, "{}", client.echo.begun());
 }
 
-/// When the journal is unavailable for a moment, very many calls reach their deadlines together.
+/// When the journal is unavailable for a moment, very many calls reach their deadlines together, and the client cancels
+/// them all. That must not count as a rapid reset attack.
 #[tokio::test(start_paused = true)]
 async fn cancelling_older_calls_is_not_rate_limited() {
     let mut client = Client::new().await;
@@ -318,7 +320,8 @@ async fn rapid_stream_errors_close_the_connection() {
     assert!(client.echo.begun() < 1500, "{}", client.echo.begun());
 }
 
-/// grpc-java over OkHttp reads a limit of 2^32 - 1 as -1 and never begins a call.
+/// The server must not send the largest value to mean "no limit", because grpc-java over OkHttp reads 2^32 - 1 as -1
+/// and then never begins a call.
 #[tokio::test]
 async fn settings_omit_the_stream_limit_if_there_is_none() {
     for (limit, expected) in [(None, None), (Some(7), Some((3, 7)))] {
@@ -375,8 +378,8 @@ async fn data_above_the_window_is_a_protocol_error() {
     let mut client = Client::new().await;
     client.write(kind::HEADERS, flag::END_HEADERS, 1, &fuzz::request("/Stream"));
     client.send().await;
-    // The client does not read the echoed response, so the server soon stops consuming the request. The pipe buffers
-    // only a little.
+    // The client does not read the echoed response, and the pipe buffers only a little of it. So the server soon stops
+    // consuming the request and growing the window, while the client keeps sending.
     let piece = [0; 16 << 10];
     let mut sent_bytes = 0;
     let is_read = loop {

@@ -19,7 +19,8 @@ async fn a_client_that_does_not_answer_a_ping_is_disconnected() {
     assert!(began.elapsed().as_secs() <= 31, "{:?}", began.elapsed());
 }
 
-/// If the call did not end, a vanished client would keep its place in the wait queue of a lock.
+/// A silent client with a call in progress is pinged early, whatever the keepalive interval. Otherwise a vanished
+/// client would keep its place in the wait queue of an etcd lock.
 #[tokio::test(start_paused = true)]
 async fn a_call_of_a_vanished_client_ends_within_a_minute() {
     let rare_pings = Transport { keepalive_interval: Duration::from_secs(7200), ..transport(100) };
@@ -68,8 +69,8 @@ async fn a_graceful_close_finishes_the_calls_in_progress() {
     client.served.await.unwrap().unwrap();
 }
 
-/// When the server writes the last bytes, megabytes are still in the kernel's buffers. If the server closed the socket
-/// then, any further input would make the kernel discard those buffers.
+/// When the server writes the last bytes, megabytes are still in the kernel's buffers. The server must keep the socket
+/// open until the client has read them, because input to a closed socket makes the kernel discard those buffers.
 #[tokio::test]
 async fn a_drain_waits_for_clients_that_read_slowly() {
     const BYTES: u32 = 4 << 20;
@@ -103,8 +104,8 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
             kind::HEADERS if header.flags & flag::END_STREAM != 0 => ended = true,
             // The response has begun.
             kind::HEADERS => stop.cancel(),
-            // The server's ping for the graceful close. Grant a window for the whole response, whose stream is the last
-            // one open.
+            // This is the server's ping for the graceful close. Reply, and grant a window for the whole response. No
+            // other stream is open, so the server begins to close as soon as it has written the response.
             kind::PING if header.flags == 0 => {
                 frame::write_ping(flag::ACK, payload.try_into().unwrap(), &mut out);
                 frame::write_window_update(1, 1 << 30, &mut out);

@@ -15,19 +15,21 @@ use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 const REPLAYS_MAX: u32 = 2;
 
 impl Applier {
-    /// Evidence against the replay so far.
+    /// The dispute, if the replayed state differs from the state that adapters reported when they first applied the
+    /// same entries.
     pub fn dispute(&self) -> Option<Dispute> {
         self.history.dispute()
     }
 
-    /// Sets the evidence against the replay. The caller passes the evidence that an earlier process found, or `None` if
-    /// an operator has accepted the replay.
+    /// Sets the dispute with which the replay continues. The caller passes the dispute that an earlier process found,
+    /// or `None` if an operator has accepted the replayed state.
     pub fn resume(&mut self, dispute: Option<Dispute>) {
         self.history.resume(dispute);
         self.apply_status.lock().dispute = dispute;
     }
 
-    /// Compares the replayed state with the state hashes that adapters wrote into the journal at that time.
+    /// Compares the replayed state with the state hashes that adapters reported in the journal when they first applied
+    /// these entries.
     pub(super) fn compare_with_history(&mut self, all: &[(EntryBody, Applied)]) {
         for (body, applied) in all {
             self.agreement.record_hash(applied.position.next(), applied.hash);
@@ -59,7 +61,8 @@ impl Applier {
             self.update_agreement_status();
         }
         for (body, applied) in all {
-            // Status reports from before this process's own `Hello` are compared by `compare_with_history` instead.
+            // Compare only reports of other producers, and only once this process's `Hello` has set `own`. Older
+            // reports are the job of `compare_with_history`.
             if let (Some(status_report), Outcome::Taken) = (applied.status_report, applied.outcome)
                 && self.own.is_some_and(|own| own != body.producer)
             {
@@ -87,8 +90,8 @@ impl Applier {
         self.apply_status.lock().compared += u64::from(verdict != Verdict::Unknown);
         let mut replay = false;
         if let Verdict::Disagrees { rebuild } = verdict {
-            // If the replays did not help, the adapter keeps running but reports that it is not ready, because an
-            // operator must investigate.
+            // After `REPLAYS_MAX` replays that did not end the disagreement, do not replay again. The adapter then
+            // keeps running but reports that it is not ready, because an operator must investigate.
             replay = rebuild && self.replays.begin(REPLAYS_MAX);
             let is_other = |member: &&Member| member.producer == Some(reporter);
             let member = self.state.read().members().find(is_other).map(|member| member.name.clone());
@@ -105,9 +108,9 @@ impl Applier {
             apply_status.disagrees = Some(position);
         }
         self.update_agreement_status();
-        // Reset the count of replays only after all other adapters were compared. The first adapter to report may agree
-        // because it runs the same release, while the others run a different release. Resetting the count then would
-        // make this adapter replay for ever.
+        // Reset the count of replays only once all other adapters have been compared and agree. One agreeing adapter is
+        // not enough: it may run the same release as this one, while the others run a release that computes a different
+        // state. If its report reset the count after each replay, this adapter would replay for ever.
         if self.agreement.is_unanimous()
             && self.agreement.compared_producers() + 1 >= self.state.read().producers().len()
         {

@@ -3,8 +3,8 @@
 //! A compaction frees nothing at once. Its versions are dropped in two steps:
 //!
 //! 1. The index forgets them, which frees memory. This begins 10 s after the compaction (`FORGET_AFTER` in `config/`),
-//!    so that reads under way can finish, and only once the compaction is flushed. It pauses while a snapshot or a
-//!    content hash walks the index.
+//!    so that reads under way can finish, and only once the compaction is flushed. Forgetting pauses while another task
+//!    reads through the whole index, for a snapshot or a content hash.
 //! 2. A sweep deletes their rows, which frees space in the store. No sweep begins while a snapshot is open, so a
 //!    checkpoint or a backup delays this step until it ends.
 
@@ -23,25 +23,28 @@ use crate::replica::store::StoreError;
 use crate::replica::view::{ReadError, View};
 use etcd_state::mvcc::State;
 
-/// Unflushed bytes, and time since the last flush, after which the store is flushed.
+/// The store is flushed when more than this many bytes are unflushed.
 const FLUSH_BYTES: u64 = 64 << 20;
+/// The store is also flushed when the last flush is longer ago than this.
 const FLUSH_EVERY: Duration = Duration::from_secs(60);
-/// Maximum steps of forgetting each time that the index is locked. One step forgets about one version.
+/// Maximum number of keys that forgetting visits while it holds the index lock once. Each visit (a step) forgets about
+/// one version.
 pub(super) const FORGET_STEPS: usize = 256;
 /// Interval between two rounds of background maintenance.
 pub(super) const FORGET_EVERY: Duration = Duration::from_millis(20);
 /// Forgetting takes at most `1 / FORGET_SHARE` of the apply task's time.
 const FORGET_SHARE: u32 = 8;
-/// Time limit for one round of forgetting while no entries arrive. Such a round may lock the index repeatedly, because
-/// it delays no write.
+/// Time limit for one round of forgetting while no entries arrive. While entries arrive, a round locks the index only
+/// once. Without entries there is no write to delay, so a round locks the index repeatedly until this time is up.
 const FORGET_AT_ONCE: Duration = Duration::from_millis(2);
-/// Bytes by which the store must grow during a replay before compacted data is dropped again. The store must also grow
-/// by half of its size, because dropping takes a pass over the whole store.
+/// During a replay, compacted data is dropped each time that the store has grown by this many bytes and also by half of
+/// its size. The second condition makes drops rarer in a large store, because each drop reads the whole store.
 const GROWN_BYTES: u64 = 64 << 20;
-/// Shortest and longest pause between two pieces of a sweep. `REST_MAX` also limits the pause between two steps of
-/// forgetting. A pause grows with the duration of the work before it, and needs a limit because that work may have been
-/// slow for unrelated reasons.
+/// Shortest pause between two pieces of a sweep.
 pub(super) const REST_MIN: Duration = Duration::from_millis(1);
+/// Longest pause between two pieces of a sweep, or between two rounds of forgetting. Each pause is proportional to the
+/// duration of the work before it. Without this limit, work that was slow for an unrelated reason would cause a very
+/// long pause.
 const REST_MAX: Duration = Duration::from_secs(1);
 
 impl Applier {
@@ -52,7 +55,8 @@ impl Applier {
         let (state, store, metrics) = (self.state.clone(), self.store.clone(), self.metrics.clone());
         self.view.will_forget(floor);
         let cleared = self.drive.run(move || {
-            // Flush first, because a crash undoes everything that is not flushed, including the compaction.
+            // Flush first, so that the compaction is durable before its rows are deleted. Otherwise a crash could undo
+            // the compaction, and leave revisions readable whose rows are gone.
             store.flush()?;
             metrics.forgotten.add(state.write().forget(floor, usize::MAX) as u64);
             while store.sweep(floor)? {}
@@ -63,7 +67,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Whether the store has grown so much during a replay that compacted data could fill the store.
+    /// Whether a replay should call [`Applier::clear`] now. Nothing else drops compacted data until the adapter serves
+    /// clients, so a long replay could otherwise fill the disk.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
         self.subscribers.is_none() && grown > GROWN_BYTES.max(self.cleared / 2)
@@ -91,16 +96,18 @@ impl Applier {
                 flushing.store(false, Ordering::Release);
             });
         }
-        // Before the adapter serves clients, `clear` does the forgetting and sweeping instead.
+        // There are no subscribers until the adapter serves clients. Until then, `clear` does the forgetting and
+        // sweeping.
         if self.subscribers.is_none() {
             return Ok(());
         }
-        // Open requested snapshots here, because everything that was applied is written to the store at this point.
+        // Open requested snapshots here, because a snapshot needs a store that holds everything that was applied, which
+        // is true between two batches.
         self.snapshots.serve(None, &self.view)?;
         if self.snapshots.may_forget() {
             self.forget()?;
         }
-        // Only one sweep runs at a time. The next sweep drops the versions that the index forgets meanwhile.
+        // Only one sweep runs at a time. Versions that the index forgets during a sweep wait for the next one.
         if self.sweep.as_ref().is_none_or(|sweep| sweep.is_finished())
             && self.snapshots.may_sweep()
             && let Some((since, floor)) = self.forgotten.take()
@@ -116,10 +123,12 @@ impl Applier {
         let after = self.forget_after;
         let is_due = |applied: &Instant| applied.elapsed() >= after;
         if self.forgetting.is_none() && self.compactions.front().is_some_and(|(applied, _)| is_due(applied)) {
-            // Only flushed compactions are ready, because a crash undoes everything that is not flushed.
+            // A compaction is ready only once it is flushed. Otherwise a crash could undo the compaction, and leave
+            // revisions readable whose rows are gone.
             let flushed = self.store.flushed()?.map_or(0, |flushed| flushed.compact_revision);
             let ready = self.compactions.partition_point(|(applied, floor)| is_due(applied) && *floor <= flushed);
-            // The newest compaction covers all earlier ones.
+            // Take only the newest ready compaction, because it covers all earlier ones. If none is ready, a flush is
+            // missing, so backdate `last_flush` to make the next round flush.
             match self.compactions.drain(..ready).next_back() {
                 Some((_, floor)) => self.forgetting = Some((Instant::now(), floor)),
                 None => self.last_flush = self.last_flush.checked_sub(FLUSH_EVERY).unwrap_or(self.last_flush),
@@ -147,7 +156,8 @@ impl Applier {
 }
 
 /// Deletes compacted rows from the store, piece by piece. After each piece it pauses for as long as the piece took. It
-/// also waits for a running flush to end, because writes may have to wait for that flush.
+/// starts no piece during a flush, because the piece would slow the flush down, and writes may be waiting for the
+/// flush.
 async fn sweep(view: View, floor: i64, since: Instant, flushing: Arc<AtomicBool>, metrics: Arc<Metrics>, drive: Drive) {
     loop {
         while flushing.load(Ordering::Acquire) {
@@ -165,7 +175,8 @@ async fn sweep(view: View, floor: i64, since: Instant, flushing: Arc<AtomicBool>
                 let _ = view.record_failure::<()>(Err(error.into()));
                 return;
             }
-            // The next compaction begins a sweep again.
+            // The sweep stopped before it reached `floor`. The sweep after the next compaction deletes the remaining
+            // rows.
             Some(Ok(false)) | None => return,
         }
     }

@@ -1,8 +1,9 @@
 //! Apply's part in checkpoints (see [`crate::replica::checkpoint`]): what apply does after a marker, and how it
 //! compares the content hashes that adapters report.
 //!
-//! A batch ends after a marker, so that the store then holds exactly the state of the marker's position. The content
-//! hash is computed on another thread, because it visits every key. The index drops no compacted versions meanwhile.
+//! A marker is the entry that names a checkpoint, and the checkpoint holds the state after that entry. So apply ends
+//! its write batch at a marker, which leaves exactly that state in the store. The content hash is computed on another
+//! thread, because it visits every key. The index drops no compacted versions meanwhile.
 
 use journal_client::Description;
 use proto::JournalId;
@@ -33,8 +34,9 @@ impl Applier {
     }
 
     /// Compares the replayed content with the checkpoint that is registered at this marker, if there is one. Called
-    /// before the batch is written, so that a dispute is stored with the batch. Blocking for long does no harm, because
-    /// the comparison is made only before the adapter serves clients.
+    /// before the batch is written, so that a mismatch is stored as a dispute in the same batch. Hashing the content
+    /// blocks this thread for long. That delays no client, because the comparison is skipped once the adapter serves
+    /// clients (has subscribers).
     pub(super) fn compare_with_checkpoint(&mut self, marker: Position) {
         let Some(registered) = self.registered.get(&marker).filter(|_| self.subscribers.is_none()) else { return };
         let mut hash = self.view.with_state(ContentHash::new);
@@ -55,8 +57,8 @@ impl Applier {
         let mut hash = self.view.with_state(ContentHash::new);
         let (view, proposer, walk) = (self.view.clone(), subscribers.proposer.clone(), self.snapshots.walk());
         let stop = CancellationToken::new();
-        // Cancels the hash of an earlier marker if it is still being computed, because this checkpoint replaces the
-        // earlier attempt.
+        // Replacing the guard cancels the hash computation for an earlier marker, if it is still running. That hash is
+        // no longer needed, because this checkpoint replaces the earlier one.
         self.hashing = Some(stop.clone().drop_guard());
         self.drive.begin(move || {
             let _walk = walk;
@@ -64,8 +66,8 @@ impl Applier {
                 match view.with_state(|state| hash.step(state.index(), STEP_KEYS)) {
                     Ok(false) => {}
                     Ok(true) => return proposer.submit(Note::Content { marker, hash: hash.finish() }.command()),
-                    // The index has forgotten versions although `walk` should prevent that. So this adapter has no hash
-                    // to report.
+                    // The index has dropped versions that the hash needs, although holding `walk` should prevent that.
+                    // The hash cannot be completed, so report none.
                     Err(_) => return,
                 }
             }

@@ -1,8 +1,9 @@
 //! Apply loop: the one task that follows the journal's tail and executes its entries (state machine replication).
 //!
-//! It decodes entries, lets `mvcc` decide, and writes the changes in one batch (group commit). Then it publishes the
-//! new revision to readers, notifies the watchers, and answers the waiting clients, always in this order. A store
-//! failure ends the process. An entry above this program's feature level stops apply before that entry.
+//! It decodes entries, lets the `mvcc` state machine compute their effects, and writes the changes in one batch (group
+//! commit). Then it publishes the new revision to readers, notifies the watchers, and answers the waiting clients,
+//! always in this order. A store failure ends the process. If an entry needs a higher feature level than this program
+//! supports, apply stops before that entry.
 
 mod alarms;
 mod comparison;
@@ -50,10 +51,11 @@ use etcd_state::mvcc::{
 /// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply takes only runs that
 /// have already arrived.
 const RUNS_MAX: usize = 64;
-/// Size in bytes above which a batch is written, even if more entries are ready. Counts written bytes, because an entry
-/// may write much more than its own length.
+/// Size in bytes above which a batch is written, even if more entries are ready. The limit counts the bytes to be
+/// written to the store instead of the size of the entries, because a small entry may write a lot.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-/// Keys that one step changes before it releases the state to readers. A step of this size takes about a millisecond.
+/// A long entry is applied in steps, and the state is unlocked for readers between them. One step changes this many
+/// keys. A step of this size takes about a millisecond.
 const STEP_KEYS: usize = 1000;
 /// Pause between attempts to read the tail.
 const RETRY: Duration = Duration::from_millis(100);
@@ -87,18 +89,22 @@ pub struct ApplyStatus {
     pub applied: Position,
     pub hash: u128,
     pub flushed: Position,
+    /// When `applied` last advanced.
     pub since: Instant,
     /// Feature level of the entry that stopped apply.
     pub stopped_by_level: Option<u32>,
-    /// Evidence against the replay so far (disputed replay). Only set while the adapter catches up.
+    /// Set if the replayed state differs from the state that adapters reported when they first applied the same entries
+    /// (a disputed replay). Updated only while the adapter catches up.
     pub dispute: Option<Dispute>,
     /// The last position at which another live adapter's state hash differed from ours.
     pub disagrees: Option<Position>,
-    /// At most half of the compared adapters, this one included, have our state.
+    /// Whether our state lacks a majority among the compared adapters, counting this one.
     pub doubtful: bool,
-    /// Number of other adapters' status reports that were compared, and number of those whose state hash differed.
+    /// Number of other adapters' reports that were compared with our state.
     pub compared: u64,
+    /// Number of those comparisons that ended in a disagreement.
     pub disagreed: u64,
+    /// How often apply has seen the journal's Raft term rise.
     pub terms: u64,
     pub last_term: u64,
 }
@@ -106,14 +112,15 @@ pub struct ApplyStatus {
 /// Shared between the apply task and the tasks that report its status.
 pub type SharedApplyStatus = Arc<Mutex<ApplyStatus>>;
 
-/// The services that apply notifies, once the adapter proposes and serves. While it catches up there are none.
+/// The services that apply notifies once the adapter proposes commands and serves clients. While the adapter catches up
+/// at its start, apply has no subscribers.
 pub struct Subscribers {
     pub name: String,
     pub proposer: Proposer,
     pub reads: ReadConfirmation,
     pub hub: Hub,
     pub leases: Arc<Mutex<LeaseClock>>,
-    /// Receives this process's member ID when its `Hello` is applied. Returns `false` if this process has already
+    /// Called with this process's member ID when its `Hello` is applied. Returns `false` if this process has already
     /// served under a different member ID.
     pub member: Box<dyn Fn(u64) -> bool + Send>,
 }
@@ -142,16 +149,17 @@ pub struct Applier {
     own: Option<Position>,
     agreement: Agreement,
     alarms: Alarms,
-    /// Evidence in the journal for and against the replay, collected until the adapter serves.
+    /// Compares the replayed state with the hashes that adapters reported earlier. Used until the adapter serves
+    /// clients.
     history: History,
     pub replays: Replays,
     last_flush: Instant,
     flushing: Arc<AtomicBool>,
     pub forget_after: Duration,
-    /// Records the served position before anything is published. `None` for an ephemeral adapter, and if the
-    /// environment supplies its own data directory.
+    /// The file that records the served position. Apply updates it before clients can see a new state. `None` for an
+    /// ephemeral adapter, and if the environment (`Env`) replaces the data directory, as tests do.
     pub served_position: Option<ServedPosition>,
-    /// Compactions whose old revisions the index still has, and when each was applied.
+    /// Compactions whose old versions are still in the index. Holds the time when each was applied, and its revision.
     compactions: VecDeque<(Instant, Revision)>,
     /// The compaction whose versions the index is forgetting now. Holds the time when forgetting began, and the
     /// compaction's revision.
@@ -163,7 +171,7 @@ pub struct Applier {
     forgotten: Option<(Instant, Revision)>,
     /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store open.
     sweep: Option<AbortOnDropHandle<()>>,
-    /// The logical size after the last [`Applier::clear`].
+    /// The state's logical size in bytes after the last [`Applier::clear`].
     cleared: u64,
 }
 
@@ -236,8 +244,8 @@ impl Applier {
         while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
             self.follow(journal, Some(target)).await?;
         }
-        // A long replay drops compacted data on the way. If this replay did, drop the remaining compacted data now, so
-        // that serving begins with a clean store.
+        // A long replay calls `clear` from time to time, which shows as a swept revision above 0. In that case, call it
+        // once more, so that the adapter begins to serve with no compacted data left in its store.
         if self.store.swept() > 0 {
             self.clear().await?;
         }
@@ -277,7 +285,8 @@ impl Applier {
             Ok(tail) => tail,
             Err(error) => {
                 tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail cannot be read: {error}");
-                // Run the maintenance, so that clients can save snapshots while the journal is unreachable.
+                // Run the maintenance, because it opens requested snapshots. So clients can save a snapshot even while
+                // the journal is unreachable.
                 self.maintain()?;
                 sleep(RETRY).await;
                 return Ok(());
@@ -342,12 +351,14 @@ impl Applier {
         }
     }
 
-    /// Whether the journal is known to have more entries, and this tail has delivered none for a while.
+    /// Whether the journal is known to have more entries, although the tail stream that was opened at `opened` has
+    /// delivered none for a while.
     fn is_starved(&self, opened: Instant) -> bool {
         let Some(subscribers) = &self.subscribers else { return false };
         let quiet = self.apply_status.lock().since.elapsed().min(opened.elapsed());
-        // Each new tail stream gets as much time as all earlier ones together, because the next run may be large and
-        // the network slow.
+        // The next run may be large and the network slow, so the timeout must grow from one stream to the next.
+        // `behind` spans all streams since the adapter fell behind. Waiting for half of it gives this stream as much
+        // time as all earlier ones together.
         subscribers
             .reads
             .behind_for()
@@ -478,7 +489,8 @@ impl Applier {
         let body = match command::decode(entry.payload.clone()) {
             Ok(body) => body,
             Err(DecodeError::AboveLevel { level }) => return Err(Stop::Level(level)),
-            // A restore leaves an empty entry at each position that the old journal used internally.
+            // Empty entries are expected after a restore, which puts one at each position where the old journal had one
+            // of Raft's own records. So they get no warning.
             Err(DecodeError::Malformed(_)) if entry.payload.is_empty() => {
                 tracing::debug!(position = %entry.position, "skipping an empty entry");
                 return Ok(None);
@@ -549,9 +561,9 @@ impl Applier {
         own_entries: &mut Vec<AppliedEntry>,
     ) -> Result<(), Fatal> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
-        // Report that the producer is gone only at the entry that ended the producer, because its earlier entries must
-        // still be answered. Use `applied.ended` to find that entry, because the state holds only the result of the
-        // whole batch.
+        // If this entry ended this adapter's producer, tell the proposer. Telling it any sooner would be wrong, because
+        // the proposer must first answer the producer's earlier entries. So check `applied.ended` instead of the state:
+        // the state already reflects the whole batch, and shows the producer as gone at those earlier entries, too.
         let ended = self.own.filter(|own| applied.ended.contains(own));
         if let [Command::Hello(hello)] = &body.commands[..]
             && body.producer == Position::NONE
@@ -561,8 +573,9 @@ impl Applier {
                 Some(Ok(Answer::Hello { member })) => {
                     if subscribers.proposer.has_sent_hello(hello.nonce) {
                         self.own = Some(applied.position);
-                        // The member was removed while this process had no contact, and a new member was added in its
-                        // place, perhaps as a learner. A process must never become another member.
+                        // If the `Hello` got a different member ID than this process had before, then its member was
+                        // removed while the process had no contact, and a new member was added in its place, perhaps as
+                        // a learner. Stop in that case, because a process must never become another member.
                         if !(subscribers.member)(*member) {
                             return Err(Fatal::Removed);
                         }
@@ -603,7 +616,7 @@ struct PendingBatch {
     began: Instant,
     batch: Batch,
     all: Vec<(EntryBody, Applied)>,
-    /// The last entry, and the checksum of its payload.
+    /// The position of the batch's last entry, and the checksum of that entry's payload.
     origin: Option<(Position, u32)>,
     /// The next position to apply.
     applied: Position,

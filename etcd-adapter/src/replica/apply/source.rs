@@ -1,5 +1,5 @@
 //! Reads the journal for the apply task, which runs on a thread of its own. The journal's connections stay on the main
-//! runtime, because apply may be busy with one entry for long, and its thread would not poll them meanwhile.
+//! runtime, because apply's thread could not poll them while it works on a long entry.
 
 use std::sync::Arc;
 

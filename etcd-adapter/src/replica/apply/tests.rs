@@ -79,7 +79,8 @@ fn observations(histogram: &Histogram) -> u64 {
     page.trim_end().rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-/// An entry of a hundred bytes may write a megabyte.
+/// A put with `ignore_value` writes the key's existing value again, so an entry of a hundred bytes may write a
+/// megabyte. Batches must therefore be limited by the bytes that they write.
 #[tokio::test]
 async fn a_large_run_of_entries_is_written_in_parts() {
     let put = Put { key: "k".into(), value: vec![7; 1 << 20].into(), ..Put::default() };
@@ -99,7 +100,7 @@ async fn compactions_due_together_are_swept_once() {
     let memory = Arc::new(Memory::new());
     let mut applier = applier(memory.clone());
     applier.notify(subscribers(&proposer));
-    // The second compaction is refused each time.
+    // Each entry compacts twice to the same revision, so its second compaction is refused.
     let compact = |revision| Command::Compact { revision };
     let commands = (0..100).map(|n| vec![put("k"), compact(n + 2), compact(n + 2)]);
     for (payload, n) in payloads(commands).chunks(1).zip(1..) {
@@ -112,11 +113,12 @@ async fn compactions_due_together_are_swept_once() {
     }
     assert_eq!((memory.len(), applier.view.store().swept()), (1, 101));
     let Metrics { compaction, compaction_pause, .. } = &*applier.metrics;
-    // The index forgets in one step, and the store in one piece.
+    // Expect one compaction with two steps: one in which the index forgets, and one in which the store is swept.
     assert_eq!((observations(compaction), observations(compaction_pause)), (1, 2));
 }
 
-/// Forgetting only one step per round would take minutes for millions of keys, while writes wait for the freed space.
+/// While entries arrive, a round of maintenance forgets only `FORGET_STEPS` versions. Without entries it must forget
+/// more. Otherwise millions of keys would take minutes, while writes may be waiting for the space to be freed.
 #[tokio::test(start_paused = true)]
 async fn forgetting_pauses_while_entries_arrive() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("forgetting")));
@@ -153,7 +155,7 @@ async fn a_replay_drops_compacted_rows() {
     let mut applier = applier(memory.clone());
     applier.catch_up(&journal, Position(102)).await.unwrap();
     assert_eq!(applier.view.revision(), 101);
-    // The version as of revision 99, and the two since.
+    // The last compaction was to revision 99, so the versions of revisions 99, 100 and 101 remain.
     assert_eq!(memory.len(), 3);
 }
 
@@ -227,8 +229,8 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     assert!(led.elapsed() >= GRACE, "the lease expired {:?} after the change of leader", led.elapsed());
 }
 
-/// If a departed producer's disagreement still counted, this adapter would refuse clients until the other adapter
-/// returned.
+/// When another adapter's producer ends, its differing hash no longer counts. Otherwise this adapter would refuse
+/// clients until that adapter returned.
 #[tokio::test]
 async fn a_producer_that_left_no_longer_disputes() {
     let mut applier = applier(Arc::new(Memory::new()));
@@ -268,8 +270,10 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
         let mut applier = applier(Arc::new(Memory::new()));
         applier.replays = replays.clone();
         applier.apply(vec![run(Position(1), &payloads([]))]).unwrap();
-        // This adapter is the oldest, so it rebuilds its store in a tie.
+        // Two adapters that disagree are a tie, in which the one with the lower producer position rebuilds its store.
+        // `NONE` is below every position, so this adapter rebuilds.
         applier.own = Some(Position::NONE);
+        // A `hash` of 0 stands for a report that agrees with this adapter.
         let hash = if hash == 0 { applier.apply_status.lock().hash } else { hash };
         let status_report = StatusReport {
             applied: Position(2),
@@ -297,8 +301,9 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
     assert_eq!(apply_report(7), (true, true), "the agreement in between reset the count of replays");
 }
 
-/// Suppose that two adapters run a new release and two an old one. Each may agree with the first adapter that reports.
-/// If that reset the count of replays, they would replay for ever.
+/// The count of replays is reset only when all other adapters agree. Suppose that two adapters run a new release and
+/// two an old one, and that the releases compute different states. After a replay, the first report may come from the
+/// adapter with the same release. If that one agreement reset the count, the adapters would replay for ever.
 #[tokio::test]
 async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     let mut applier = applier(Arc::new(Memory::new()));
@@ -388,8 +393,9 @@ async fn a_replay_is_compared_with_registered_checkpoints() {
     }
 }
 
-/// While the journal has no space, an adapter begins a new producer every second. Its content hash must still count
-/// then, because only a checkpoint frees space.
+/// While the journal has no space, an adapter begins a new producer every second. The content hash that it reported
+/// under one producer must count for the next one. Otherwise no checkpoint could be registered, and only a registered
+/// checkpoint frees space.
 #[tokio::test]
 async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("confirming")));
@@ -408,7 +414,8 @@ async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     assert_eq!(applier.votes.lock().verdict(marker, next, &live), Verdict::Alone(hash));
 }
 
-/// The adapter cannot learn the trimmed entries from anywhere else.
+/// If entries were trimmed before this adapter applied them, apply must stop, because it cannot get them from anywhere
+/// else.
 #[tokio::test]
 async fn an_adapter_behind_the_trim_stops() {
     let journal = MemoryJournal::new("trimmed");
@@ -424,7 +431,7 @@ async fn an_adapter_behind_the_trim_stops() {
     assert!(matches!(ended, Err(Fatal::Gap { start: Position(5), applied: at }) if at == applied), "{ended:?}");
 }
 
-/// Waits until this many entries are sent and no command waits.
+/// Waits until the proposer has `entries` entries in flight, and no command waiting to be sent.
 async fn sent(proposer: &Proposer, entries: usize) {
     while proposer.depth() != (entries, 0) {
         sleep(Duration::from_millis(1)).await;
@@ -485,8 +492,8 @@ async fn the_timeout_of_a_stalled_tail_doubles() {
     assert_eq!(lengths[1..], [2, 4, 8, 16]);
 }
 
-/// Each node has an entry size limit of its own, and here the node that described the journal has a higher limit than
-/// the present leader.
+/// Each node has its own limit on the size of an entry. Here the proposer assumes a higher limit than the leader has,
+/// as it would if it had learned the limit from another node.
 #[tokio::test(start_paused = true)]
 async fn a_command_too_large_for_the_leader_is_refused_alone() {
     let journal = Arc::new(MemoryJournal::with_entry_bytes_max("applying", 128 << 10));
@@ -502,7 +509,8 @@ async fn a_command_too_large_for_the_leader_is_refused_alone() {
     assert!(small.is_ok());
 }
 
-/// The new leader may have space, because the shortage may have been on the old leader's disk alone.
+/// After the journal rejects an entry for lack of space, the proposer refuses writes. It must try again when the
+/// journal's leader changes, because perhaps only the old leader's disk was full.
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_ends_the_refusals_for_lack_of_space() {
     let journal = Arc::new(MemoryJournal::new("room"));
@@ -539,7 +547,8 @@ async fn an_alarm_is_logged_when_it_is_raised_and_when_it_ends() {
     assert!(lines[1].contains("ended"), "{lines:?}");
 }
 
-/// A restore leaves an empty entry at each position that the old journal used internally, and there may be thousands.
+/// Skipping an empty entry must not be logged, because a restore may leave thousands of them: one at each position
+/// where the old journal had one of Raft's own records.
 #[tokio::test]
 async fn only_entries_of_other_programs_are_logged() {
     let mut applier = applier(Arc::new(Memory::new()));

@@ -5,12 +5,12 @@
 //! 3. else an empty store, if the journal still has its first entry.
 //!
 //! An unusable store is deleted only when it can be replaced: a checkpoint was read completely, or the journal still
-//! has its first entry. A store that is ahead of the journal is never deleted. In that case either the journal lost
-//! entries or the store belongs to a different journal, so an operator must examine both.
+//! has its first entry. A store that is ahead of the journal is never deleted. Such a store means that either the
+//! journal lost entries or the store belongs to a different journal, so an operator must examine both.
 //!
 //! The list of checkpoints comes from any node and may be old. Also, while a checkpoint is being loaded, newer
-//! checkpoints may replace it, and the journal may be trimmed up to those. So if a checkpoint or the entries after it
-//! are gone, the list is fetched again, a limited number of times.
+//! checkpoints may be registered. The older checkpoint may then be deleted, and the entries after it trimmed. So if a
+//! checkpoint or the entries after it are gone, the list is fetched again, a limited number of times.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,9 +52,9 @@ enum Local {
     Empty,
 }
 
-/// Finds where an adapter without a store would begin: at the position of the newest checkpoint. Without a checkpoint,
-/// returns `Some(Position::NONE)` if the journal still has its first entry, and otherwise `None`, because such an
-/// adapter could not begin at all.
+/// Finds the position from which an adapter without a store would begin. This is the position of the newest checkpoint.
+/// If there is no checkpoint but the journal still has its first entry, it is `Position::NONE`. Returns `None` if there
+/// is neither, because such an adapter could not begin at all.
 pub async fn newest(journal: &dyn Journal) -> Result<Option<Position>, Error> {
     let newest = registered(journal.describe().await?).map(|(_, checkpoint)| checkpoint.position).max();
     let is_whole = is_whole(journal.check_tail().await?.start);
@@ -116,7 +116,8 @@ impl Sources<'_> {
                     tracing::warn!("the checkpoint at {position} is too old, asking for a newer one: {why}");
                     sleep(RETRY).await;
                 }
-                // The checkpoint was read to its end and is whole, so the old store is not needed any more.
+                // Writing the new store failed, perhaps because the old store takes the space. Deleting the old store
+                // is safe, because this error is returned only after the whole checkpoint was read and verified.
                 Err(CheckpointError::Store(error)) if has_old => {
                     tracing::warn!("deleting the old store in {place}, because no other fits beside it: {error}");
                     self.data_directory.discard().with_context(|| format!("cannot delete the store in {place}"))?;
@@ -147,7 +148,8 @@ impl Sources<'_> {
             if let Some(found) = store.load()? {
                 return Ok(Some((found, store)));
             }
-            // An interrupted load leaves rows without records. The next load may need their space.
+            // The store has no records, so it counts as empty. It may still hold rows from an interrupted load of a
+            // checkpoint. Delete it, because the next load may need that space.
             drop(store);
             data_directory.discard()?;
             Ok(None)
@@ -229,7 +231,8 @@ impl Sources<'_> {
                     let same = there.is_some_and(|it| it.position == origin.entry && it.crc == origin.checksum);
                     return if same { Ok(()) } else { Err(Mismatch::Differs(origin.entry)) };
                 }
-                // The entry was trimmed a moment ago.
+                // The entry was trimmed since the check above, so it cannot be compared. The state is still usable if
+                // the journal has the entries that come next.
                 Some(Err(TailError::Gap { start })) => {
                     return if applied < start { Err(Mismatch::Behind { applied, start }) } else { Ok(()) };
                 }
@@ -243,9 +246,9 @@ impl Sources<'_> {
     }
 
     /// Opens a store. This may block for long, so it runs on another thread, while this thread keeps answering probes
-    /// and systemd. Retries after an I/O error, because the store's previous user may be about to release its lock.
-    /// That user is either an exiting process or, if the adapter restarted within this process, background work of the
-    /// previous run.
+    /// and systemd. Retries after an I/O error, because the store may still be locked by its previous user, which is
+    /// about to release it. That user is a process that is exiting or, if the adapter restarted within this process, a
+    /// background task from before the restart.
     async fn open<T: Send + 'static>(
         &self,
         open: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,

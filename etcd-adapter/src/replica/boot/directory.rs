@@ -23,7 +23,9 @@ impl Directory {
 
 impl DataDirectory for Directory {
     fn open(&self) -> Result<Store, StoreError> {
-        // An earlier process ended while it replaced the store.
+        // If only the new store exists, an earlier process may have ended in the middle of `replace`, so finish the
+        // replacement. If that process was still filling the new store instead, the store has no records and counts as
+        // empty.
         if !exists(&self.store) && exists(&self.new) {
             self.replace()?;
         }

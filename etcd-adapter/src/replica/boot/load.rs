@@ -2,12 +2,13 @@
 //! on the way.
 //!
 //! A checkpoint is trusted only if the rebuilt state matches the hashes in the catalogue and in the checkpoint's
-//! manifest. The state hash covers the live data, and the content hash also covers the history. The records are written
-//! last, because a store without records counts as empty, so an interrupted load is never used.
+//! manifest. The state hash covers the live data, and the content hash also covers the history. The records (leases,
+//! members and all other state that is not rows) are written last. A store without records counts as empty, so a store
+//! whose load was interrupted is never used.
 //!
-//! Memory use depends on the size of the index, not of the values, because values are written as they arrive. The
-//! runtime's threads only receive the pieces and read ahead. All other work runs on other threads, so the process
-//! passes its liveness checks however large the state is.
+//! Memory use grows with the index but not with the values, because values are written as they arrive. The runtime's
+//! threads only receive the pieces and read ahead. All other work runs on other threads, so the process passes its
+//! liveness checks however large the state is.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -153,10 +154,11 @@ struct NewStore {
     restore: Restore,
     records: BTreeSet<MetaKey>,
     writer: Writer,
-    /// Rows that are not written yet, and their bytes.
+    /// Rows that are not written yet.
     part: Vec<Row>,
+    /// Size of the keys and values in `part`.
     bytes: usize,
-    /// Rows so far.
+    /// Number of rows decoded so far.
     rows: u64,
 }
 
@@ -228,13 +230,14 @@ impl NewStore {
 }
 
 /// Writes rows on a second thread, while the first thread decodes further rows. After a failed write, the writer
-/// discards all later rows, so that the checkpoint can be verified to its end.
+/// discards all later rows, and reports the error only in `finish`. So the checkpoint is still verified to its end, and
+/// the caller learns whether the checkpoint or the store is at fault.
 enum Writer {
     Thread {
         parts: SyncSender<Vec<Row>>,
         thread: JoinHandle<Result<Store, StoreError>>,
     },
-    /// In simulation there are no threads.
+    /// Writes on the calling thread, because a simulation has no other threads.
     Here(Result<Store, StoreError>),
 }
 
@@ -255,7 +258,7 @@ impl Writer {
 
     fn append(&mut self, part: Vec<Row>) {
         match self {
-            // The thread has ended if this fails, and `finish` returns why.
+            // Sending fails only if the thread has ended after an error. `finish` returns that error.
             Writer::Thread { parts, .. } => drop(parts.send(part)),
             Writer::Here(written) => {
                 if let Ok(store) = written

@@ -1,4 +1,5 @@
-//! Bootstrap: opens the journal, and a store with the state to begin with (`begin.rs`).
+//! Bootstrap: opens the journal, and opens a store that holds the adapter's starting state. `begin.rs` chooses that
+//! state.
 
 mod begin;
 #[cfg(feature = "rocksdb")]
@@ -37,9 +38,11 @@ const RETRY: Duration = Duration::from_millis(500);
 /// store's previous user may still hold it.
 const RELEASE_TRIES: u32 = 50;
 const RELEASE_RETRY: Duration = Duration::from_millis(100);
-/// Longest wait for the journal to confirm that it can fill a new store, before the old store is dropped.
+/// Before [`drop_store`] deletes the store, it asks the journal whether a new store could be filled. It waits this long
+/// for the answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// Maximum size in bytes of an entry of an ephemeral journal: enough for the largest request that can be allowed.
+/// Maximum size in bytes of an entry of an ephemeral journal: enough for the highest request size limit that can be
+/// configured.
 const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
 
 /// The result of the bootstrap: the adapter's store, and the state that the store holds.
@@ -96,7 +99,8 @@ pub async fn open_journal(
             }
             Err(error) => {
                 let unreached = matches!(error, journal_client::Error::Unavailable(_));
-                // A node that rejects this client may close the connection before its reason arrives.
+                // A node that rejects this adapter's TLS setup may close the connection before its reason arrives, and
+                // then looks unreachable. So add a hint about the TLS flags that may be missing.
                 let tls_hint = match &source.tls {
                     _ if !unreached => "",
                     None => "; this adapter connects without TLS (--journal-ca-file)",
@@ -114,9 +118,9 @@ pub async fn open_journal(
     }
 }
 
-/// Refuses to begin a cluster on a journal that its users may trim. Such a journal is unsafe, because it holds the only
-/// copy of the data, and cannot fill a new store once it is trimmed. For a cluster that exists already, only logs an
-/// error.
+/// Checks that the journal is trimmed only up to its checkpoints. A journal that its users may trim freely is unsafe:
+/// it holds the only copy of the data, and after such a trim it cannot fill a new store. On such a journal, this
+/// returns an error for a new cluster, and only logs an error for an existing one.
 pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<()> {
     let name = &description.name;
     if description.policy == TrimPolicy::Checkpointed {
@@ -189,7 +193,8 @@ pub fn cluster_id(description: &Description) -> u64 {
 }
 
 /// A hash of the journal cluster's id and the journal's id. Adapters, supervisors and stores compare it to check that
-/// they belong to the same journal. A restored journal has another key, because the restore may have lost entries.
+/// they belong to the same journal. A restored journal gets a different key, so that it accepts no store of the old
+/// journal: such a store may reflect entries that the restore lost.
 pub fn journal_key(description: &Description) -> u64 {
     xxh3_64(format!("{}/{}", description.cluster_id, description.id.0).as_bytes())
 }

@@ -138,8 +138,8 @@ async fn a_damaged_or_foreign_store_is_filled_anew() {
     assert_eq!(begins(damaged, &journal_now).await, Ok(1));
 }
 
-/// A restore may have lost the newest entries, which clients of the old journal have seen. The cluster id that clients
-/// see stays the same.
+/// A store of the old journal must not be reused, because it may reflect entries that the restore lost and that clients
+/// have seen. The store is rejected even though the cluster id that clients see stays the same.
 #[tokio::test]
 async fn a_restored_journal_accepts_no_old_store() {
     let journal = journal("a", 9).await;
@@ -150,7 +150,8 @@ async fn a_restored_journal_accepts_no_old_store() {
     assert_eq!(begin(data_directory, &journal, &restored).await.unwrap().1.applied(), Position(1));
 }
 
-/// The store may be the last copy, or the journal may be the wrong one.
+/// A start that fails must keep the store, because the store may be the last copy of the data, or the adapter may have
+/// been given the wrong journal.
 #[tokio::test(start_paused = true)]
 async fn a_store_ahead_of_its_journal_is_never_deleted() {
     let trimmed = journal("a", 9).await;
@@ -293,7 +294,7 @@ async fn a_checkpoint_deleted_while_loading_leads_to_the_newest() {
     let (newest, found) = std::sync::mpsc::channel();
     let running = journal.clone();
     *data_directory.meanwhile.lock() = Some(Box::new(move || {
-        // The journal in memory answers at once.
+        // Blocking is safe here, because the in-memory journal answers at once.
         futures::executor::block_on(async {
             append_and_register(&running, &mut checkpoints, "c").await;
             newest.send(append_and_register(&running, &mut checkpoints, "d").await).unwrap();
@@ -379,7 +380,8 @@ async fn a_start_waits_until_the_previous_user_closes_the_store() {
     assert_eq!(begun, Ok(1));
 }
 
-/// Otherwise, an adapter whose store takes more than half of the tmpfs would never start again.
+/// A checkpoint is normally loaded beside the old store. If both do not fit, the old store must be deleted. Otherwise
+/// an adapter whose store takes more than half of the tmpfs would never start again.
 #[tokio::test]
 async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     let dir = tempfile::tempdir().unwrap();
@@ -391,7 +393,7 @@ async fn a_useless_store_is_deleted_if_a_second_does_not_fit() {
     let new = dir.path().join("store.new");
     let full = Failing {
         directory: Directory::below(dir.path()),
-        // Simulate a file that cannot be written.
+        // Simulate a full disk: with its directory removed, the new store cannot write its files.
         on_new: Mutex::new(Some(Box::new(move || std::fs::remove_dir_all(new).unwrap()))),
         dies: false,
     };

@@ -1,15 +1,16 @@
 //! When a checkpoint is due, and when this adapter begins it.
 //!
 //! A checkpoint is due when the entries after the last checkpoint take as many bytes as that checkpoint, and at least
-//! `--checkpoint-tail-bytes`. With this rule, checkpoints write no more than clients do, and disks hold a bounded
-//! multiple of the state. A checkpoint is also due when replaying these entries at a start would take long, because
-//! many small entries take little space but much time to apply.
+//! `--checkpoint-tail-bytes`. With this rule, checkpoints write no more bytes than clients do, and the journal's disk
+//! usage stays within a fixed multiple of the state's size. A checkpoint is also due when replaying these entries at a
+//! start would take long, because many small entries take little space but much time to apply.
 //!
-//! After an upload, the next checkpoint waits three times as long as the upload took. This pause lets an adapter finish
-//! loading the newest checkpoint before the entries after it are trimmed, so no list of readers is needed. There is no
-//! pause while the disks are full.
+//! After a checkpoint has been uploaded, the next one waits three times as long as the upload took. Newer checkpoints
+//! allow the journal to be trimmed further, so the pause gives a starting adapter time to load the newest checkpoint
+//! and still find the entries after it. This avoids having to track which adapters are loading. There is no pause while
+//! the journal's disks are full.
 //!
-//! Pure: the task passes in the journal's description, and the time.
+//! This module does no I/O and reads no clock: the checkpoint task passes in the journal's description and the time.
 
 use std::time::Duration;
 
@@ -85,10 +86,12 @@ pub struct Schedule {
     /// When this adapter last checked the journal.
     last_check: Option<Instant>,
     /// The last unfinished checkpoint that this adapter has seen, and the time of the last check before it appeared.
+    /// Its upload began after that time, which gives an upper limit for the upload's duration.
     begun: Option<(JournalId, Option<Instant>)>,
     /// The newest registered checkpoint, and until when the next one must wait.
     newest: Option<(JournalId, Instant)>,
-    /// The unfinished checkpoint, the tail of its journal, and when that tail last changed.
+    /// The progress of the unfinished checkpoint: its id, the tail of the journal that stores its pieces, and when that
+    /// tail last changed.
     unfinished: Option<(JournalId, Position, Instant)>,
     /// The unfinished checkpoint that this adapter gave up. It may be replaced at once.
     given_up: Option<JournalId>,
@@ -124,8 +127,9 @@ impl Schedule {
                 Some((begun, before)) if begun == newest => before,
                 _ => self.last_check,
             };
-            // Limit the duration by this adapter's own measurement, because the clocks of the nodes may differ by
-            // hours, and the journal would fill the disks during so long a pause.
+            // `since.upload` comes from the clocks of two nodes, which may differ by hours, and the journal would fill
+            // the disks during a pause of that length. So cap it at the time since `before`, this adapter's last check
+            // before the upload began.
             let upload = before.map_or(since.upload, |before| since.upload.min(now - before));
             self.newest = Some((newest, now + PAUSE_FACTOR * upload));
         }
@@ -188,7 +192,7 @@ mod tests {
             // 29 and 31 seconds of replay.
             (0, MIB, 29 * 50_000, false),
             (0, MIB, 31 * 50_000, true),
-            // Loading takes longer.
+            // Loading this large checkpoint takes about 215 seconds, so only a longer replay makes the next one due.
             (10 << 30, MIB, 31 * 50_000, false),
             (10 << 30, MIB, 300 * 50_000, true),
         ] {
@@ -198,7 +202,8 @@ mod tests {
         }
     }
 
-    /// An adapter that loads the newest checkpoint must find the entries after it.
+    /// The pause after an upload gives a starting adapter time to load that checkpoint before the entries after it are
+    /// trimmed.
     #[tokio::test(start_paused = true)]
     async fn uploads_take_at_most_a_quarter_of_the_time() {
         let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
@@ -216,7 +221,8 @@ mod tests {
         assert!(!is_due(3, 10, 50) && schedule.is_due(&tail(3, 10), true, at(51)), "the disks are full");
     }
 
-    /// The catalogue may have one leader when an upload begins and another one when it ends.
+    /// The catalogue's leader records when an upload begins and when it ends. If the leader changes in between, the two
+    /// times come from different clocks, and the recorded duration may be far too long.
     #[tokio::test(start_paused = true)]
     async fn wrong_clocks_do_not_delay_the_next_checkpoint() {
         let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
@@ -228,10 +234,11 @@ mod tests {
             schedule.is_due(&tail, false, began + Duration::from_secs(seconds))
         };
         assert!(!is_due(1, None, 0) && !is_due(1, None, 10_000), "it was registered before the adapter started");
-        // Begun after 10,000 s, and registered before 10,020 s.
+        // Checkpoint 2 began after the check at 10,000 s and was registered by 10,020 s. So its upload took at most 20
+        // s, and the pause is 60 s.
         assert!(!is_due(1, Some(2), 10_005) && !is_due(1, Some(2), 10_010) && !is_due(2, None, 10_020));
         assert!(!is_due(2, None, 10_079) && is_due(2, None, 10_080));
-        // Begun and registered between two checks.
+        // Checkpoint 3 began and was registered between two checks that are 5 s apart, so the pause is 15 s.
         assert!(!is_due(3, None, 10_085) && !is_due(3, None, 10_099) && is_due(3, None, 10_100));
     }
 

@@ -4,16 +4,18 @@
 //!
 //! 1. Each adapter checks periodically whether a checkpoint is due ([`due`]). The first adapter that finds one due
 //!    begins it in the journal's catalogue. This acts as a leader election, because the catalogue allows only one
-//!    unfinished checkpoint. If the winner dies, another adapter replaces the unfinished checkpoint.
+//!    unfinished checkpoint. If the winner of this election dies, another adapter replaces the unfinished checkpoint.
 //! 2. The winner proposes a marker ([`note`]). The checkpoint holds the state after the marker's entry. At that entry
 //!    the winner opens a snapshot, and every adapter computes its content hash and reports it in another note.
 //! 3. The winner writes the pieces, slowly, into a separate journal that holds only this checkpoint.
-//! 4. The winner registers the checkpoint once the majority of the live adapters has reported the hash of what was
-//!    written ([`votes`]). If two adapters differ, in that hash or in the state hash, the checkpoint is given up.
-//!    If the winner is the only live adapter, it reads the checkpoint back before it registers it.
+//! 4. The winner registers the checkpoint once a majority of the live adapters has reported the same content hash that
+//!    the written rows have ([`votes`]). If two adapters differ in their content hashes or in their state hashes, the
+//!    winner gives the checkpoint up. If the winner is the only live adapter, it reads the checkpoint back before it
+//!    registers it.
 //!
-//! An attempt may end at any of these steps without harm: its pieces are in a journal that is deleted when the next
-//! attempt replaces it, its marker names nothing that is registered, and a late piece or registration is refused.
+//! An attempt may end at any of these steps without harm. The next attempt deletes the journal that holds its pieces.
+//! Its marker has no effect, because the checkpoint that it names is never registered. If its writer later sends a
+//! piece or a registration, the nodes refuse it.
 
 pub mod due;
 pub mod note;
@@ -35,8 +37,9 @@ use etcd_state::checkpoint::Unreadable;
 pub struct Progress {
     /// How many bytes this adapter has written of the checkpoint that it is writing now.
     pub written_bytes: u64,
-    /// Number of this adapter's attempts that ended with a registered checkpoint, and number of those that did not.
+    /// Number of this adapter's attempts that ended with a registered checkpoint.
     pub registered: u64,
+    /// Number of attempts that this adapter gave up.
     pub given_up: u64,
 }
 

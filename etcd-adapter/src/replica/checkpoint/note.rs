@@ -12,9 +12,9 @@ const CONTENT: u8 = 65;
 pub enum Note {
     /// The checkpoint holds the state after the entry with this note.
     Marker { checkpoint: JournalId },
-    /// The adapter's content hash after the marker at this position. The note names the marker's position instead of
-    /// the checkpoint, because a checkpoint's marker may be written twice, and the two markers would stand for
-    /// different states.
+    /// The adapter's content hash after the marker at this position. The note names the marker by its position, because
+    /// the checkpoint's id would be ambiguous: a checkpoint's marker may be written twice, and the two markers would
+    /// stand for different states.
     Content { marker: Position, hash: u128 },
 }
 

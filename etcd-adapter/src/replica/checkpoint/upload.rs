@@ -22,9 +22,10 @@ use crate::replica::store::read_records;
 use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
 use etcd_state::mvcc::{ContentHash, Restore, Unusable};
 
-/// Rest after each step of work, in multiples of its duration, and the longest such rest. The limit is far below the
-/// time after which another adapter would treat the checkpoint as abandoned.
+/// After each step of work, the task rests this many times as long as the step took.
 const REST_FACTOR: u32 = 3;
+/// The longest rest. Other adapters treat a checkpoint as abandoned if it gets no new piece for a long time, so this
+/// limit is far below that time.
 const REST_MAX: Duration = Duration::from_secs(10);
 /// Longest wait for the next part of a checkpoint that is read back.
 const READ_BACK_MAX: Duration = Duration::from_secs(30);
@@ -35,12 +36,13 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 pub struct SnapshotPieces {
     snapshot: Snapshot,
     encoder: Encoder,
-    /// The checkpoint's manifest. The content hash is the sum over the rows so far.
+    /// The manifest, which describes the checkpoint and is written at its end. Its content hash is the sum of the
+    /// hashes of the rows that are encoded so far.
     pub manifest: Manifest,
 }
 
 impl SnapshotPieces {
-    /// Reads the records. Blocks for as long as that takes.
+    /// Reads, checks and encodes the records (all state other than rows). Blocks for as long as that takes.
     pub fn open(snapshot: Snapshot, piece_bytes_max: usize) -> Result<SnapshotPieces, GivenUp> {
         let (origin, records) = read_records(snapshot.records()?).map_err(Closed::from)?;
         let mut encoder = Encoder::with_pieces_of(piece_bytes_max)?;
@@ -49,8 +51,9 @@ impl SnapshotPieces {
             encoder.record(key, &record)?;
             restore.record(key, record).map_err(|why| Closed::Store(why.into()))?;
         }
-        // The content hash covers the rows only. So check the records here, because one wrong record would make an
-        // adapter refuse the checkpoint.
+        // Check the stored records against the hash that the state in memory had. The content hash would not reveal a
+        // damaged record, because it covers only the rows. One such record would make an adapter refuse to load the
+        // checkpoint.
         let (found, expected) = (restore.without_rows().records_hash(), snapshot.records_hash);
         if found != expected {
             return Err(Closed::Store(Unusable::Hash { found, expected }.into()).into());
@@ -79,8 +82,8 @@ impl SnapshotPieces {
         }
         let mut pieces = Vec::new();
         for row in &rows {
-            // Hash the row's own bytes, and not the index, so that a damaged store is noticed here and not by the
-            // adapter that needs the checkpoint.
+            // Hash the bytes that were read from the store, instead of taking the hash from the index in memory. A
+            // damaged row is then noticed before the checkpoint is registered, and not only when an adapter loads it.
             self.manifest.content_hash = self.manifest.content_hash.wrapping_add(ContentHash::of_row(row));
             self.encoder.row(row)?;
             pieces.extend(std::iter::from_fn(|| self.encoder.piece()));

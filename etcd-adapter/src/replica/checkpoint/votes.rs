@@ -1,13 +1,13 @@
 //! Which content hashes the adapters reported for the last markers, and whether a checkpoint may be registered.
 //!
-//! Pure: apply passes in the reports in the order of the journal.
+//! This module does no I/O. Apply passes in the reports in the order of the journal.
 
 use std::collections::BTreeMap;
 
 use proto::Position;
 
-/// Number of markers that are remembered. More than one, because an abandoned attempt may write its marker late, after
-/// the marker of the next attempt.
+/// Number of markers that are remembered. One would be too few, because an abandoned attempt may write its marker late.
+/// That marker would then displace the marker of the attempt that is under way.
 const MARKERS_MAX: usize = 4;
 
 /// The reported content hashes by marker.
@@ -36,14 +36,15 @@ pub enum Verdict {
     Open,
     /// Two adapters differ.
     Disputed,
-    /// The majority of the live adapters has this hash.
+    /// A majority of the live adapters has reported this hash, and no report differs.
     Confirmed(u128),
     /// This adapter has this hash, and is the only live adapter.
     Alone(u128),
 }
 
 impl Votes {
-    /// Remembers a marker. Reports about other positions are ignored.
+    /// Begins to collect reports for the marker at this position. Reports about any position that is not a remembered
+    /// marker are ignored.
     pub fn begin(&mut self, marker: Position) {
         self.0.entry(marker).or_default();
         while self.0.len() > MARKERS_MAX {
@@ -51,8 +52,10 @@ impl Votes {
         }
     }
 
-    /// Records the report of a producer. `own` is this adapter's producer. Returns each other producer whose hash can
-    /// be compared with this adapter's hash for the first time, and whether the two hashes are equal.
+    /// Records the report of a producer. `own` is this adapter's producer. Returns the comparisons that this report
+    /// makes possible: each is another producer, and whether its hash equals this adapter's hash. A comparison needs
+    /// both hashes. So this adapter's report is compared with all earlier reports, and each later report is compared
+    /// when it arrives.
     pub fn on_report(
         &mut self,
         marker: Position,
@@ -70,8 +73,9 @@ impl Votes {
         others.map(|(other, hash)| (*other, *hash == own_hash)).collect()
     }
 
-    /// A `Hello` has replaced a producer. The reports of the old producer count for the new one, because an adapter
-    /// begins another producer every second while the journal refuses its writes for lack of space.
+    /// A `Hello` has replaced a producer. The reports of the old producer count for the new one. Otherwise no
+    /// checkpoint could be confirmed while the journal is out of space, because each adapter whose writes are refused
+    /// then begins a new producer every second.
     pub fn replace_producer(&mut self, replaced: Position, next: Position) {
         for reports in self.0.values_mut() {
             let hash = reports.of(replaced);
@@ -83,8 +87,8 @@ impl Votes {
     /// `own` is this adapter's producer, and `live` lists all producers that are live now.
     pub fn verdict(&self, marker: Position, own: Position, live: &[Position]) -> Verdict {
         let Some(reports) = self.0.get(&marker) else { return Verdict::Open };
-        // Reports of ended producers count here, because an adapter in the minority ends its producer in order to
-        // replay.
+        // Look for a difference in all reports, including those of ended producers. An adapter whose hash is in the
+        // minority ends its producer in order to replay the journal, but its report must still block the checkpoint.
         let mut hashes = reports.reported.values();
         let first = hashes.next();
         if hashes.any(|other| Some(other) != first) {
@@ -161,8 +165,9 @@ mod tests {
         assert_eq!(votes.verdict(MARKER, C, &[C, D, E]), Verdict::Disputed);
     }
 
-    /// The other adapter may have rebuilt its store since its report. If the old report counted as a disagreement with
-    /// that adapter's new producer, it would prevent all later checkpoints.
+    /// A differing report counts only against the producer that sent it (`B`), because that adapter may have rebuilt
+    /// its store since. If the report counted against the adapter's new producer (`D`), the disagreement would remain,
+    /// and would prevent all later checkpoints.
     #[test]
     fn no_producer_is_compared_by_the_report_of_an_earlier_one() {
         let mut votes = votes(&[(B, 7)]);

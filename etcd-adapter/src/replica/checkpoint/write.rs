@@ -24,20 +24,23 @@ use crate::replica::store::StoreError;
 use crate::replica::view::{ReadError, View};
 use etcd_state::mvcc::State;
 
-/// Time within which the adapters must report their content hashes. Longer than the silence after which an adapter is
-/// declared gone, and shorter than the time after which an unfinished checkpoint is replaced.
+/// Time within which the adapters must report their content hashes. It is longer than the silence after which an
+/// adapter is declared gone, so that a dead adapter stops counting towards the majority in time. It is shorter than the
+/// time after which another adapter replaces an unfinished checkpoint.
 const REPORTS_MAX: Duration = Duration::from_secs(45);
 const REPORTS_EVERY: Duration = Duration::from_millis(100);
-/// How long to keep retrying a registration that gets no answer, and the pause between two attempts.
+/// How long to keep retrying a registration that gets no answer.
 const REGISTER_MAX: Duration = Duration::from_secs(50);
+/// Pause between two attempts to register.
 const REGISTER_EVERY: Duration = Duration::from_secs(1);
-/// Bytes that a checkpoint may have beyond the logical size: records of members and producers, and writes that arrive
-/// before the marker.
+/// Extra bytes in [`bytes_max`]. They cover the records of members and producers, and the writes that are applied
+/// between the estimate and the checkpoint's marker.
 const MARGIN_BYTES: u64 = 16 << 20;
 
-/// The most bytes that a checkpoint of this state can have. A row takes fewer bytes in a checkpoint than it adds to the
-/// logical size. Users, roles and logins are added separately, because the logical size leaves them out. Bytes that
-/// cannot be compressed grow by less than 1 %.
+/// The most bytes that a checkpoint of this state can have. The estimate starts from the state's logical size, because
+/// a row takes fewer bytes in a checkpoint than it adds to that size. Users, roles and logins are added separately,
+/// because the logical size leaves them out. Another 1/64 is added, because compression can enlarge data, though by
+/// less than 1 %.
 pub fn bytes_max(state: &State) -> u64 {
     let bytes = state.logical_bytes() + state.auth().record_bytes();
     bytes + bytes / 64 + MARGIN_BYTES
@@ -61,7 +64,7 @@ pub struct Writer {
     pub random: Random,
     /// Length of the longest entry that the journal takes.
     pub piece_bytes_max: usize,
-    /// Mean time between two checks of the journal.
+    /// Mean time between two checks whether a checkpoint is due.
     pub every: Duration,
 }
 
@@ -93,13 +96,13 @@ impl Writer {
             schedule.failed(id, began.elapsed(), Instant::now());
             tracing::info!(%id, "checkpoint given up, another one follows: {why}");
             if let GivenUp::Snapshot(Closed::Store(error)) = why {
-                // Ends the process, as every error of the store does.
+                // Mark the store as broken. This ends the process, as every error of the store does.
                 let _ = self.view.record_failure::<()>(Err(ReadError::Store(error)));
             }
         }
     }
 
-    /// Begins a checkpoint if one is due and this adapter wins the election. Returns its id.
+    /// Begins a checkpoint if one is due and no other adapter is writing one. Returns its id.
     async fn begin(&self, schedule: &mut Schedule) -> Result<Option<JournalId>, Error> {
         let description = self.journal.describe().await?;
         if !schedule.is_due(&SinceCheckpoint::of(&description), self.proposer.is_out_of_space(), Instant::now()) {
@@ -136,8 +139,8 @@ impl Writer {
         let position = source.manifest.position;
         tracing::info!(%id, %position, rows = source.rows(), "checkpoint begun");
         let mut upload = Upload::new(self.journal.checkpoint(id), self.drive, self.progress.clone());
-        // The first error ends both the upload and the wait for confirmation, so that the upload stops as soon as two
-        // adapters differ.
+        // Upload the pieces while waiting for the adapters' content hashes. An error in either ends both, so the upload
+        // stops as soon as two adapters differ.
         let (verdict, hash) = tokio::try_join!(self.confirmed(position), upload.write(source))?;
         match verdict {
             Verdict::Confirmed(expected) | Verdict::Alone(expected) if hash != expected => {
@@ -147,12 +150,13 @@ impl Writer {
             Verdict::Alone(_) => upload.read_back(hash).await?,
             _ => {}
         }
-        // Reports may have arrived since the majority was complete.
+        // Check again, because a differing hash may have been reported after the majority confirmed the content.
         if self.verdict(position) == Verdict::Disputed {
             return Err(GivenUp::Disputed);
         }
-        // Also require equal state hashes, because content hashes do not cover leases, users and members. An adapter
-        // that rebuilds its store because of a difference in those would load this checkpoint.
+        // Also require equal state hashes, because content hashes do not cover leases, users and members. If adapters
+        // differ in those, this adapter may be the wrong one. An adapter that then rebuilds its store would load the
+        // wrong state from this checkpoint.
         if !(self.agrees)() {
             return Err(GivenUp::Disagrees);
         }
@@ -209,8 +213,8 @@ mod tests {
 
     use super::*;
 
-    /// The nodes refuse the pieces of a checkpoint that is longer than announced, and without checkpoints the journal
-    /// fills their disks.
+    /// `bytes_max` must cover users and roles, because the nodes refuse pieces beyond that size. No checkpoint could be
+    /// finished then, so the journal would never be trimmed, and would fill the nodes' disks.
     #[test]
     fn a_checkpoint_may_be_as_long_as_its_users_and_roles() {
         let users: [(String, User); 0] = [];

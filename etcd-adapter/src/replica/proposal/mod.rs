@@ -1,8 +1,9 @@
 //! Proposals: packs client commands into journal entries (batching), and returns the replies that apply computes.
 //!
 //! [`Proposer`] is the handle: it takes commands and waits for their replies. One task ([`Proposals`]) packs waiting
-//! commands into entries and sends them; the applier reports their outcomes. A reply comes from apply, never from the
-//! append. A command takes effect at most once, whatever happens to connections, leaders and processes.
+//! commands into entries and sends them; the applier reports their outcomes. A command gets its reply only when this
+//! adapter applies it, and not when the journal acknowledges the append. A command takes effect at most once, whatever
+//! happens to connections, leaders and processes.
 //!
 //! Backpressure: commands that wait for their replies share a budget of 64 MiB. Further commands, up to 256 MiB, queue
 //! for that budget until their request timeout. A command beyond that limit or that timeout is refused with
@@ -29,9 +30,9 @@ pub use task::{EndReason, Proposals, SelfDescription};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
 
-/// The budget for all commands whose callers wait for a reply, in bytes (backpressure). The same number also limits,
-/// separately, the commands that were sent but not yet applied, because they stay in memory after their callers give
-/// up.
+/// The budget for all commands whose callers wait for a reply, in bytes (backpressure). A caller that gives up returns
+/// its share of the budget, but a command that was sent stays in memory until it is applied. So the sent commands have
+/// a separate limit of the same size.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Bytes of commands that may queue for that budget. Limited, because each command is held in memory meanwhile.
 const QUEUED_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
@@ -40,11 +41,11 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long [`Proposer::is_out_of_space`] stays true after a refusal for lack of space. It turns false earlier if the
 /// journal accepts an ordinary (not urgent) command.
 const OUT_OF_SPACE_MAX: Duration = Duration::from_secs(60);
-/// Bytes that a command costs beside its contents.
+/// Bytes that the estimate of a command's size adds to the command's contents.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
-/// Bytes that an operation, or a comparison, of a Txn costs beside its contents.
+/// Bytes that the estimate adds for each operation and each comparison of a Txn.
 const OP_OVERHEAD_BYTES: usize = 80;
-/// Bytes that each text of a list costs beside its contents.
+/// Bytes that the estimate adds for each string in a list, such as a list of URLs.
 const TEXT_OVERHEAD_BYTES: usize = 8;
 
 /// Why a command has no reply.
@@ -78,7 +79,7 @@ struct Shared {
     /// Wakes the task.
     wake: Notify,
     budget: Arc<Semaphore>,
-    /// Bytes of commands whose callers wait for the budget.
+    /// Limits the commands that queue for `budget`. One permit stands for one byte.
     queue: Semaphore,
     /// Length of the longest command that fits into an entry.
     command_bytes_max: AtomicUsize,
@@ -86,8 +87,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Whether an entry can hold a command whose size was estimated as `bytes`. Computes the exact size only if the
-    /// estimate exceeds the limit.
+    /// Whether an entry can hold a command whose size was estimated as `bytes`. The estimate is never too low, so the
+    /// exact size is computed only if the estimate exceeds the limit.
     fn fits(&self, command: &Command, caller: Option<&Caller>, bytes: usize) -> bool {
         let bytes_max = self.command_bytes_max.load(Ordering::Relaxed);
         bytes <= bytes_max || encoded_len(command) + caller.map_or(0, of_caller) <= bytes_max
@@ -101,7 +102,7 @@ struct Inbox {
     readers: Vec<oneshot::Sender<()>>,
     /// The next entry is to contain a status report, and is sent even if no command waits.
     report_due: bool,
-    /// The action that the applier's reports require of the task.
+    /// What the task must do next because of entries that were applied, such as sending a new `Hello`.
     action: Option<Action>,
     /// Until this time, the adapter itself refuses ordinary commands, because the journal has just reported a lack of
     /// space.
@@ -113,7 +114,7 @@ struct Inbox {
     stopped: bool,
     /// Clients are served by another adapter.
     failed_over: bool,
-    /// This process ends its producer, and must not begin another one.
+    /// This process is ending its producer in order to stop, so it must not begin another one.
     leaving: bool,
 }
 
@@ -125,7 +126,7 @@ impl Proposer {
     }
 
     /// Like [`Proposer::propose`], for a command that the adapter itself issues. It is sent even during a failover,
-    /// when the commands of clients are refused.
+    /// when another adapter serves the clients and this one refuses their commands.
     pub async fn propose_here(&self, command: Command) -> ProposeResult {
         self.ask(command, None, Waiter::StaysUntil).await
     }
@@ -170,15 +171,16 @@ impl Proposer {
         self.shared.wake.notify_one();
         match timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
-            // The command was dropped before its deadline.
+            // The command was dropped without a reply. Before the deadline, that happens only when this adapter stops.
             Ok(Err(_)) if Instant::now() < deadline => Err(ProposeError::Stopped),
             Ok(Err(_)) | Err(_) => Err(ProposeError::Timeout),
         }
     }
 
     /// Proposes a command of this adapter's own, and does not wait. If the command cannot be sent soon, it is dropped.
-    /// The caller then decides later, with newer information, whether to propose it again. Otherwise an expiry that was
-    /// proposed before an outage would end its lease right after the outage, before the owner could renew it.
+    /// The caller then decides later, with newer information, whether to propose it again. If commands were kept
+    /// instead, a lease expiry from before an outage would take effect right after the outage, before the lease's owner
+    /// could renew it.
     pub fn submit(&self, command: Command) {
         let bytes = size_of(&command);
         let waiter = Waiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
@@ -187,9 +189,9 @@ impl Proposer {
     }
 
     /// Lets a read be confirmed by the entry that is about to be sent, if there is one. The receiver resolves once that
-    /// entry is applied and published. This confirms the read, because the entry is first sent after this call, and so
-    /// follows every write that was acknowledged before the call. The receiver fails if that entry cannot confirm the
-    /// read.
+    /// entry is applied and visible to reads. This confirms the read, because the entry is first sent after this call,
+    /// and so follows every write that was acknowledged before the call. The receiver fails if the entry must be sent
+    /// again, or is given up.
     pub fn confirm_read(&self) -> Option<oneshot::Receiver<()>> {
         let mut inbox = self.shared.inbox.lock();
         if inbox.waiting.is_empty() {
@@ -200,8 +202,8 @@ impl Proposer {
         Some(arrived)
     }
 
-    /// Sends a status report now. The receiver resolves once the report is applied and published, and fails if its
-    /// append stream breaks first.
+    /// Sends a status report now. The receiver resolves once the report is applied and visible to reads, and fails if
+    /// its append stream breaks first.
     pub fn report(&self) -> oneshot::Receiver<()> {
         let (reader, arrived) = oneshot::channel();
         let mut inbox = self.shared.inbox.lock();
@@ -220,8 +222,8 @@ impl Proposer {
         let _ = self.propose_here(Command::Gone { producer, last_entry: Position::NONE }).await;
     }
 
-    /// Takes the applier's reports about this adapter's entries, in the order of the journal, after the entries were
-    /// published. Answers the callers that wait for them.
+    /// Takes the applier's reports about this adapter's entries, in the order of the journal, once reads can see the
+    /// entries' effects. Answers the callers that wait for them.
     pub fn on_applied(&self, reports: Vec<AppliedEntry>) {
         let mut answered = Vec::new();
         let mut action = Action::None;
@@ -267,9 +269,9 @@ impl Proposer {
         self.shared.wake.notify_one();
     }
 
-    /// The time at which this adapter first sent its most recently applied entry. The journal accepted entries at least
-    /// until then. The time of applying would prove less, because the journal may deliver the entry long after it
-    /// stopped accepting new entries.
+    /// Of this adapter's own entries, takes the one that was applied last, and returns when it was first sent. The
+    /// journal accepted entries at least until then. The time of applying would not prove this, because the journal may
+    /// deliver the entry long after it stopped accepting new entries.
     pub fn last_applied(&self) -> Option<Instant> {
         self.shared.inbox.lock().last_applied
     }
@@ -279,8 +281,8 @@ impl Proposer {
         self.shared.inbox.lock().out_of_space.is_some_and(|refused| refused.elapsed() < OUT_OF_SPACE_MAX)
     }
 
-    /// Another node leads the journal. Ordinary commands are sent again, because perhaps only the old leader's disk was
-    /// short of space.
+    /// Called when the journal has a new leader. Stops refusing ordinary commands for lack of space, because perhaps
+    /// only the old leader's disk was short of space.
     pub fn on_new_leader(&self) {
         self.shared.inbox.lock().out_of_space_until = None;
     }
@@ -295,13 +297,14 @@ impl Proposer {
         self.shared.outbox.lock().producer()
     }
 
-    /// Number of entries that are sent and not seen applied, and of commands that wait.
+    /// Returns the number of entries that were sent but are not applied yet, and the number of commands that wait to be
+    /// sent.
     pub fn depth(&self) -> (usize, usize) {
         (self.shared.outbox.lock().unresolved.len(), self.shared.inbox.lock().waiting.len())
     }
 
-    /// Refuses new commands and drops the waiting ones, because this adapter would never see them applied. Status
-    /// reports are still sent, and commands that were sent may still take effect.
+    /// Refuses new commands and drops the waiting ones. Called once apply has stopped, because this adapter could never
+    /// answer them. Status reports are still sent, and commands that were sent may still take effect.
     pub fn refuse(&self) {
         let mut inbox = self.shared.inbox.lock();
         inbox.stopped = true;
@@ -354,8 +357,9 @@ fn of_caller(caller: &Caller) -> usize {
     NUMBERS_BYTES + caller.user.len()
 }
 
-/// Estimates the bytes that a command takes in an entry: never too few, and not many more. A put with `ignore_value`
-/// counts like a whole batch, because the length of what it writes is not known here.
+/// Estimates the bytes that a command takes in an entry: never too few, and not many more. The exception is a put with
+/// `ignore_value`, which counts as a whole batch, and so gets an entry for itself. Such a put writes the key's existing
+/// value again, and that value's length is not known here.
 fn size_of(command: &Command) -> usize {
     use etcd_state::command::{Compare, CompareTarget, Op, Put, Txn};
     fn of_put(put: &Put) -> usize {

@@ -1,14 +1,14 @@
 //! Entries that this adapter has sent and not seen applied: the producer's side of at-most-once delivery (idempotent
 //! producer).
 //!
-//! The [`Outbox`] is pure: no clock, no task, no journal. `proposal/` drives it, and the applier reports the outcomes
-//! of entries. Both hold its lock for a moment only.
+//! The [`Outbox`] only keeps state: it runs no task and does no I/O. The sending task adds entries to it, and the
+//! applier reports their outcomes. Each of the two holds its lock only for a moment.
 //!
 //! - A sequence number belongs to one entry, for ever. An entry is sent again with the same bytes.
 //! - A caller is answered only when its entry comes back through the journal's tail and is applied. The outcome of an
 //!   append decides when to send again, nothing else.
-//! - Once a new `Hello` is applied, it is certain that the unresolved entries (sent, but not seen applied) never took
-//!   effect.
+//! - A new `Hello` ends the old producer, and apply skips the entries of an ended producer. So once that `Hello` is
+//!   applied, the unresolved entries (sent, but not seen applied) have not taken effect and never will.
 
 use std::collections::VecDeque;
 
@@ -35,15 +35,16 @@ pub struct PendingCommand {
 
 pub enum Waiter {
     WaitsUntil(Instant, oneshot::Sender<ProposeResult>),
-    /// Like `WaitsUntil`, but the command is also sent during a failover, because its caller cannot use another
-    /// adapter.
+    /// Like `WaitsUntil`, but the command is sent even while another adapter serves the clients (a failover). Its
+    /// caller is a part of this adapter, and so cannot move to the other one.
     StaysUntil(Instant, oneshot::Sender<ProposeResult>),
     DropAfter(Instant),
 }
 
 impl PendingCommand {
-    /// Whether the command should still be sent. Also checks the deadline, because after a pause of the whole process
-    /// the caller and the sender wake together.
+    /// Whether the command should still be sent. A caller that times out closes its channel, but the deadline is
+    /// checked too. After a pause of the whole process, the sending task may run before the caller has noticed its
+    /// timeout.
     pub fn wanted(&self) -> bool {
         match &self.waiter {
             Waiter::WaitsUntil(until, answer) | Waiter::StaysUntil(until, answer) => {
@@ -67,7 +68,7 @@ pub struct SentEntry {
 
 impl SentEntry {
     /// The entry's size: the sum of the sizes that were estimated when its commands were proposed, plus an overhead.
-    /// The overhead ensures that an entry with only a status report counts too.
+    /// Without the overhead, an entry with only a status report would count as zero bytes.
     fn bytes(&self) -> usize {
         ENTRY_OVERHEAD_BYTES + self.commands.iter().map(|pending| pending.bytes).sum::<usize>()
     }
@@ -82,13 +83,13 @@ pub enum AppliedEntry {
     Skipped { producer: Position, seq: u64, position: Position },
     /// A `Hello` in this adapter's name began a producer.
     Started { nonce: u64, position: Position },
-    /// A `Hello` in this adapter's name was not accepted.
+    /// Apply refused a `Hello` in this adapter's name. `current` is the producer that has the name.
     Refused { nonce: u64, current: Position },
     /// The producer in this adapter's name was declared gone.
     Gone { producer: Position },
 }
 
-/// The action that a report requires of the proposer.
+/// What the sending task must do because of an [`AppliedEntry`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     None,
@@ -98,7 +99,7 @@ pub enum Action {
     NeedsHello,
     /// Another process has this adapter's name.
     Replaced,
-    /// Apply skipped an entry that it should have taken.
+    /// Apply skipped an entry, although the journal acknowledged that entry and all that were sent before it.
     Contradiction {
         seq: u64,
         position: Position,
@@ -120,7 +121,9 @@ pub struct Outbox {
     pub unresolved: VecDeque<SentEntry>,
     /// Bytes of the unresolved entries.
     bytes: usize,
-    /// This adapter's entries that apply skipped. An entry that is also in `acknowledged` is a contradiction.
+    /// The sequence number and position of each entry of this adapter that apply skipped. No entry may be both here and
+    /// in `acknowledged`: that would be an [`Action::Contradiction`]. Both lists are kept, because either the skip or
+    /// the acknowledgement may be reported first.
     skipped: VecDeque<(u64, Position)>,
     /// This adapter's entries that were acknowledged when they were first sent. All earlier entries of the same stream
     /// were acknowledged, too.
@@ -241,7 +244,8 @@ impl Outbox {
                     return Action::Started;
                 }
                 match self.producer.take() {
-                    // The `Hello` of the process before this one arrives late.
+                    // The nonce has this data directory's identity, so this is a delayed `Hello` of the process that
+                    // ran before the restart. That process is dead, so take the name from it.
                     None if self.identity.drew(nonce) => Action::NeedsHello,
                     _ => Action::Replaced,
                 }
@@ -269,8 +273,9 @@ impl Outbox {
         }
     }
 
-    /// Records that this entry was acknowledged when it was first sent, as were all earlier entries of its stream.
-    /// Apply must execute such an entry as long as its producer lives, so a skip is a contradiction.
+    /// Records that this entry was acknowledged when it was first sent, as were all earlier entries of its stream. So
+    /// no sequence number is missing before this entry, and apply must execute it as long as its producer lives.
+    /// Returns a contradiction if apply has skipped it.
     pub fn acknowledge(&mut self, seq: u64, position: Position) -> Action {
         remember(&mut self.acknowledged, (seq, position));
         if self.skipped.contains(&(seq, position)) { Action::Contradiction { seq, position } } else { Action::None }
@@ -338,7 +343,8 @@ mod tests {
         assert!(answered.is_empty());
     }
 
-    /// Apply reports many entries at once, and it reports the end of the old producer after the start of the new one.
+    /// When a `Hello` replaces a producer, apply reports the start of the new producer first, and then the end of the
+    /// old one. The second report must not end the new producer.
     #[tokio::test]
     async fn a_late_end_of_the_previous_producer_is_ignored() {
         let mut outbox = started();
@@ -378,7 +384,8 @@ mod tests {
         let refused = || AppliedEntry::Refused { nonce: 7, current: Position(5) };
         assert_eq!(outbox.on_applied(refused(), &mut Vec::new()), Action::NeedsHello);
         assert_eq!(outbox.current(), Position(5));
-        // The duplicate of a Hello that was accepted is refused, too, and means nothing.
+        // If a `Hello` is in the journal twice, apply accepts the first copy and refuses the second. That refusal needs
+        // no action.
         let mut outbox = started();
         let duplicate = AppliedEntry::Refused { nonce: 7, current: Position(3) };
         assert_eq!(outbox.on_applied(duplicate, &mut Vec::new()), Action::None);

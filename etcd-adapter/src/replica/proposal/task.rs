@@ -1,5 +1,6 @@
-//! The task that sends this adapter's entries: its `Hello`, batches of commands, and status reports. It resends the
-//! entries that a broken stream left unresolved, and gives up those that are too old.
+//! The task that sends this adapter's entries: its `Hello`, batches of commands, and status reports. When an append
+//! stream breaks, the task resends the unresolved entries (sent, but not seen applied), or gives them up if they are
+//! too old.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -20,7 +21,8 @@ use crate::metrics::Metrics;
 use crate::replica::name::Identity;
 use etcd_state::command::{self, EntryBody, Hello, StatusReport};
 
-/// Maximum size of a batch in bytes, unless it is a single command. The journal's limit on entries may lower it.
+/// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on entries. A single
+/// command may be larger.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Bytes that an entry holds beside its commands, at most.
 const ENVELOPE_BYTES_MAX: usize = 4 << 10;
@@ -37,7 +39,8 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 /// Time for which ordinary commands are refused after the journal reported a lack of space, unless the journal's leader
 /// changes first ([`Proposer::on_new_leader`]).
 const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
-/// Interval between two log lines about a lack of space, because it may last for days.
+/// Shortest interval between two log lines about a lack of space. The lines are limited because the lack may last for
+/// days.
 const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The description of an adapter in its `Hello`.
@@ -50,7 +53,7 @@ pub struct SelfDescription {
 }
 
 /// An append under way: its sequence number (0 for a `Hello`), whether this is the entry's first attempt (always false
-/// for a `Hello`), when it was sent, and its ticket.
+/// for a `Hello`), when it was sent, and the ticket, which resolves to its outcome.
 type InFlight = (u64, bool, Instant, Ticket);
 type StatusReports = Box<dyn Fn() -> StatusReport + Send + Sync>;
 type Nonces = Box<dyn FnMut() -> u64 + Send + Sync>;
@@ -65,7 +68,7 @@ pub struct Proposals {
     metrics: Arc<Metrics>,
     hello: Option<Entry>,
     batch_bytes_max: usize,
-    /// The present stream has acknowledged an entry.
+    /// Whether the journal has acknowledged an entry on the present append stream.
     acknowledged: bool,
     /// When a lack of space was last logged.
     out_of_space_logged: Option<Instant>,
@@ -207,16 +210,16 @@ impl Proposals {
                         let (mut inbox, now) = (self.shared.inbox.lock(), Instant::now());
                         (inbox.out_of_space, inbox.out_of_space_until) = (Some(now), Some(now + OUT_OF_SPACE_FOR));
                     }
-                    // The refused entry is not in the journal, but its sequence number is spent. Later entries, such as
-                    // deletes, cannot take effect after this gap in the numbers, so a new `Hello` must begin a new
-                    // producer.
+                    // The refused entry is not in the journal, but its sequence number is spent. Apply skips all
+                    // entries after such a gap in a producer's numbers. So begin a new producer, to let urgent commands
+                    // such as deletes take effect.
                     self.prepare_hello();
                 }
                 Break::Stream => {}
             }
             self.drop_readers();
-            // Reset the backoff if the stream acknowledged an entry, because the failure that ended it may be over
-            // already.
+            // Reset the backoff if the stream acknowledged an entry. The journal worked until this failure, so a prompt
+            // retry may succeed.
             pause = if self.acknowledged { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
             sleep(pause).await;
         }
@@ -326,8 +329,9 @@ impl Proposals {
         }
     }
 
-    /// Whether a `Hello` must come first: unresolved entries are too old to be sent again, or this adapter has no
-    /// producer.
+    /// Whether a new stream must begin with a `Hello`. It must if this adapter has no producer. It also must if an
+    /// unresolved entry is older than the request timeout: that entry's callers have given up, so it must not be
+    /// resent, and only a new producer can continue without it.
     fn needs_hello(&self) -> bool {
         if self.hello.is_some() {
             return false;
@@ -366,9 +370,9 @@ impl Proposals {
         outbox.begin_hello(nonce);
     }
 
-    /// Proposes unresolved commands again after this process's `Hello` was applied, because none of them took effect.
-    /// They keep their order, and come before commands that were never sent. Commands that are too large, or for which
-    /// the journal has no space, are refused.
+    /// Queues the commands of the unresolved entries again. Called once this process's new `Hello` is applied, when it
+    /// is certain that those entries will never take effect. The commands keep their order, and come before commands
+    /// that were never sent. Commands that are too large, or for which the journal has no space, are refused.
     fn propose_again(&self) {
         let unapplied = self.shared.outbox.lock().take_unresolved();
         let mut inbox = self.shared.inbox.lock();
@@ -444,7 +448,8 @@ impl Proposals {
         inbox.readers.retain(|reader| !reader.is_closed());
     }
 
-    /// Drops the reads that wait for an entry, because an entry that is sent again confirms no read.
+    /// Drops the reads that wait for an entry to confirm them, because the stream has ended, and only an entry's first
+    /// attempt confirms reads. Each read then asks the journal for its tail instead.
     fn drop_readers(&self) {
         self.shared.inbox.lock().readers.clear();
         self.shared.outbox.lock().unresolved.iter_mut().for_each(|sent| sent.readers.clear());
@@ -504,7 +509,8 @@ mod tests {
         (proposer, proposals)
     }
 
-    /// Otherwise the expiry would end a lease right after an outage, ahead of every renewal that waits.
+    /// If the expiry were kept, it would be sent right after an outage, and would end the lease before a waiting
+    /// renewal arrives.
     #[tokio::test(start_paused = true)]
     async fn an_expiry_that_could_not_be_sent_is_dropped() {
         let (proposer, proposals) = alone();
@@ -517,7 +523,8 @@ mod tests {
         assert_eq!(batch(), 0);
     }
 
-    /// After a pause of the whole process, this task may wake before the tasks of its clients.
+    /// The sending task must check the deadline itself, because after a pause of the whole process it may run before
+    /// the caller notices its timeout.
     #[tokio::test(start_paused = true)]
     async fn an_expired_command_is_not_sent() {
         let (proposer, proposals) = alone();
@@ -528,6 +535,7 @@ mod tests {
         assert_eq!(proposal.await, Err(ProposeError::Timeout));
     }
 
+    /// After an outage longer than the request timeout (7 s here), the task sends a `Hello` instead of the old entry.
     /// Otherwise a write would take effect long after its caller was told that it timed out.
     #[tokio::test(start_paused = true)]
     async fn after_a_long_outage_old_commands_are_not_sent() {
@@ -576,8 +584,8 @@ mod tests {
         }
     }
 
-    /// Otherwise thousands of puts with `ignore_value` would fit into one entry, although each put may write more than
-    /// a megabyte on every adapter.
+    /// A put with `ignore_value` is short, but makes every adapter write the existing value again, which may exceed a
+    /// megabyte. If only its own length counted, thousands of such puts would fit into one entry.
     #[tokio::test]
     async fn a_put_that_keeps_its_value_has_an_entry_for_itself() {
         let (proposer, proposals) = alone();
@@ -600,7 +608,7 @@ mod tests {
         assert_eq!(proposer.depth(), (0, 0));
     }
 
-    /// Each caller holds its message in memory while it waits for the budget.
+    /// The queue for the budget is limited, because each command in it is held in memory.
     #[tokio::test]
     async fn a_command_above_the_waiting_limit_is_refused_at_once() {
         let (proposer, _proposals) = alone();
@@ -633,7 +641,8 @@ mod tests {
         assert_eq!(proposals.shared.inbox.lock().readers.len(), 1);
     }
 
-    /// Callers give up after some seconds, but sent commands stay in memory until they are applied.
+    /// Sent commands stay in memory until they are applied, even after their callers give up. So the task stops sending
+    /// commands once the sent ones reach `WAITING_BYTES_MAX`.
     #[tokio::test(start_paused = true)]
     async fn while_apply_stalls_only_status_reports_are_sent() {
         let (proposer, mut proposals) = started();

@@ -14,7 +14,8 @@ use etcd_state::mvcc::{At, Key, Revision, Row, RowRef, State, Unusable};
 pub enum StoreError {
     #[error("the store's engine failed: {0}")]
     Engine(String),
-    /// An I/O error while the engine opened its files. A store that another user still holds is reported this way.
+    /// An I/O error while the engine opened its files. This includes the case that the store is still open elsewhere,
+    /// so that its files are locked.
     #[error("the store's files cannot be opened: {0}")]
     Open(String),
     #[error("the store's files cannot be changed: {0}")]
@@ -42,10 +43,12 @@ impl StoreError {
 /// lock.
 const KEYS_AT_ONCE: usize = 256;
 
-/// The store's view of the index: which rows must not be dropped.
+/// The store's view of the index, which lists the versions of each key. The store must keep every row that the index
+/// knows.
 pub trait KnownRows: Send + Sync {
-    /// The places (revision and sub-revision) of all versions in the index up to `floor`, in any order. This set never
-    /// grows, because versions are only added at newer places.
+    /// The places (revision and sub-revision) of all versions in the index up to `floor`, in any order. The result
+    /// stays safe to use later: new versions are added only above `floor`, so the index never gains a place that the
+    /// result lacks.
     fn known(&self, floor: Revision) -> Vec<At>;
 }
 
@@ -67,31 +70,32 @@ pub trait EngineSnapshot: Send {
     fn rows(&mut self, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError>;
 }
 
-/// The key of a record in `meta`, and its new content. `None` deletes it.
+/// A change to `meta`, the table of records: the key of a record, and its new content. `None` deletes the record.
 pub type Record = (Vec<u8>, Option<Vec<u8>>);
 
 /// One storage engine. All methods may be called from any thread, but only one thread writes at a time.
 pub(super) trait Engine: Send + Sync {
     fn write(&self, rows: &[Row], records: &[Record]) -> Result<(), StoreError>;
-    /// Writes rows that come after all others, in their order (bulk load).
+    /// Bulk load: writes `rows`, which must be sorted by place and come after all stored rows.
     fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
         self.write(&rows, &[])
     }
-    /// Calls `visitor` with the row at each of these places and the index of the place, in any order. All rows must be
-    /// there. Before an error, `visitor` may have been called for some of them.
+    /// Calls `visitor(i, row)` with the row at `places[i]`, for each `i`, in any order. A missing row is an error.
+    /// Before an error, `visitor` may have been called for some of the rows.
     fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError>;
     fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError>;
     fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError>;
-    /// Takes a snapshot, which lasts until the returned value is dropped. Nothing is written during the call.
+    /// Takes a snapshot, which lasts until the returned value is dropped. The caller must ensure that nothing is
+    /// written during the call.
     fn hold(self: Arc<Self>) -> Result<Box<dyn EngineSnapshot>, StoreError>;
     /// The record as it would be found after a crash of this process.
     fn flushed_record(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
     fn flush(&self) -> Result<(), StoreError>;
     fn unflushed_bytes(&self) -> u64;
-    /// Allows the engine to drop rows from now on.
+    /// Tells the engine that the index is attached to the store, so the engine may drop rows from now on.
     fn attached(&self);
-    /// Chooses the end of the sweep's piece that begins at `from`, so that the piece can be compacted in one call. The
-    /// result is at most `end`.
+    /// A sweep drops obsolete rows by compacting one range of revisions (a piece) at a time. Returns where the piece
+    /// that begins at `from` should end, so that it is small enough for one compaction. The result is at most `end`.
     fn piece_end(&self, from: Revision, end: Revision) -> Revision;
     /// Drops those rows of `[from, to)` that `sweeps` allows to be dropped. Returns `false` if the compaction failed,
     /// for example for lack of space; the rows are still there then.

@@ -11,8 +11,8 @@ use super::engine::{Engine, EngineSnapshot, Record, StoreError};
 use super::sweep::Sweeps;
 use etcd_state::mvcc::{At, Revision, Row, RowRef};
 
-/// Maximum number of rows in a piece of a sweep, except that a revision is never split. Limited because all reads
-/// and writes wait while a piece is swept.
+/// A sweep drops obsolete rows one piece at a time. A piece has at most this many rows, because all reads and writes
+/// wait while it is swept. A single revision with more rows is still one piece.
 const PIECE_ROWS: usize = 1 << 16;
 
 /// A store's content in memory.
@@ -62,7 +62,7 @@ impl Memory {
         Memory { content: RwLock::new(content) }
     }
 
-    /// Removes a row that the index may know, to simulate a fault.
+    /// Simulates a fault: removes a row, even if the index still refers to it.
     pub fn lose(&self, at: At) {
         self.content.write().log.remove(&at);
     }
@@ -136,7 +136,8 @@ impl Engine for Memory {
 
     fn flushed_record(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let content = self.content.read();
-        // The oldest undo record of a key holds its flushed value.
+        // The oldest `Undo` of a key holds the value from before its first unflushed write, which is the flushed value.
+        // If the key has no `Undo`, its present value is flushed.
         let undone = content.undo.iter().find_map(|undo| match undo {
             Undo::Record(other, before) if other == key => Some(before.clone()),
             _ => None,

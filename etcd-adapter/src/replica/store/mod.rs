@@ -1,18 +1,22 @@
 //! The adapter's store (MVCC storage): `log` holds the versions of all keys by their place (revision and sub-revision).
 //! `meta` holds the records of the state: leases, members and everything else that has no revisions.
 //!
-//! A batch takes effect when its records in `meta` are written. The records are written in one write, and never before
-//! the rows. The journal serves as the write-ahead log: when the process dies, the writes that were not flushed are
-//! lost, and the entries are replayed from the journal. The lost writes are always the most recent ones, and `log` and
-//! `meta` are cut at the same point. If a batch's rows survive without its records, the rows lie above the revision in
-//! `meta`, so they are ignored and written again. Values are read by place, so the store must hold every version that
-//! the index knows.
+//! A batch holds the rows and records that some entries changed. It takes effect when its records are written. The
+//! records are written in one write, and never before the rows. The journal serves as the write-ahead log: when the
+//! process dies, the writes that were not flushed are lost, and the entries are replayed from the journal. The lost
+//! writes are always the most recent ones, and `log` and `meta` are cut at the same point. If a batch's rows survive
+//! without its records, the rows lie above the revision in `meta`, so loading ignores them, and the replay writes them
+//! again.
+//!
+//! The index, which is in memory, lists the places of each key's versions. Values are read by place, so the store must
+//! hold every version that the index knows. At a restart, the index is rebuilt from `log`.
 //!
 //! Rows that the index no longer knows are dropped when the engine compacts. A tombstone is kept until a complete sweep
 //! (a compaction of `log` from its start) has dropped the older versions of its key, because a rebuilt index would
 //! otherwise contain the deleted key again ([`Store::sweep`]).
 //!
-//! This module is the only place that calls RocksDB. A store error is never a command's result: the process ends.
+//! This module is the only place that calls RocksDB. A store error ends the process, and never becomes the result of a
+//! command.
 
 mod engine;
 mod memory;
@@ -42,12 +46,14 @@ use sweep::Sweeps;
 /// Which journal a store was filled from, and up to which entry. Both are checked when the store is reopened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// [`crate::replica::boot::journal_key`]
+    /// The hash that identifies the journal: [`crate::replica::boot::journal_key`].
     pub journal: u64,
-    /// The last entry applied, and the checksum of its payload.
+    /// The position of the last entry applied.
     pub entry: Position,
+    /// The checksum of that entry's payload.
     pub checksum: u32,
-    /// Set if the replay that filled the store is disputed: the positions between which its state began to differ.
+    /// Set if the store was filled by a disputed replay: one whose state differs from the state that most adapters
+    /// reported for the same entries. Holds the positions between which the difference began.
     pub dispute: Option<Dispute>,
 }
 
@@ -62,7 +68,7 @@ pub struct Flushed {
 /// Maximum number of rows in one write. Limited because readers may have to wait for a write.
 const PART_ROWS: usize = 10_000;
 
-/// Key of the record in `meta` that holds the [`Origin`]. All other records are the state's.
+/// Key of the record in `meta` that holds the [`Origin`]. All other records belong to the replicated [`State`].
 const ORIGIN: &[u8] = b"j";
 
 /// The store of one adapter, on either engine. Clones share it.
@@ -78,6 +84,7 @@ pub struct Batch {
     rows: Vec<Row>,
     /// Total length of keys and values.
     bytes: usize,
+    /// The records that these entries changed.
     dirty: BTreeSet<MetaKey>,
 }
 
@@ -96,7 +103,8 @@ pub struct Part<'a> {
 }
 
 impl Batch {
-    /// A batch without rows, which writes the present content of these records.
+    /// A batch that has no rows and only writes these records. Their content is taken from the state in
+    /// [`Batch::seal`].
     pub fn of_records(records: BTreeSet<MetaKey>) -> Batch {
         Batch { dirty: records, ..Batch::default() }
     }
@@ -169,7 +177,8 @@ impl Store {
         for (key, value) in records {
             restore.record(key, value)?;
         }
-        // Rows above this revision were written without their records.
+        // Skip the rows above the revision that the records name. They belong to a batch whose records were lost, so
+        // that batch never took effect.
         let end = At::end_of(restore.revision());
         let mut from = At::default();
         loop {
@@ -183,8 +192,8 @@ impl Store {
         Ok(Some((origin, restore.finish()?)))
     }
 
-    /// Lets the engine drop what `index` no longer knows. Before this call the engine drops nothing, because the index
-    /// must be rebuilt first.
+    /// Lets the engine drop what `index` no longer knows. Before this call the engine drops nothing, because only the
+    /// fully rebuilt index can tell which rows are still needed.
     pub fn attach(&self, index: Arc<dyn KnownRows>) {
         self.sweeps.attach(index);
         self.engine.attached();
@@ -201,7 +210,8 @@ impl Store {
         self.engine.write(part.rows, part.records)
     }
 
-    /// Writes rows in bulk, in their order and after all others. Only for a store that is not in use yet.
+    /// Writes rows in bulk. They must be sorted by place, and come after all stored rows. Only for a store that is not
+    /// in use yet.
     pub fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
         if rows.is_empty() { Ok(()) } else { self.engine.append(rows) }
     }
@@ -213,15 +223,15 @@ impl Store {
         Ok(rows.into_iter().flatten().collect())
     }
 
-    /// Calls `visitor` with each of the rows at these places and the index of its place, in any order and without
-    /// copying. All of the rows must be there.
+    /// Calls `visitor(i, row)` with the row at `places[i]`, for each `i`, in any order and without copying. All of the
+    /// rows must be there.
     pub fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError> {
         self.engine.visit(places, visitor)
     }
 
-    /// The rows of `[from, to)` in their order: at most `rows_max`, and of about `bytes_max` bytes, but at least one.
-    /// At or above the compact revision no row is missing; below it, the result lacks the rows that were dropped
-    /// already.
+    /// The first rows of `[from, to)`, in order. Stops at `rows_max` rows or about `bytes_max` bytes, but returns at
+    /// least one row if there is any. At or above the compact revision no row is missing; below it, the result lacks
+    /// the rows that were dropped already.
     pub fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
         self.engine.scan(from, to, rows_max, bytes_max)
     }
@@ -232,7 +242,7 @@ impl Store {
         self.engine.clone().hold()
     }
 
-    /// Makes everything written survive the process.
+    /// Flushes all writes so far, so that they survive a crash of the process.
     pub fn flush(&self) -> Result<(), StoreError> {
         self.engine.flush()
     }
@@ -261,16 +271,18 @@ impl Store {
         self.engine.compact(from, to, &self.sweeps).map(drop)
     }
 
-    /// Allows the engine to drop rows whenever it compacts: those up to `floor` that the index has forgotten (no longer
-    /// knows) by now. The permission lasts until the end of a sweep. Each sweep calls this function when it begins.
+    /// Allows the engine to drop the rows up to `floor` that the index has forgotten (no longer knows) by now. The
+    /// engine drops them whenever it compacts. The permission lasts until the end of a sweep. Each sweep calls this
+    /// function when it begins.
     pub fn forgot(&self, floor: Revision) {
         self.sweeps.forgot(floor);
     }
 
-    /// Drops forgotten rows from one piece of `log`. Returns whether there is more to do. When a sweep begins, the
-    /// index must have forgotten everything up to `floor`. A higher floor that is passed during a sweep takes effect
-    /// only in the next sweep. If a piece cannot be compacted, the sweep stops there, and a later call tries that piece
-    /// again.
+    /// Does one step of a sweep, which compacts `log` piece by piece from its start up to `floor` to drop the forgotten
+    /// rows. Begins a sweep if none is running. Returns whether there is more to do. When a sweep begins, the index
+    /// must already have forgotten all obsolete versions up to `floor`. A higher floor that is passed during a sweep
+    /// takes effect only in the next sweep. If a piece cannot be compacted, the sweep stops there, and a later call
+    /// tries that piece again.
     pub fn sweep(&self, floor: Revision) -> Result<bool, StoreError> {
         let Some(piece) = self.sweeps.next(floor, |from, end| self.engine.piece_end(from, end)) else {
             return Ok(false);
@@ -283,7 +295,8 @@ impl Store {
         Ok(self.sweeps.swept() < floor)
     }
 
-    /// Up to this revision, everything that was forgotten has been dropped.
+    /// The floor of the last complete sweep. The values up to this revision that the index had forgotten when that
+    /// sweep began are dropped.
     pub fn swept(&self) -> Revision {
         self.sweeps.swept()
     }

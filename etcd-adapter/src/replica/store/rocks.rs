@@ -1,12 +1,14 @@
 //! The production engine: RocksDB, on tmpfs.
 //!
-//! `log` is written in the order of its keys and its rows never change, so its memtables and files hardly overlap.
-//! `meta` is small, and its records are overwritten often. There is no write-ahead log; `atomic_flush` makes both
-//! column families survive a crash together or not at all. Files are read through mmap, because on tmpfs they are in
-//! memory already, and mmap avoids a copy.
+//! There are two column families: `log` for rows and `meta` for records. `log` is written in the order of its keys and
+//! its rows never change, so the key ranges of its memtables and files hardly overlap. `meta` is small, and its records
+//! are overwritten often. There is no write-ahead log; `atomic_flush` makes both column families survive a crash
+//! together or not at all. Files are read through mmap, because on tmpfs they are in memory already, and mmap avoids a
+//! copy.
 //!
-//! RocksDB's own snapshots are never used: rows do not change, and the compaction filter would not respect a
-//! snapshot. [`Engine::hold`] uses iterators instead, which keep their files alive.
+//! RocksDB's own snapshots are never used. Ordinary reads need none, because rows do not change. [`Engine::hold`]
+//! cannot use one, because the compaction filter drops rows even if a snapshot includes them. It uses iterators
+//! instead, because RocksDB keeps the files that an open iterator reads.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -42,15 +44,15 @@ impl Default for RocksOptions {
 
 const LOG: &str = "log";
 const META: &str = "meta";
-/// Minimum number of revisions in a piece of a sweep. A piece is extended while it holds at most about [`PIECE_BYTES`].
-/// That limit is chosen to be about the size of a file, because every piece rewrites whole files. Other work gets its
-/// turn between two pieces.
+/// A sweep drops obsolete rows by compacting `log` in pieces, so that other work gets its turn between two pieces. A
+/// piece starts with this many revisions, and is doubled as long as it stays within [`PIECE_BYTES`].
 const PIECE: Revision = 1 << 16;
-/// Maximum size in bytes up to which a piece of a sweep is extended beyond [`PIECE`] revisions.
+/// Size in bytes up to which a piece of a sweep may grow. It is about the size of a file, because a compaction rewrites
+/// whole files: smaller pieces would rewrite the same file several times.
 const PIECE_BYTES: u64 = 64 << 20;
-/// If the wanted places are on average at most this many revisions apart, they are read with one iterator, because
-/// skipping a few rows costs less than a lookup for each place. The iterator seeks after skipping `2 * DENSE` rows,
-/// because a revision may have any number of rows.
+/// If the places that one read asks for are on average at most this many revisions apart, they are read with one
+/// iterator, because skipping a few rows costs less than a lookup for each place. A revision may have any number of
+/// rows, though. So once the iterator has skipped `2 * DENSE` rows, it seeks directly to the next wanted place.
 const DENSE: usize = 4;
 /// Maximum number of rows in one lookup, because all of them are in memory at once. RocksDB uses the same batch size
 /// internally.
@@ -95,8 +97,8 @@ impl Rocks {
         cursor
     }
 
-    /// Visits places with one iterator, for places so close together that passing over the rows between them is
-    /// cheaper than looking up each.
+    /// Visits places with one iterator. If the places lie close together, skipping the rows between them is cheaper
+    /// than a lookup for each. `order` holds the indices of `places`, sorted by place.
     fn walk(
         &self,
         places: &[At],
@@ -166,7 +168,7 @@ fn db_options(options: &RocksOptions) -> Options {
     db.set_keep_log_file_num(2);
     db.set_log_level(LogLevel::Warn);
     db.set_stats_dump_period_sec(0);
-    // Only one task writes, and readers never wait for it.
+    // Concurrent memtable writes would gain nothing, because only one task writes, and readers never wait for it.
     db.set_allow_concurrent_memtable_write(false);
     db
 }
@@ -197,7 +199,8 @@ fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
 fn log_files() -> Options {
     let mut log = Options::default();
     log.set_block_based_table_factory(&table());
-    // New rows are read most and dropped soonest, so they are not compressed. Older levels are compressed harder.
+    // Level 0 is not compressed, because it holds the newest rows, which are read most and dropped soonest. The levels
+    // below it use LZ4, and the last one uses the stronger Zstd.
     let mut levels = vec![DBCompressionType::Lz4; 7];
     levels[0] = DBCompressionType::None;
     log.set_compression_per_level(&levels);
@@ -286,8 +289,9 @@ impl Engine for Rocks {
         items.map(|item| item.map(|(key, value)| (key.into_vec(), value.into())).map_err(engine)).collect()
     }
 
-    /// Starts a thread that owns both the iterators and a handle to the database, because the iterators borrow the
-    /// database. The thread ends when the returned value is dropped.
+    /// The snapshot is a pair of iterators. They borrow the database, so one struct cannot own both them and the
+    /// database handle. Instead, a new thread keeps all three on its stack, and reads on request. The thread ends when
+    /// the returned value is dropped.
     fn hold(self: Arc<Self>) -> Result<Box<dyn EngineSnapshot>, StoreError> {
         let failed = |error: &dyn std::fmt::Display| StoreError::Engine(format!("cannot open a snapshot: {error}"));
         let (requests, inbox) = mpsc::sync_channel(0);
@@ -335,8 +339,8 @@ impl Engine for Rocks {
     }
 
     fn compact(&self, from: At, to: At, _sweeps: &Sweeps) -> Result<bool, StoreError> {
-        // `compact_range` does not report failures, so compare the count of background errors. An unrelated failure
-        // at the same time counts, too.
+        // `compact_range` does not report failures, so compare RocksDB's count of background errors before and after
+        // it. An unrelated error in that time also makes the compaction count as failed.
         let failures = || self.db.property_int_value(rocksdb::properties::BACKGROUND_ERRORS).map_err(engine);
         let before = failures()?;
         let mut options = CompactOptions::default();
@@ -422,7 +426,8 @@ fn read_rows(cursor: &mut DBRawIterator<'_>, rows_max: usize, bytes_max: usize) 
 mod tests {
     use super::*;
 
-    /// Otherwise, a sweep of an old store would rewrite every file for each of very many pieces.
+    /// In an old store, most revisions have no rows left. If pieces had a fixed number of revisions, one file would
+    /// span very many pieces, and a sweep would rewrite the file for each of them.
     #[test]
     fn a_sparse_range_is_one_piece_of_a_sweep() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The bytes of a row of `log`.
+//! How a row is encoded in `log`, the store's table of key versions. The row's place is the RocksDB key.
 //!
 //! ```text
 //! key   = main:8, sub:4                      big-endian, so that the order of bytes is that of places

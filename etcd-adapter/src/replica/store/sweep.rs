@@ -1,9 +1,10 @@
 //! Garbage collection of `log`: which rows may be dropped, and the sweeps that drop them.
 //!
-//! A sweep begins after the index has forgotten everything up to the sweep's floor. The sweep asks the index once for
-//! all places up to the floor that the index still knows. Every other row up to the floor may be dropped. The engine's
-//! threads read the list of known places and never the index, because a thread that is preempted while it holds the
-//! index lock would block apply.
+//! A sweep compacts `log` piece by piece, from its start up to a revision called the floor. It begins after the index
+//! has forgotten (removed) all obsolete versions up to that floor. The sweep asks the index once for all places up to
+//! the floor that the index still knows. Every other row up to the floor may be dropped. The engine's compaction
+//! threads check rows against this list of places. They never read the index itself, because a thread that is preempted
+//! while it holds the index lock would block apply.
 //!
 //! The row of a value may be dropped at once. A tombstone may not: if it were dropped while a value that it hides is
 //! still in some file, an index rebuilt from `log` would show the deleted key again. So a forgotten tombstone is kept
@@ -22,13 +23,14 @@ pub(super) struct Sweeps {
     index: RwLock<Option<Arc<dyn KnownRows>>>,
     /// Set by [`Sweeps::forgot`], and cleared at the end of a sweep.
     known: RwLock<Option<Known>>,
-    /// Forgotten tombstones at or below this revision hide nothing any more, so they may be dropped.
+    /// The floor of the last complete sweep. Forgotten tombstones up to this revision may be dropped, because that
+    /// sweep has dropped the values that they hid.
     swept: AtomicI64,
     running: Mutex<Option<Sweep>>,
 }
 
-/// The places that the index knows, up to `floor`, sorted. This set never grows, because versions are only added at
-/// newer places.
+/// The places that the index knows, up to `floor`, sorted. The list stays safe to use while apply continues, because
+/// new versions are added only above `floor`.
 struct Known {
     floor: Revision,
     places: Vec<At>,
@@ -37,6 +39,7 @@ struct Known {
 #[derive(Clone, Copy)]
 struct Sweep {
     floor: Revision,
+    /// The first revision that is not swept yet.
     next: Revision,
     /// End of the piece that begins at `next`. Equal to `next` until a caller asks for that piece.
     to: Revision,
@@ -70,8 +73,8 @@ impl Sweeps {
         *self.index.write() = Some(index);
     }
 
-    /// Allows the engine to drop everything up to `floor` that the index has forgotten by now. Returns `false` if no
-    /// index is attached.
+    /// Records which places up to `floor` the index still knows. This allows the engine to drop the other rows up to
+    /// `floor`. Returns `false` if no index is attached.
     pub fn forgot(&self, floor: Revision) -> bool {
         let Some(index) = self.index.read().clone() else { return false };
         let mut places = index.known(floor);
@@ -105,13 +108,14 @@ impl Sweeps {
         Some(sweep.piece())
     }
 
-    /// Up to this revision, everything that was forgotten has been dropped.
+    /// The floor of the last complete sweep. The values up to this revision that the index had forgotten when that
+    /// sweep began are dropped.
     pub fn swept(&self) -> Revision {
         self.swept.load(Ordering::Acquire)
     }
 
-    /// Marks a piece as done. Only the current piece of the running sweep counts, because another task may have been
-    /// given the same piece and finish it late.
+    /// Marks a piece as done. Ignores any piece but the current one of the running sweep, because two tasks may get the
+    /// same piece, and the slower task reports it after the sweep has moved on.
     pub fn done(&self, piece: Piece) {
         let mut running = self.running.lock();
         let Some(sweep) = running.as_mut().filter(|sweep| sweep.piece() == piece) else { return };
@@ -136,8 +140,8 @@ mod tests {
         }
     }
 
-    /// Otherwise, a piece could be skipped, and a tombstone would be dropped while the values that it hides remain in
-    /// that piece.
+    /// Two tasks get the same piece, and one reports it late. If that report advanced the sweep, another piece could be
+    /// skipped. A tombstone would then be dropped while the values that it hides remain in the skipped piece.
     #[test]
     fn a_late_piece_counts_once_and_only_for_its_sweep() {
         let sweeps = Sweeps::new();

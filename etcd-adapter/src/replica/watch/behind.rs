@@ -1,9 +1,9 @@
-//! Which watchers are behind, and from where the log is read next.
+//! Tracks the watchers that are behind, and chooses where the catch-up reader next reads the store's log for them.
 //!
 //! If the log is read from the lowest place (revision and sub-revision) that a watcher needs, one pass serves all
 //! watchers. But a watcher that begins millions of revisions in the past would then hold up those that only missed the
 //! last second. So watchers are grouped by how far they are behind, and the groups take turns. A watcher changes its
-//! group as it advances. A row is read once for a group, and there are few groups.
+//! group as it advances. Groups add little work, because a row is read once for each group, and there are few groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,14 @@ use etcd_state::mvcc::{At, Revision};
 /// For each group, the most revisions that its watchers may be behind. A watcher belongs to the first group that fits.
 const GROUPS: [Revision; 5] = [1 << 16, 1 << 20, 1 << 24, 1 << 28, Revision::MAX];
 
-/// A session whose queue has space. The second field names the watcher, if any, that is receiving a revision in parts.
-/// Until it has all parts, no other watcher of the session may be served.
+/// The number of a session (a client's watch stream) whose queue has space for more events. The second field is set if
+/// a watcher of the session is receiving a large revision in parts, and holds that watcher's ID. Until it has all
+/// parts, no other watcher of the session may be served.
 pub type Ready = (u64, Option<i64>);
 
 #[derive(Debug, Default)]
 pub struct Behind {
-    /// The places that the watchers need next, by session.
+    /// For each session, its watchers that are behind: the place that each needs next, and its ID.
     sessions: BTreeMap<u64, BTreeSet<(At, i64)>>,
     count: usize,
     /// The group that was served last.
@@ -60,7 +61,8 @@ impl Behind {
         })
     }
 
-    /// Moves on to the next group in turn, and returns the lowest place before `end` that one of its watchers needs.
+    /// Gives the turn to the next group that has a watcher to serve, and returns the lowest place that this group
+    /// needs. Only places before `end`, and only watchers of the `ready` sessions, count.
     pub fn next(&mut self, ready: &[Ready], newest: Revision, end: At) -> Option<At> {
         let (turn, lowest) = (1..=GROUPS.len()).find_map(|step| {
             let group = (self.turn + step) % GROUPS.len();

@@ -6,9 +6,9 @@
 //!
 //! # Why there is no gap and no repetition
 //!
-//! Each watcher that is behind has a place (revision and sub-revision). The watcher has been handed every event that it
-//! wants before this place, and none from there on. Only three steps move a place. Each step moves the place and queues
-//! the events together, under the lock of the hub (the registry of all watchers).
+//! Each watcher that is behind has a place (revision and sub-revision). Of the events that the watcher wants, all
+//! before this place have been queued for it, and none from there on. Only three steps move a place. Each step moves
+//! the place and queues the events together, under the lock of the hub (the registry of all watchers).
 //!
 //! 1. *From the log.* Apply writes a revision to the store before it publishes the revision to the hub. So the store
 //!    has every row up to the hub's revision, and the reader reads no row above that revision. The watcher gets the
@@ -38,17 +38,18 @@ use crate::replica::past::History;
 use crate::replica::view::ReadError;
 use etcd_state::mvcc::{At, Revision, Row};
 
-/// Maximum number of watchers that are served at once. Limited because they are listed under the hub's lock.
+/// Maximum number of watchers that are served at once, as members of one [`Group`]. Limited because the reader holds
+/// the hub's lock while it lists them.
 const MEMBERS_MAX: usize = 1000;
-/// Limit on the events and watchers that one walk of the ring visits. The walk holds the hub's lock, and takes about a
-/// millisecond at this limit.
+/// Limit on the cost of one walk of the ring. Each event costs one unit, plus one for each watcher that gets it. The
+/// walk holds the hub's lock, and takes about a millisecond at this limit.
 const WALK_COST_MAX: usize = 10_000;
 /// Cost of looking up the previous version of an event, in the units of [`WALK_COST_MAX`].
 const LOOKUP_COST: usize = 100;
-/// Least and most bytes of one piece of the log. Within these limits, a piece takes a quarter of the free memory of
-/// watches. The previous versions of its rows may double the size of a piece.
+/// Least and most bytes of one piece of the log. Within these limits, a piece takes a quarter of what is free in the
+/// memory budget for watch events. The previous versions of its rows may double the size of a piece.
 const PIECE_BYTES: RangeInclusive<usize> = 1 << 20..=16 << 20;
-/// Interval of the checks whether there is memory for another piece.
+/// While that budget is used up, the reader checks at this interval whether there is memory for another piece.
 const MEMORY_EVERY: Duration = Duration::from_millis(100);
 
 /// The catch-up reader.
@@ -70,7 +71,9 @@ struct Member {
 /// The members that are served together, and the events found for each.
 struct Group {
     members: Vec<Member>,
+    /// `found[i]` holds the events for `members[i]`.
     found: Vec<Vec<Arc<Event>>>,
+    /// Maps the key range of each member to its index in `members`.
     wanting: Intervals<usize>,
 }
 
@@ -81,7 +84,8 @@ impl Group {
         Group { found: vec![Vec::new(); members.len()], members, wanting }
     }
 
-    /// Lists the members that want a row, and returns whether one of them also wants the version before it.
+    /// Appends to `takers` the index of each member that wants this row. Returns whether one of them also wants the
+    /// previous version of the row's key.
     fn takers(&mut self, row: &Row, takers: &mut Vec<usize>) -> bool {
         let mut with_prev = false;
         self.wanting.find(&row.key, |place| {
@@ -105,7 +109,7 @@ pub enum ReadRound {
     Advanced,
     /// There is no memory for more.
     Full,
-    /// No watcher is behind, or the queues of all that are behind are full.
+    /// There is nothing to do: no watcher is behind, or each one that is behind has a full queue.
     Idle,
 }
 
@@ -133,7 +137,8 @@ impl CatchUpReader {
         Ok(if recent { ReadRound::Advanced } else { turn })
     }
 
-    /// Hands recent events to the watchers that need no older ones. Returns whether there was such a watcher.
+    /// Serves the watchers whose missing events are all in the ring of recent events. Returns whether there was such a
+    /// watcher.
     fn deliver_recent(&mut self) -> Result<bool, ReadError> {
         let members = {
             let state = self.hub.state.lock();
@@ -179,8 +184,8 @@ impl CatchUpReader {
             let Some(from) = state.next_place() else { return Ok(ReadRound::Idle) };
             (from, state.revision, state.memory.clone())
         };
-        // Wait for memory for at most `READ_TIMEOUT`. By then the clients that hold the memory have read their events,
-        // or their streams have been ended.
+        // If the memory budget is used up, wait, but for at most `READ_TIMEOUT`. Within that time, each client whose
+        // unread events use the memory has either read them, or had its stream ended for not reading.
         if memory.is_full() && self.full_since.get_or_insert_with(Instant::now).elapsed() < READ_TIMEOUT {
             return Ok(ReadRound::Full);
         }
@@ -201,7 +206,9 @@ impl CatchUpReader {
             deliveries.iter().filter(|(.., with_prev)| *with_prev).map(|(row, ..)| row).collect();
         let previous = self.hub.view.all_previous(&replacing, bytes_max)?;
         if let Some(left) = replacing.get(previous.len()) {
-            // The piece ends before this row, and if possible before its revision.
+            // The previous versions did not all fit into `bytes_max`, and `left` is the first row that lacks one. End
+            // the piece before the revision of `left`. If the piece began in that revision, end it just before `left`
+            // instead, so that the piece still advances.
             next = if left.at.main > from.main { At::start_of(left.at.main) } else { left.at };
         }
         let mut previous = previous.into_iter();
@@ -221,7 +228,7 @@ impl CatchUpReader {
 }
 
 impl Hub {
-    /// Ends the watchers that need revisions below a compaction.
+    /// Ends the watchers that still need a revision below the compact revision `compacted`.
     fn end_compacted(&self, compacted: Revision) {
         let mut state = self.state.lock();
         let all: Vec<Ready> = state.behind.sessions().map(|session| (session, None)).collect();
@@ -253,8 +260,9 @@ impl HubState {
         places.map(|(key, from)| Member { key, from, options: self.watchers[&key].options.clone() }).collect()
     }
 
-    /// Queues the events that were found for each member, and moves the member's place to `next`. Skips members whose
-    /// place is below `complete`, because events before `complete` may be missing. Returns the queues to be woken.
+    /// Queues the events that were found for each member, and moves the member's place to `next`. The source of the
+    /// events (the ring or the log) may lack events before `complete`, so members whose place is below `complete` are
+    /// skipped. Returns the queues to be woken.
     fn deliver(&mut self, group: Group, complete: At, next: At) -> Vec<Arc<Queue>> {
         let mut staged = BTreeMap::<u64, StagedEvents>::new();
         let mut finished = Vec::new();
@@ -282,7 +290,7 @@ impl HubState {
             }
             if !part.is_empty() {
                 // Only one watcher of a session may receive parts at a time, because the parts of a revision must
-                // follow each other.
+                // follow each other. If another watcher is receiving parts, this one stops before the revision.
                 if self.begin(key) {
                     staged.last = Some(item(part, true));
                 } else {

@@ -22,7 +22,8 @@ pub struct Event {
     pub row: Row,
     share: PoolShare,
     without_prev: OnceLock<Bytes>,
-    /// The encoding with the previous version. It is as large as that version's value, even for a deletion.
+    /// The encoding with the previous version. It contains that version's whole value, so it can be large even for a
+    /// deletion.
     with_prev: OnceLock<Bytes>,
 }
 
@@ -51,8 +52,8 @@ impl Event {
         self.without_prev.get_or_init(write).clone()
     }
 
-    /// Keeps the previous version for all watchers that want it. Only the first call looks the version up, with `find`.
-    /// Returns true for that call.
+    /// Looks up the key's previous version with `find`, and stores it in the event for all watchers that want it.
+    /// Returns true if this call did so, and false if an earlier call already had.
     pub fn keep_prev<E>(&self, find: impl FnOnce(&Row) -> Result<Option<Row>, E>) -> Result<bool, E> {
         if self.with_prev.get().is_some() {
             return Ok(false);

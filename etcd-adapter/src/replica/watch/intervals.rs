@@ -49,8 +49,8 @@ impl Keys {
 /// Maps key ranges to values of type `T`, such as watchers.
 #[derive(Debug)]
 pub struct Intervals<T> {
-    /// The values are in sets so that removal is fast: very many watchers may want the same key, and all may end at
-    /// once.
+    /// The values that are registered for a single key. They are in sets so that removal is fast: very many watchers
+    /// may want the same key, and all may end at once.
     singles: BTreeMap<Bytes, BTreeSet<T>>,
     ranges: BTreeMap<Keys, BTreeSet<T>>,
     /// The ranges that were in `ranges` at the last rebuild. The array is sorted, and is searched as a balanced tree.
@@ -123,8 +123,9 @@ impl<T: Copy + Ord> Intervals<T> {
         }
         let changes = self.added.len() + self.removed;
         // Do not rebuild after each change, because apply waits for the rebuild, and clients may create and cancel
-        // watchers all the time. Rebuild once the number of changes exceeds the square root of the tree's size. Then
-        // rebuilds and the walks over `added` cost about the same, however many ranges there are.
+        // watchers all the time. Rebuild once the number of changes exceeds the square root of the tree's size. Until
+        // then, each lookup walks `added` one by one. The square root balances the cost of these walks against the cost
+        // of the rebuilds, however many ranges there are.
         if changes * changes > self.tree.len() {
             self.rebuild();
         }
@@ -218,7 +219,8 @@ mod tests {
     }
 
     proptest! {
-        /// The ranges are so few that they change again and again, with and without a rebuild.
+        /// With only 12 ranges, the same range is added and removed many times, sometimes with a rebuild of the tree in
+        /// between and sometimes without.
         #[test]
         fn a_lookup_sees_all_changes_before_it(
             ranges in proptest::collection::vec(keys(), 12),
@@ -245,7 +247,8 @@ mod tests {
         }
     }
 
-    /// Apply waits for each lookup, and clients may create and cancel watchers all the time.
+    /// A lookup must not rebuild the tree after every change, because apply waits for each lookup, and clients may
+    /// create and cancel watchers all the time.
     #[test]
     fn a_change_among_very_many_ranges_is_cheap() {
         const RANGES: usize = 50_000;
@@ -265,7 +268,8 @@ mod tests {
         assert!(began.elapsed() < std::time::Duration::from_secs(3), "{:?}", began.elapsed());
     }
 
-    /// Removal must be fast, because it holds the hub's lock, which blocks publishing.
+    /// Removal must be fast, because it runs under the lock of the watch hub, and apply needs that lock to publish
+    /// events.
     #[test]
     fn removing_many_watchers_of_one_key_is_fast() {
         let of = |end: &'static str| Keys::of_request(Bytes::from_static(b"a"), Bytes::from(end)).unwrap();

@@ -39,14 +39,15 @@ use crate::memory::Pool;
 use crate::replica::view::{ReadError, View};
 use etcd_state::mvcc::{At, Key, Revision, Row};
 
-/// Bytes of recent events that are kept for watchers that are a little behind. The limit is also capped at a quarter of
-/// the memory budget of watches, because an event doubles in size once it is encoded.
+/// The ring keeps at most this many bytes of recent events, for watchers that are a little behind. It also keeps at
+/// most a quarter of the memory budget of watches. An event doubles in size once it is encoded, so that quarter may
+/// come to use half of the budget.
 const RING_BYTES_MAX: usize = 16 << 20;
 
-/// Limits on a revision that is queued for watchers: its number of changes, and their approximate bytes including
-/// previous versions. A larger revision is read from the store, because apply would otherwise have to hold all of it in
-/// memory at once.
+/// Maximum number of changes in a revision that is queued for watchers directly. The catch-up reader reads a larger
+/// revision from the store, because apply would otherwise have to hold all of its events in memory at once.
 const REVISION_ROWS_MAX: usize = 4096;
+/// The same limit in bytes: the approximate size of the revision's changes, including their previous versions.
 const REVISION_BYTES_MAX: usize = 4 << 20;
 /// A revision with at most this many changes is queued whatever its size in bytes.
 const FEW_ROWS: usize = 16;
@@ -67,13 +68,13 @@ pub struct WatchOptions {
     pub no_put: bool,
     pub no_delete: bool,
     pub prev_kv: bool,
-    /// The compact revision when the watcher was created. The watcher gets no compacted versions, although they may
-    /// stay in memory or in the store for a while.
+    /// The compact revision when the watcher was created. Events up to this revision are sent without their previous
+    /// versions, because those are compacted, even if they are still in memory or in the store.
     pub compacted: Revision,
     pub progress: bool,
     pub fragment: bool,
-    /// The watcher never falls behind. Its events are dropped instead, and its stream is notified, so that the stream
-    /// can read the current state.
+    /// If set, the watcher never falls behind. Events that cannot be queued for it are dropped, and its session reports
+    /// the loss, so that the session's owner can read the current state instead.
     pub newest_only: bool,
 }
 
@@ -97,7 +98,7 @@ impl WatchOptions {
         row.at.main >= self.from && !(if row.is_tombstone() { self.no_delete } else { self.no_put })
     }
 
-    /// Whether the watcher wants the version before a change of this revision.
+    /// Whether the watcher's events of this revision should include the previous version of their key.
     pub fn wants_prev(&self, revision: Revision) -> bool {
         self.prev_kv && revision > self.compacted
     }
@@ -110,7 +111,7 @@ enum SyncState {
     Synced,
     /// The watcher has all events before this place, and gets the rest from the catch-up reader.
     Behind(At),
-    /// A compaction ended the watcher. Its ID stays taken until the client cancels it, too.
+    /// A compaction ended the watcher. Its ID stays taken until the client cancels the watcher.
     Ended,
 }
 
@@ -142,7 +143,7 @@ pub struct Hub {
 }
 
 struct HubState {
-    /// Memory budget of events, wherever they are queued.
+    /// The memory budget that all events share, whether they are in a session's queue or in the ring.
     memory: Arc<Pool>,
     /// All events up to this revision have been handed out: queued for the synced watchers that want them.
     revision: Revision,
@@ -155,10 +156,11 @@ struct HubState {
     /// Sessions to which a revision is handed in parts, because it is too large for one item.
     unfinished: BTreeMap<u64, UnfinishedRevision>,
     ring: Ring,
-    /// Watchers that asked for progress, by their keys.
+    /// The watchers that asked for progress notifications, by their key range. [`Hub::prompt`] looks them up here.
     prompted: BTreeMap<Keys, BTreeSet<WatcherKey>>,
-    /// Deferred progress notifications: a client has listed the key range at this revision, but the revision's events
-    /// are not queued yet. The watchers of the range get their notification once the events are queued.
+    /// Deferred progress notifications. Each item is a key range and the revision at which a client has read that
+    /// range. The events of that revision are not queued yet. The watchers of the range get their notification once the
+    /// events are queued.
     awaited: BTreeMap<Keys, Revision>,
 }
 
@@ -277,8 +279,10 @@ impl Hub {
 
     /// Reports progress at once to each watcher that watches exactly this key range and has asked for progress
     /// notifications. A Kubernetes API server needs this for a consistent list: it has read `revision`, and waits until
-    /// its watch cache for these keys has reached that revision. A revision is readable a moment before its events are
-    /// handed out. During that moment, the notification is deferred until the events are queued.
+    /// its watch cache for these keys has reached that revision.
+    ///
+    /// A revision becomes readable a moment before its events are queued. If this call comes in between, the
+    /// notification is deferred until the events are queued.
     pub fn prompt(&self, keys: &Keys, revision: Revision) {
         let mut state = self.state.lock();
         let mut woken = Vec::new();
@@ -291,7 +295,7 @@ impl Hub {
         woken.iter().for_each(|queue| queue.wake());
     }
 
-    /// Number of watchers, and of those that are behind.
+    /// The number of all watchers, and the number of watchers that are behind.
     pub fn counts(&self) -> (usize, usize) {
         let state = self.state.lock();
         (state.watchers.len(), state.behind.len())
@@ -332,8 +336,9 @@ impl HubState {
         self.sessions[&session].push_progress(up_to_date, revision);
     }
 
-    /// Stages an event for every synced watcher that wants it. Returns the sessions that also want the key's previous
-    /// version. The list may contain duplicates.
+    /// Adds an event to `staged` for every synced watcher that wants it. If the session cannot take more events, the
+    /// watcher falls behind instead. Returns the sessions that also want the key's previous version. The list may
+    /// contain duplicates.
     fn hand_out(&mut self, event: &Arc<Event>, staged: &mut BTreeMap<u64, StagedEvents>) -> Vec<u64> {
         let HubState { synced, watchers, sessions, unfinished, .. } = self;
         let main = event.row.at.main;
@@ -386,7 +391,8 @@ impl HubState {
         }
     }
 
-    /// Moves a watcher back to this place, because its queue will not deliver the events from there on.
+    /// Marks a watcher as behind at `from`, because its events from there on were not queued, or were dropped from the
+    /// queue. A `newest_only` watcher stays synced, and its session only learns that events were lost.
     fn set_back(&mut self, key: WatcherKey, from: At) {
         let Some(watcher) = self.watchers.get_mut(&key).filter(|one| one.sync_state != SyncState::Ended) else {
             return;
@@ -412,9 +418,11 @@ impl HubState {
     }
 
     /// Backpressure: while events exceed their memory budget, the sessions that are furthest behind drop what is queued
-    /// for them. They read these events from the store later. A session keeps its queue if all its events are newer
-    /// than revision `before`, because it has had no time to read them. It also keeps its queue if the ring of recent
-    /// events still holds them all, because dropping them would free nothing.
+    /// for them. The catch-up reader delivers these events later.
+    ///
+    /// `before` is the hub's revision before the batch that was just published. A session keeps its queue if all its
+    /// events are newer than `before`, because its client has had no time to read them. It also keeps its queue if the
+    /// ring of recent events still holds them all, because dropping them would free nothing.
     fn shed_slowest(&mut self, before: Revision, woken: &mut Vec<Arc<Queue>>) {
         if !self.memory.is_full() {
             return;
@@ -483,7 +491,8 @@ impl HubState {
         self.unfinished.entry(key.session).or_insert_with(begun).id == key.id
     }
 
-    /// Stops sending the parts of a revision to a watcher, if it was receiving any.
+    /// If this watcher was receiving a revision in parts, ends that transfer, and queues the answers that were held
+    /// back during it.
     fn release(&mut self, key: WatcherKey) {
         if self.unfinished.get(&key.session).is_some_and(|one| one.id == key.id) {
             let waiting = self.unfinished.remove(&key.session).into_iter().flat_map(|one| one.waiting);
@@ -504,7 +513,7 @@ impl HubState {
         }
     }
 
-    /// Queues the answer to a request.
+    /// Queues the answer to a request, or holds it back while the session is receiving a revision in parts.
     fn answer(&mut self, session: u64, item: Item) {
         let queue = &self.sessions[&session];
         match self.unfinished.get_mut(&session) {

@@ -28,8 +28,9 @@ pub enum Item {
         /// If the catch-up reader read these events: the newest revision at the time of that read. `None` if the hub
         /// queued the events directly when they were published.
         caught_up: Option<Revision>,
-        /// The last revision is so large that more of its events follow in the next item. All other revisions are
-        /// queued whole, but the items of several watchers may alternate.
+        /// Set if the last revision in `events` is so large that it is sent in parts, and continues in the next item.
+        /// Otherwise all of the watcher's events of a revision are queued at once, though they may be spread over
+        /// several items, with items of other watchers between them.
         unfinished: bool,
     },
     Created {
@@ -101,9 +102,9 @@ impl Queue {
         self.content.lock().items.push(item);
     }
 
-    /// Queues progress. If the watcher already has a notification among the notifications at the end of the queue,
-    /// updates that notification instead. So even if the client stops reading, each watcher has at most one
-    /// notification between two events.
+    /// Queues a progress notification for each watcher in `of`. If the queue ends in a series of progress
+    /// notifications, and one of them is for the same watcher, raises its revision instead of adding another. So even
+    /// if the client stops reading, each watcher has at most one notification between two events.
     pub fn push_progress(&self, mut of: BTreeSet<i64>, upto: Revision) {
         let items = &mut self.content.lock().items;
         let after_events =
@@ -115,7 +116,8 @@ impl Queue {
                 *revision = upto;
             }
         }
-        // Count these bytes, because progress notifications between events pile up, too, if the client reads nothing.
+        // Count the new notifications against the queue's limit. If the client reads nothing, they still pile up,
+        // because more can be added after each event.
         self.bytes.fetch_add(of.len() * size_of::<Item>(), Ordering::Relaxed);
         items.extend(of.into_iter().map(|watcher| Item::Progress { watcher, revision: upto }));
     }
@@ -163,9 +165,9 @@ impl Queue {
         })
     }
 
-    /// Drops all queued events, and the progress that covered them. Returns the watchers that lost events, each with
-    /// the place of its first lost event. Leaves the queue unchanged while the client has only a part of a revision,
-    /// because the rest of that revision must come next.
+    /// Drops all queued events, and the progress notifications that would report them as delivered. Returns the
+    /// watchers that lost events, each with the place of its first lost event. Leaves the queue unchanged while the
+    /// client has only a part of a revision, because the rest of that revision must come next.
     pub fn drop_events(&self) -> BTreeMap<i64, At> {
         let mut dropped = BTreeMap::new();
         let mut content = self.content.lock();
@@ -181,7 +183,8 @@ impl Queue {
             }
             Item::Progress { watcher, .. } => !dropped.contains_key(watcher),
             Item::ProgressOfAll { .. } => dropped.is_empty(),
-            // The ID may belong to another watcher from here on.
+            // This watcher has ended, so do not return it as one that lost events. Its ID may belong to a new watcher
+            // by now, which must not be moved back to the old watcher's place.
             Item::Canceled { watcher, .. } | Item::Compacted { watcher, .. } => {
                 dropped.remove(watcher);
                 true

@@ -9,8 +9,9 @@ use etcd_state::mvcc::{At, Revision};
 #[derive(Debug)]
 pub struct Ring {
     events: VecDeque<Arc<Event>>,
-    /// The sum of [`Event::size`] over all events, and the limit on that sum.
+    /// The sum of [`Event::size`] over all events.
     bytes: usize,
+    /// The limit on `bytes`.
     bytes_max: usize,
     /// The ring has all events of this revision and of all later revisions.
     from: Revision,
@@ -44,7 +45,7 @@ impl Ring {
         while self.bytes > self.bytes_max {
             let Some(oldest) = self.events.pop_front() else { break };
             self.bytes -= oldest.size();
-            // Some events of that revision are gone.
+            // The revision of the dropped event is now incomplete, so the ring is complete only from the next one.
             self.from = oldest.row.at.main + 1;
         }
     }

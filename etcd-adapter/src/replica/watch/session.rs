@@ -8,8 +8,8 @@ use super::queue::{Item, Queue, Taken};
 use super::{Hub, HubState, SyncState, WatchOptions, Watcher, WatcherKey};
 use etcd_state::mvcc::At;
 
-/// Number of watchers that a dropped session removes before it releases the hub's lock, so that a waiting publisher
-/// gets its turn.
+/// A dropped session removes its watchers in groups of this size. It releases the hub's lock after each group, so that
+/// apply can publish events in between.
 const ENDED_AT_ONCE: usize = 256;
 
 /// The result of a request to watch.
@@ -44,7 +44,7 @@ impl Session {
     }
 
     /// Creates a watcher. If `options.from` is 0, the watcher begins after the newest revision that clients can read.
-    /// The hub may not have handed that revision out yet. With an `id` of 0, the session chooses one.
+    /// This holds even if the hub has not yet queued that revision's events. If `id` is 0, the session chooses an ID.
     pub fn create(&mut self, id: i64, mut options: WatchOptions) -> CreateResult {
         let mut state = self.hub.state.lock();
         let session = self.number;
@@ -110,7 +110,7 @@ impl Session {
         self.queue.wake();
     }
 
-    /// Queues progress for each of these watchers that has been handed everything up to now.
+    /// Queues a progress notification for each of these watchers that is up to date.
     pub fn progress_of(&self, ids: impl IntoIterator<Item = i64>) {
         self.hub.state.lock().push_progress(self.number, ids.into_iter());
         self.queue.wake();
@@ -151,7 +151,8 @@ impl Drop for Session {
             let mut state = self.hub.state.lock();
             let keys: Vec<_> = self.own(&state).take(ENDED_AT_ONCE).map(|(key, _)| *key).collect();
             if keys.is_empty() {
-                // Remove the session last, because every watcher needs its session.
+                // Remove the session only after its watchers, because the hub expects the session of every watcher to
+                // exist.
                 state.sessions.remove(&self.number);
                 state.unfinished.remove(&self.number);
                 return;

@@ -23,7 +23,7 @@ fn behind(hub: &Hub) -> Vec<(WatcherKey, At)> {
     state.behind.within(&all, At::default(), At::end_of(Revision::MAX)).collect()
 }
 
-/// A store that commands are applied to, and the parts that deliver its changes.
+/// A store that commands are applied to, with the hub and the catch-up reader that deliver its changes to watchers.
 struct World {
     content: Arc<RwLock<State>>,
     store: Store,
@@ -90,7 +90,8 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     session.create(0, WatchOptions { progress: true, ..WatchOptions::plain(keys("a/", "a0")) });
     session.take();
 
-    // Two lists prompt for the same revision, but only the first one causes a progress notification.
+    // Each `prompt` stands for a client that has listed these keys at this revision. Of two lists at the same revision,
+    // only the first causes a progress notification.
     hub.prompt(&keys("a/", "a0"), 1);
     hub.prompt(&keys("a/", "a0"), 1);
     assert!(matches!(session.take()[..], [Item::Progress { revision: 1, .. }]));
@@ -115,7 +116,8 @@ fn a_list_ahead_of_a_watcher_is_followed_by_progress() {
     assert!(session.take().is_empty());
 }
 
-/// The client may have read a revision that is not published to watchers yet, and waits for the events after it.
+/// A revision is readable before it is published to watchers. A client that has read it and then watches "from now"
+/// expects only the events of later revisions.
 #[test]
 fn a_watcher_from_now_gets_no_earlier_event() {
     let mut world = World::new(Pool::new(usize::MAX));
@@ -144,7 +146,8 @@ fn a_watcher_from_now_gets_no_earlier_event() {
     assert_eq!(events.iter().map(|event| event.row.at.main).collect::<Vec<_>>(), [3]);
 }
 
-/// Clients that wait for a lock or an election use such watchers. They must never miss the event that ends their wait.
+/// The adapter uses `newest_only` watchers for clients that wait for a lock or an election. A dropped event may be the
+/// one that ends the wait, so the session must report the loss.
 #[test]
 fn a_newest_only_watcher_is_told_about_a_gap() {
     let World { hub, .. } = World::new(Pool::new(usize::MAX));
@@ -218,14 +221,15 @@ fn events_above_the_budget_are_read_again_by_slow_watchers() {
         }));
     }
     assert!(read.into_iter().eq((2..1000).filter(|main| main % 30 == 29)));
-    // A slow session resumes where its queue ends, whichever part of the queue was dropped.
+    // A slow watcher must resume at the first event that is not in its queue. `sessions[2]` has the session number 3,
+    // and its key changes at revision 2 and then every 30 revisions.
     let events = |item: &Item| if let Item::Events { events, .. } = item { events.len() } else { 0 };
     let queued: usize = sessions[2].take().iter().map(events).sum();
     let slow = WatcherKey { session: 3, id: 0 };
     assert!(behind(&hub).contains(&(slow, At::start_of(2 + 30 * queued as i64))));
 }
 
-/// Memory may be full because of clients that do not read what was sent to them.
+/// Clients that do not read their events may use up the memory budget. That must not affect a client that reads.
 #[test]
 fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     let World { hub, .. } = World::new(Pool::new(0));
@@ -245,8 +249,9 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
     assert_eq!(behind(&hub), [(WatcherKey { session: 2, id: 0 }, At::start_of(2))]);
 }
 
-/// If such a revision were queued, all its events would have to be in memory before apply could continue. Each event
-/// would also cost one store read.
+/// The watchers of a very large revision fall behind, and get it from the catch-up reader. If it were queued directly,
+/// apply would have to build all its events in memory before it could continue, and read the store for the previous
+/// version of each.
 #[test]
 fn a_very_large_revision_is_read_from_the_store() {
     let mut world = World::new(Pool::new(RING_BYTES_MAX));
@@ -301,7 +306,7 @@ fn a_blocked_session_is_skipped_and_resumes() {
 /// An action that the property test takes while watchers catch up.
 #[derive(Debug, Clone)]
 enum Act {
-    /// Puts the keys from `a` on, in one revision.
+    /// Puts the first `keys` of the keys `a`, `b`, `c` and so on, in one revision.
     Put {
         keys: u8,
         bytes: usize,
@@ -424,7 +429,8 @@ impl Received {
 }
 
 proptest! {
-    /// The catch-up reader reads so few bytes at a time that it delivers most revisions in parts.
+    /// With the small values of `piece`, the catch-up reader reads so few bytes at a time that it delivers most
+    /// revisions in parts.
     #[test]
     fn every_watcher_gets_every_event_once_and_in_order(
         acts in proptest::collection::vec(act(), 1..80),
@@ -471,8 +477,8 @@ proptest! {
                 Act::ReadRound => drop(world.reader.turn().unwrap()),
             }
         }
-        // Run both in each round (`|`, not `||`), because the clients free memory for the reader when they consume
-        // events.
+        // Run both the reader and the clients in each round (`|`, not `||`), because the reader may be waiting for
+        // memory that the clients free by consuming events.
         while (world.reader.turn().unwrap() != ReadRound::Idle)
             | (clients.iter_mut().filter_map(|client| client.take(&world.rows).then_some(())).count() > 0)
         {}
@@ -483,7 +489,7 @@ proptest! {
     }
 }
 
-/// This happens when a client with many watchers reads nothing for a while.
+/// Many watchers have to catch up at once when their client has read nothing for a while.
 #[test]
 fn many_catching_up_watchers_do_not_delay_publishing() {
     const WATCHERS: usize = 2000;

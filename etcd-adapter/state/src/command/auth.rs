@@ -9,8 +9,9 @@ use bytes::Bytes;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub user: String,
-    /// The auth revision at which the client was identified, or the auth revision in its signed token. 0 if the client
-    /// presented neither a token nor a certificate.
+    /// The auth revision (etcd's counter of changes to users and roles) at which the adapter identified the client. If
+    /// the client presented a signed token, this is the auth revision that the token names. 0 if the client presented
+    /// neither a token nor a certificate.
     pub revision: u64,
 }
 
@@ -54,9 +55,9 @@ pub enum AuthCommand {
         key: Bytes,
         range_end: Bytes,
     },
-    /// A user has logged in. An adapter has verified the password at this auth revision, and gives the client a token.
-    /// `token` is only the digest of that token, so that a reader of the journal cannot use the token. Times are
-    /// milliseconds since 1970.
+    /// A user has logged in. An adapter has verified the password at the auth revision `revision`, and gives the client
+    /// a token. `token` is only the digest of that token, so that a reader of the journal cannot use the token. `now`
+    /// is the time on that adapter's clock, and `until` is when the token expires, both in milliseconds since 1970.
     Login {
         user: String,
         revision: u64,
@@ -71,7 +72,7 @@ pub enum AuthCommand {
     },
 }
 
-/// A bcrypt hash, as text. No password matches an empty hash.
+/// A bcrypt hash, as text. If the hash is empty, every password is refused.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct PasswordHash(pub String);
 

@@ -53,7 +53,8 @@ pub fn range(request: wire::RangeRequest) -> Range {
     }
 }
 
-/// Converts a Txn. The recursion is bounded, because the decoder refuses messages with more than a hundred levels.
+/// Converts a Txn. The recursion is bounded, because the protobuf decoder refuses messages that are nested more than a
+/// hundred levels deep.
 pub fn txn(request: wire::TxnRequest) -> Txn {
     Txn {
         compare: request.compare.into_iter().map(compare).collect(),
@@ -72,8 +73,9 @@ fn op(request: wire::RequestOp) -> Op {
     }
 }
 
-/// Converts a comparison. The value to compare with is in a `oneof` that has one field for each target. If the request
-/// sets no field, or the field of a different target, the value is zero or empty.
+/// Converts a comparison. The request names its target (version, value and so on) in `target`, and carries the operand
+/// separately in `target_union`. If the operand is missing, or is meant for a different target, it counts as zero or
+/// empty.
 fn compare(request: wire::Compare) -> Compare {
     let with = request.target_union;
     let target = match WireTarget::try_from(request.target) {

@@ -19,10 +19,11 @@ pub use validate::{Invalid, LEASE_BYTES, quota_cost, validate, validate_range};
 use bytes::Bytes;
 use proto::Position;
 
-/// The highest feature level that this program understands. Apply stops at an entry of a higher level. The level in
-/// force (the level that the cluster uses) is raised by [`Command::RaiseLevel`]. The leading adapter proposes that
-/// command once all live adapters support a higher level. An adapter that has stopped at an entry is not ready, refuses
-/// writes and reports `upgrade-needed`.
+/// The highest feature level (version of the set of commands) that this program understands. An adapter stops applying
+/// when it reaches an entry of a higher level. It is then not ready, refuses writes and reports `upgrade-needed`.
+///
+/// The level that the cluster uses, the *level in force*, may be lower. The leading adapter raises it with
+/// [`Command::RaiseLevel`] once all live adapters support a higher level.
 pub const LEVEL: u32 = 1;
 
 /// The decoded content of one journal entry.
@@ -70,11 +71,12 @@ impl EntryBody {
 /// hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StatusReport {
-    /// The next position this adapter will apply, and the hash of its state before that position.
+    /// The next position that this adapter will apply.
     pub applied: Position,
+    /// The hash of this adapter's state after all entries before `applied`.
     pub hash: u128,
-    /// The newest revision that this adapter has served to clients. If the journal loses entries, new revisions must
-    /// continue above this revision.
+    /// The newest revision that this adapter has served to clients. If a restore loses the journal's newest entries,
+    /// new revisions must continue above this one, because clients must never see the revision fall.
     pub revision: i64,
     /// The adapter's clock in milliseconds since 1970, which helps to find a point in time in the journal. The
     /// adapters' clocks differ, and may be set back.
@@ -97,7 +99,7 @@ pub enum Command {
         revision: i64,
     },
     /// If `id` is 0, the id is chosen when the command is applied. `ttl` is in seconds, and the proposing adapter has
-    /// already clamped it.
+    /// already raised it to the minimum TTL if it was lower.
     LeaseGrant {
         id: i64,
         ttl: i64,
@@ -108,8 +110,8 @@ pub enum Command {
     KeepAlive {
         id: i64,
     },
-    /// A full TTL has passed on an adapter's lease clock since the renewal at `renewed_at`. Has no effect if the
-    /// lease was renewed since.
+    /// Ends a lease, because an adapter has measured on its own clock that a full TTL has passed since the lease was
+    /// renewed at the position `renewed_at`. Has no effect if the lease was renewed again after that position.
     Expire {
         lease: i64,
         renewed_at: Position,
@@ -135,16 +137,17 @@ pub enum Command {
         id: u64,
         peer_urls: Vec<String>,
     },
-    /// Takes effect only if `term` is still the current term.
+    /// Makes the member `target` the leader of the adapters. Takes effect only if `term` is still the adapters' current
+    /// term, which rises with each change of their leader.
     MoveLeader {
         target: u64,
         term: u64,
     },
     /// Allowed only as the single command of an entry without a producer.
     Hello(Hello),
-    /// Ends a producer that has stopped. If another producer sends the command, `last_entry` is a condition: the
-    /// command is ignored if `producer` has written a later entry. A producer that sends the command about itself ends
-    /// unconditionally.
+    /// Ends a producer that has stopped. `last_entry` is the position of that producer's last entry, as far as the
+    /// sender knows. If the producer has written a later entry, it may still be running, so the command is ignored.
+    /// This check does not apply when a producer ends itself.
     Gone {
         producer: Position,
         last_entry: Position,
@@ -160,9 +163,11 @@ pub enum Command {
     /// The journal was restored, and the newest entries of the old journal may be lost. So the revision rises by
     /// `raise`, above every revision that clients may have seen, and the history is compacted. Clients then list again
     /// instead of trusting their caches. The command also ends all producers, clears all alarms, renews all leases, and
-    /// removes the members that were not added by an operator. The command takes effect only if `generation` is newer
-    /// than the state's generation, so several adapters may safely propose it. Allowed only as the single command of an
-    /// entry without a producer.
+    /// removes the members that were not added by an operator.
+    ///
+    /// `generation` counts the restores of the journal. The command takes effect only if `generation` is above the
+    /// state's generation, so it takes effect once, even if several adapters propose it. Allowed only as the single
+    /// command of an entry without a producer.
     Restored {
         generation: u64,
         raise: u64,
@@ -188,8 +193,9 @@ pub struct Hello {
     pub name: String,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
-    /// A random number for each `Hello`. A `Hello` with a nonce that was used before is refused. The nonce's upper half
-    /// identifies the adapter's data directory, so it stays the same across restarts.
+    /// A number that is new for each `Hello`. A `Hello` whose nonce was used before is refused, so a repeated `Hello`
+    /// has no effect. The lower half is random. The upper half identifies the adapter's data directory, so that half
+    /// stays the same across restarts.
     pub nonce: u64,
     /// The current producer of the member `name`, as far as the adapter knows; [`Position::NONE`] if the member has no
     /// producer.

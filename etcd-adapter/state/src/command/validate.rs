@@ -47,9 +47,9 @@ pub fn validate(command: &Command, txn_ops_max: usize) -> Result<(), Invalid> {
     }
 }
 
-/// Limit on the memory of a member's peer URLs, in bytes. The limit is needed because the answer to a membership change
-/// lists all members, and the answers to all commands of an entry are in memory at once. An entry may have a thousand
-/// commands.
+/// Limit on the memory of a member's peer URLs, in bytes. The limit is needed because the URLs may be in memory a
+/// thousand times over: an entry may have a thousand commands, their answers are all in memory at once, and each answer
+/// to a membership change lists all members with their URLs.
 const URLS_BYTES_MAX: usize = 4 << 10;
 
 fn validate_urls(urls: &[String]) -> Result<(), Invalid> {
@@ -117,7 +117,7 @@ fn validate_delete(delete: &DeleteRange) -> Result<(), Invalid> {
 }
 
 /// `budget` is the number of operations that this Txn may have: `--max-txn-ops` minus the operations of the enclosing
-/// Txns.
+/// Txns. Each Txn counts with the longest of its three lists: `compare`, `success` or `failure`.
 fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), Invalid> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len()) as i64;
     if ops > budget || depth > TXN_DEPTH_MAX {
@@ -141,10 +141,11 @@ fn validate_txn(txn: &Txn, budget: i64, depth: usize) -> Result<(), Invalid> {
 /// The keys that one branch of a Txn writes. Used to refuse a branch that puts a key twice, or that both puts and
 /// deletes a key.
 ///
-/// This check copies etcd's. etcd compares the puts of a nested Txn with the deletes of earlier nested Txns, but not of
-/// later ones, and checks the branch's own puts last. etcd also treats the end of a deleted range as plain bytes, so
-/// `\0`, which elsewhere means "everything from here", covers nothing. So some overlaps pass this check, and apply must
-/// cope with a key that changes twice in one revision.
+/// This check copies etcd's, including two gaps. First, etcd collects the branch's own deletes, then goes through the
+/// nested Txns in order, and checks the branch's own puts last. It compares each put only with what it has collected so
+/// far, so it misses a put in one nested Txn whose key a later nested Txn deletes. Second, etcd treats the end of a
+/// deleted range as plain bytes. The end `\0` elsewhere means "everything from here", but in this check it gives an
+/// empty range. So some overlaps pass this check, and apply must cope with a key that changes twice in one revision.
 ///
 /// A request can hold a hundred thousand operations in nested Txns. Validation runs before the permission check, on a
 /// thread that also serves other clients. So each operation must cost only a few lookups, however many operations there
@@ -191,7 +192,8 @@ impl Writes {
     }
 }
 
-/// Adds the smaller set to the larger one, because the keys of a deeply nested Txn are added once for each level.
+/// Merges two sets by moving the keys of the smaller one. The direction matters, because the keys of a nested Txn are
+/// merged into each enclosing Txn in turn, and a large set would otherwise be moved once for each level.
 fn union(a: BTreeSet<Bytes>, b: BTreeSet<Bytes>) -> BTreeSet<Bytes> {
     let (mut larger, smaller) = if a.len() < b.len() { (b, a) } else { (a, b) };
     larger.extend(smaller);
@@ -214,8 +216,9 @@ impl Ranges {
             return;
         }
         loop {
-            // Ranges do not overlap, so the last range that begins at or before `end` reaches furthest into the new
-            // range.
+            // Absorb the stored ranges that overlap or touch the new one, from right to left. Only the last range that
+            // begins at or before `end` needs a check: stored ranges do not overlap, so if that range ends before
+            // `from`, all earlier ones do too.
             let last = self.0.range::<Bytes, _>(..=&end).next_back();
             let Some((first, last_end)) = last.filter(|(_, last_end)| **last_end >= from) else { break };
             let (first, last_end) = (first.clone(), last_end.clone());
@@ -349,10 +352,12 @@ mod tests {
         }
     }
 
-    /// The adapter process is killed if one of its serving threads is busy for ten seconds.
+    /// Validation must be quick, because it runs on a thread that serves clients, and the adapter process is killed if
+    /// such a thread is busy for ten seconds.
     #[test]
     fn a_txn_with_128_000_operations_is_checked_quickly() {
-        // Nested, because the default limit is 128 operations along the path from the outer Txn to the innermost one.
+        // Builds a tree of Txns with at most 40 operations each. A flat Txn would exceed the limit of 128 operations,
+        // but that limit counts only the Txns on one path from the root to a leaf.
         let nested = |mut ops: Vec<Op>| {
             while ops.len() > 40 {
                 ops = ops.chunks(40).map(|part| branches(part.to_vec(), vec![])).collect();

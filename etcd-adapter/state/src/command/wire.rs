@@ -83,7 +83,8 @@ impl<B: Buf> FieldReader<B> {
             }
             n |= bits << shift;
             if byte & 0x80 == 0 {
-                // Each number has only one valid encoding, so that decoded data encodes to the same bytes again.
+                // A last byte of 0 after other bytes is only padding. Refuse it, so that each number has one valid
+                // encoding, and decoded data encodes to the same bytes again.
                 return if byte == 0 && shift > 0 { Err(Malformed::Number) } else { Ok(n) };
             }
         }
@@ -108,7 +109,8 @@ impl<B: Buf> FieldReader<B> {
         usize::try_from(length).ok().filter(|length| *length <= self.left()).ok_or(Malformed::Short)
     }
 
-    /// Reads the number of items in a list whose items take at least one byte each.
+    /// Reads the number of items in a list. Fails if the number exceeds the bytes that are left, so use it only for
+    /// lists whose items take at least one byte each.
     pub fn count(&mut self) -> Result<usize, Malformed> {
         self.length()
     }

@@ -36,7 +36,8 @@ pub(super) fn check(alarms: &Alarms, command: &Command) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The answer to an alarm request: the alarms that it raised or cleared.
+/// The answer to an alarm request: the alarm that it raises or clears. The list is empty if the request clears an alarm
+/// that is not raised.
 pub(super) fn answer(alarms: &Alarms, action: AlarmAction, alarm: Alarm) -> Answer {
     let concerned = action == AlarmAction::Activate || alarms.contains(&alarm);
     Answer::Alarms(if concerned { vec![alarm] } else { vec![] })

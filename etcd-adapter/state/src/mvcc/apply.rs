@@ -2,14 +2,14 @@
 //!
 //! Each command has two phases. `decide` computes the command's result and changes from the state, without modifying
 //! the state. A panic in `decide` becomes the command's result. `commit` then makes the changes. `commit` has no
-//! checks, because it must always succeed. Nothing here depends on which adapter applies the entry, on what else is in
-//! the same batch, or on the time.
+//! checks, because it must always succeed. Nothing here depends on which adapter applies the entry, on which other
+//! entries it applies together with this one, or on the time.
 //!
 //! A large entry may take long, so it is applied in steps ([`Application`]), between which the lock of the state can be
 //! released. A decision that may visit many keys needs only a read lock, and a large set of changes is made in batches.
 //! The result does not depend on the steps. Between two steps, reads at an earlier revision see nothing of the entry.
-//! But the key lists of leases have no revisions, so a reader may return such a list only while [`State::is_whole`] is
-//! true.
+//! But a lease has only one list of keys, which the steps change in place. So a reader may return that list only while
+//! [`State::is_whole`] is true, which means that no command is partly applied.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,9 +25,8 @@ use super::types::{Alarm, Answer, Lease, Refusal, Reply, Revision, Row, ValueLos
 use super::{alarms, auth, compaction, lease};
 use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
 
-/// Limit for a command that is quick to decide: the number of keys of a revoked lease, or the number of operations of a
-/// Txn without ranges. Up to this limit, the command is decided under the write lock, without a separate
-/// [`Step::Decide`].
+/// A lease revocation is quick to decide if the lease has at most this many keys. So is a Txn that has no ranges and at
+/// most this many operations. A quick command is decided under the write lock, without a separate [`Step::Decide`].
 const FEW_KEYS: usize = 100;
 
 /// A restore must keep the revision below this value, so that enough revisions remain for later writes.
@@ -49,8 +48,9 @@ pub struct Applied {
     /// The producers that this entry ended.
     pub ended: Vec<Position>,
     pub status_report: Option<StatusReport>,
-    /// The revision, and the hash of the state, after the entry.
+    /// The revision after the entry.
     pub revision: Revision,
+    /// The state hash after the entry.
     pub hash: u128,
 }
 
@@ -74,8 +74,8 @@ pub enum Skipped {
     Misplaced,
 }
 
-/// Applies one entry. Call it for every entry of the journal, in order. Positions may have gaps only where the journal
-/// holds no entry.
+/// Applies one entry. Call it for every entry of the journal, in order. Skip a position only if the journal holds no
+/// entry there.
 ///
 /// An error means that the store failed during a decision. The entry may then be partly applied, so the process must
 /// exit.
@@ -100,14 +100,16 @@ pub struct Application<'a> {
     body: &'a EntryBody,
     applied: Applied,
     begun: bool,
-    /// Index of the current command, and its stage.
+    /// Index of the current command.
     next: usize,
+    /// How far the current command has got.
     stage: Stage,
-    /// The key changes of the current command, and how many of them are applied so far.
+    /// The key changes of the current command.
     changes: Vec<Row>,
+    /// How many of `changes` are applied so far.
     made: usize,
-    /// A lease that ended. Freeing its key list may take long, because a lease may have very many keys. So the lease is
-    /// dropped only in [`Application::finish`], which runs without the lock of the state.
+    /// The last lease that this entry ended. It is kept here so that it is freed in [`Application::finish`], which runs
+    /// without the lock of the state. Freeing may take long, because a lease may have very many keys.
     ended: Option<Lease>,
 }
 
@@ -233,7 +235,8 @@ impl<'a> Application<'a> {
                     applied.dirty.insert(MetaKey::Lease(id));
                 }
             }
-            // The lease is removed first, so that no reader sees a lease that has lost some of its keys.
+            // The lease is removed now, and its keys are deleted in later steps. In the other order, a reader could see
+            // a lease that has lost some of its keys.
             Effect::Revoke { id, changes } => {
                 if let Some(lease) = state.leases.remove(&id) {
                     state.sums.leases = state.sums.leases.wrapping_sub(hash::of_lease(id, &lease));
@@ -482,7 +485,8 @@ fn restore(state: &mut State, generation: u64, revision: Revision, applied: &mut
     register(state, change, applied);
 }
 
-/// Changes producers and members, and updates their part of the state hash.
+/// Changes producers and members, and updates their part of the state hash: subtracts the hashes of the affected
+/// records as they were before the change, and adds their hashes after it.
 fn register(state: &mut State, change: RegistryChange, applied: &mut Applied) {
     let members: Vec<u64> = change.members.iter().map(|(id, _)| *id).collect();
     let producers: Vec<Position> = change.producers.iter().map(|(id, _)| *id).collect();

@@ -1,14 +1,15 @@
 //! The work budget of a Txn: admission control by estimated cost.
 //!
-//! An expensive entry cannot be skipped, because every adapter must apply it, and must apply it again at each replay. A
+//! Once an expensive entry is in the journal, every adapter must apply it, and must apply it again at each replay. A
 //! Txn of one megabyte can hold tens of thousands of comparisons, each over a range of millions of keys, which would
 //! take hours. So the number of keys that a Txn visits is estimated beforehand, and the Txn is refused if that number
 //! is far beyond any reasonable use.
 //!
 //! The refusal is part of the entry's effect, so it must be the same on every adapter. Therefore the estimate depends
-//! only on the Txn and the replicated state. It ignores that a failed comparison may end the work early, and it ignores
-//! compacted versions, which each replica garbage-collects at its own pace. The estimate may change only with a new
-//! feature level. Computing the estimate takes two lookups for each range, however long the range is.
+//! only on the Txn and the replicated state. It ignores compacted versions, because each adapter garbage-collects them
+//! at its own pace. It also counts each comparison in full, although a failed comparison may end the work early. The
+//! estimate may change only with a new feature level. Computing the estimate takes two lookups for each range, however
+//! long the range is.
 //!
 //! Only Txns need a budget. A delete or a lease revocation may also visit many keys, but it deletes them, so a second
 //! command cannot visit them again.
@@ -77,7 +78,8 @@ impl Budget<'_> {
         self.spend(1 + self.state.index().live_in(&range).keys + self.puts)
     }
 
-    /// Reads count too. The state machine does not execute them, but the adapter that answers the client does.
+    /// Range reads count against the budget too. The state machine does not execute them, but the adapter that answers
+    /// the client does.
     fn range(&mut self, range: &Range) -> Result<(), Refusal> {
         if range.range_end.is_empty() || range.count_only {
             return self.spend(1);

@@ -9,8 +9,9 @@ use super::types::{At, Key, Version};
 use crate::command::{Compare, CompareResult, CompareTarget};
 
 /// A comparison in progress. It walks the index in steps. The values that a step needs are requested in one batch after
-/// that step, so that a reader does not hold the index lock while it reads values. A value is requested only if its
-/// size and digest leave the result open.
+/// that step, so that a reader does not hold the index lock while it reads values. The index holds the size and digest
+/// of each value. If these already show that the value differs, a comparison for equality or inequality does not
+/// request the value.
 #[derive(Debug)]
 pub struct Comparison<'a> {
     compare: &'a Compare,
@@ -20,8 +21,11 @@ pub struct Comparison<'a> {
     digest: u64,
     /// Where the next step begins; `None` before the first.
     next: Option<Key>,
+    /// The places of the values that must still be read from the store.
     places: Vec<At>,
+    /// Number of keys visited so far.
     keys: u64,
+    /// Whether the comparison has held for all keys so far.
     all: bool,
 }
 

@@ -1,10 +1,11 @@
 //! The content hash: a checksum over all versions in a checkpoint. These are the versions that a read at or above
 //! the compact revision can see, and the tombstones that a watch from there on reports.
 //!
-//! The state hash cannot tell whether the history is complete, because it covers the history only by a running sum over
-//! all changes ever made. That sum cannot be recomputed from a copy of the state. The content hash is computed on
-//! demand by a walk of the index, and a state that was rebuilt from rows ([`super::Restore`]) gives the same result.
-//! The result does not depend on how far a replica's garbage collection has progressed.
+//! The content hash shows whether a copy of the state has the complete history. The state hash cannot show that: it
+//! covers the history only by a running sum over all changes ever made, and a copy cannot recompute that sum, because
+//! it lacks the compacted changes. The content hash is instead computed on demand, by a walk of the index, so a state
+//! that was rebuilt from rows ([`super::Restore`]) gives the same result as the original. The result does not depend on
+//! how far an adapter's garbage collection has progressed.
 
 use super::hash;
 use super::index::Index;

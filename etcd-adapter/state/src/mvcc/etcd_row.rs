@@ -1,7 +1,7 @@
 //! The bytes in which etcd stores a version of a key. etcd's database file holds these bytes, and `HashKV` hashes them.
 //!
 //! ```text
-//! key   = revision:8 '_' number within it:8 ['t' if it is a tombstone]      big-endian
+//! key   = revision:8 '_' sub revision:8 ['t' if it is a tombstone]      (`:8` is 8 bytes, big-endian)
 //! value = the protobuf message `mvccpb.KeyValue`; that of a tombstone has only the key
 //! ```
 

@@ -2,17 +2,17 @@
 //!
 //! The state hash is a sum: adding a record adds the record's hash, and removing the record subtracts that hash. So the
 //! sum costs a few additions for each entry, does not depend on the order of changes, and can be recomputed from a
-//! copy. Two adapters at the same position must have equal sums. State that may differ between replicas is left out:
-//! the progress of garbage collection, and the flushed position. Only those fields of a status report that affect apply
-//! are included.
+//! copy. Two adapters at the same position must have equal sums. State that may differ between adapters is left out:
+//! the progress of garbage collection, and the position up to which the store is flushed. A field of a status report is
+//! included only if it affects how later entries are applied.
 //!
 //! The journal holds these hashes, because each adapter writes its hash in its status reports. Each replay is compared
 //! with the hashes in the journal. So the hash at an old position must never change:
 //!
 //! - The hashed encoding is defined here, in `hash_record.rs` and in `auth/hash.rs`, separately from the store's
 //!   encoding.
-//! - A field with its default value is left out. So a later release can add a field without changing old hashes,
-//!   because the field has its default value at all old positions.
+//! - A field with its default value (the number 0 or an empty list) is left out. So a later release can add a field
+//!   without changing old hashes, because the field has its default value at all old positions.
 //! - Any other change of the encoding needs a new feature level ([`super::State::level`]), and the entry that raises
 //!   the level must recompute the hashes of the scalars (such as the revision) and of the registry (members and
 //!   producers). The encoding of key versions and leases never changes, because there may be millions of them, and
@@ -30,12 +30,12 @@ use crate::command::AlarmKind;
 /// The sums that are updated with each change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sums {
-    /// Over the live versions.
+    /// The sum of the hashes of the current versions of all live keys.
     pub live: u128,
-    /// Over all events that have ever occurred.
+    /// The sum of the hashes of all versions and tombstones ever written, including compacted ones.
     pub events: u128,
     pub leases: u128,
-    /// Over producers and members.
+    /// The sum of the hashes of producers and members, plus [`of_past`].
     pub registry: u128,
 }
 
@@ -70,8 +70,8 @@ pub(super) fn of_lease(id: i64, lease: &Lease) -> u128 {
     Record::new(Kind::Lease, id as u64).int(1, lease.ttl).uint(2, lease.renewed_at.0).hash()
 }
 
-/// The hash of a producer. From the producer's last status report, it includes only the `ready` flag, because the other
-/// fields affect no command.
+/// The hash of a producer. Of the stored copy of the producer's last status report, it includes only the `ready` flag,
+/// because no command reads the other fields of that copy.
 pub(super) fn of_producer(id: Position, producer: &Producer) -> u128 {
     Record::new(Kind::Producer, id.0)
         .uint(1, producer.member)
@@ -101,8 +101,9 @@ pub(super) fn of_past(registry: &Registry) -> u128 {
     registry.nonces.iter().fold(record, |record, (at, nonce)| record.uint(3, at.0).uint(4, *nonce)).hash()
 }
 
-/// The hash of the state's single values, such as the revision. Leaves out the applied position, because some positions
-/// hold no entry, and each replica moves past those at its own pace.
+/// The hash of the state's single values, such as the revision. Leaves out the applied position, because two adapters
+/// with the same state may differ in it: some positions hold no entry, and each adapter moves past those at its own
+/// pace.
 pub(super) fn of_scalars(state: &State) -> u128 {
     let record = Record::new(Kind::Scalars, 0)
         .int(1, state.revision)
@@ -129,7 +130,7 @@ pub(super) fn of_registry(registry: &Registry) -> u128 {
     producers.chain(members).fold(of_past(registry), u128::wrapping_add)
 }
 
-/// The digest of a value, as versions carry it.
+/// The digest of a value, which the index keeps in `Version::digest`.
 pub(super) fn of_value(value: &[u8]) -> u64 {
     xxh3_64(value)
 }

@@ -3,7 +3,8 @@
 
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The kind of a record. It is part of the hash, so that equal bytes of two kinds do not cancel out.
+/// The kind of a record. It is part of the hash, so that two records of different kinds get different hashes even if
+/// their bytes are equal. Otherwise, removing one and adding the other would leave the state hash unchanged.
 #[derive(Clone, Copy)]
 #[repr(u8)]
 pub(super) enum Kind {
@@ -19,7 +20,7 @@ pub(super) enum Kind {
 }
 
 /// The hashed encoding of a record: each field is written with its field number. Fields that have their default value
-/// are left out.
+/// (the number 0 or an empty list) are left out.
 pub(super) struct Record(Vec<u8>);
 
 impl Record {

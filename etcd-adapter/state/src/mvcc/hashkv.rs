@@ -1,8 +1,8 @@
 //! etcd's `HashKV`, bit for bit: a CRC-32C over the versions in the order of their revisions, encoded as etcd stores
 //! them.
 //!
-//! It covers the *logical* content, regardless of how many compacted rows this replica has deleted. If the state is
-//! compacted while rows are added, the caller must start over.
+//! The hash covers the *logical* content, so it does not depend on how many compacted rows this adapter has deleted
+//! yet. If the state is compacted while rows are added, the caller must start over.
 //!
 //! One behaviour of etcd is not copied. etcd computes a hash during each compaction, and caches it until the member
 //! restarts. If a request names the revision of that compaction, etcd returns the cached hash, with the previous
@@ -62,9 +62,10 @@ impl HashKv {
         KvHash { hash: self.crc, revision: self.revision, compact_revision: self.compact_revision }
     }
 
-    /// Whether a row belongs to the hash. All rows above the compact revision belong to it. Older rows belong to it
-    /// only if they are visible at `revision`. If no key is live at `revision`, etcd includes every row that the
-    /// compaction has left.
+    /// Whether a row belongs to the hash. All rows above the compact revision belong to it. An older row belongs to it
+    /// only if the row is its key's current value at `revision`. There is one exception, copied from etcd: if no key at
+    /// all is live at `revision`, the hash includes the older rows that the compaction has left, which are the values
+    /// current at the compact revision.
     fn is_kept(&mut self, index: &Index, row: &Row) -> bool {
         if row.at.main > self.compact_revision {
             return true;

@@ -5,8 +5,8 @@
 //! of each key. The heads are stored as numbers in one array. A key is compared in full only if its head matches, which
 //! usually leaves just the key that is searched for.
 //!
-//! All keys of the node share their first `skip` bytes, and possibly more. The head of a key is the big-endian number
-//! formed by its next eight bytes, padded with zeros, so a smaller key never has a greater head.
+//! `skip` is the length of the prefix. All keys of the node share at least that many bytes. The eight bytes of a head
+//! are read as a big-endian number, padded with zeros if the key ends early, so a smaller key never has a greater head.
 
 use std::cmp::Ordering;
 
@@ -25,7 +25,7 @@ impl Heads {
         Heads { skip, heads: keys.map(|key| head(key, skip)).collect() }
     }
 
-    /// The index of `key`, or the index at which to insert it. `at` returns the node's keys.
+    /// The index of `key`, or the index at which to insert it. `at(i)` returns the node's key at index `i`.
     pub fn search<'a>(&self, key: &[u8], at: impl Fn(usize) -> &'a [u8]) -> Result<usize, usize> {
         let len = self.heads.len();
         if len == 0 {
@@ -60,7 +60,8 @@ impl Heads {
         Err(low)
     }
 
-    /// Updates the heads after a key was inserted at `i`. `at` returns the node's keys, of which there are now `len`.
+    /// Updates the heads after a key was inserted at `i`. `at` returns the node's key at an index. `at` and `len` both
+    /// include the new key.
     pub fn inserted<'a>(&mut self, i: usize, len: usize, at: impl Fn(usize) -> &'a [u8]) {
         let key = at(i);
         let neighbour = at(if i == 0 { len - 1 } else { 0 });

@@ -1,9 +1,9 @@
 //! The MVCC index: every key with its versions since the compact revision, in the order of keys.
 //!
-//! Commands are decided from the index alone. A read at any revision walks it and takes, for each key, the newest
-//! version at or below the revision; the values are then fetched by the places ([`At`]: main and sub revision) of those
-//! versions. Versions are only added at the end, so a read of an old revision sees the same content throughout, even if
-//! it runs in steps.
+//! Commands are decided from the index alone. A read at any revision walks the index and takes, for each key, the
+//! newest version at or below that revision. The index holds no values, so the read then fetches each value from the
+//! store by the version's place ([`At`]: main and sub revision). New versions always come after all existing ones, so a
+//! read of an old revision sees the same content throughout, even if it runs in steps.
 //!
 //! Garbage collection is given a revision, the *floor*. It keeps the versions that a read at or above the floor can
 //! see, and forgets the others. It works in small steps, and for each floor it visits every *prunable* key once. A key
@@ -58,7 +58,8 @@ impl Versions {
     /// The place of the oldest version that a read or a watch at or above `floor` can see.
     fn visible_from(&self, floor: Revision) -> At {
         match self.at(At::end_of(floor)) {
-            // A watch from the floor on must report a tombstone at the floor, so only older ones are hidden.
+            // A tombstone below the floor is invisible, so start just after it. A tombstone at the floor stays visible
+            // (next arm), because a watch that begins at the floor must report it.
             Some(seen) if seen.is_tombstone() && seen.at.main < floor => At { sub: seen.at.sub + 1, ..seen.at },
             Some(seen) => seen.at,
             None => At::default(),
@@ -80,15 +81,16 @@ impl Delta {
     }
 }
 
-/// Consecutive deltas. The deltas of one range deletion have neighbouring keys, so most groups lie entirely inside or
-/// outside of the key range that a reader counts. The count can then add the group's `growth`, or skip the group,
-/// without reading its keys.
+/// Consecutive deltas, summarised so that a reader can quickly count those in a key range. The deltas of one range
+/// deletion have neighbouring keys, so most groups lie entirely inside or entirely outside the reader's range. The
+/// reader adds `growth` for a group inside, and skips a group outside, without looking at the single deltas.
 #[derive(Clone, Debug)]
 struct Group {
     /// In the order of places.
     deltas: Vec<Delta>,
-    /// The smallest and the greatest key in `deltas`.
+    /// The smallest key in `deltas`.
     least: Key,
+    /// The greatest key in `deltas`.
     greatest: Key,
     /// Keys created minus keys deleted.
     growth: i64,
@@ -139,11 +141,12 @@ impl Group {
     }
 }
 
-/// Maximum number of deltas in a group, and the bytes of keys at which a group is full.
+/// Maximum number of deltas in a group.
 const GROUP_MAX: usize = 1 << 10;
+/// A group is also full once its keys have this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
-/// Number of deltas to remember. With them, the count of live keys at a recent revision is derived from the present
-/// count, without a walk.
+/// Number of deltas (creations and deletions of keys) to remember. They make it possible to count the live keys at a
+/// recent revision without a walk: take the present count, and undo the deltas after that revision.
 const DELTAS_MAX: usize = 1 << 16;
 /// Limit on the key bytes of remembered deltas. It is needed because a delta keeps its key in memory even after the
 /// index has dropped the key.
@@ -162,19 +165,22 @@ pub struct Index {
     /// The place of the newest version. A read at this bound or later sees exactly the keys that are live now.
     newest: At,
     deltas: VecDeque<Group>,
-    /// Number of deltas in all groups, and the bytes of their keys.
+    /// Number of deltas in all groups.
     deltas_len: usize,
+    /// Bytes of the keys of all those deltas.
     deltas_bytes: usize,
     /// Every delta after this place is in `deltas`.
     deltas_after: At,
-    /// The newest revision that readers may see. Later deltas are kept, because counts at this revision need them.
-    /// `None` if there are no readers.
+    /// The newest revision that readers may see. Deltas after it are kept even beyond [`DELTAS_MAX`] and
+    /// [`DELTAS_BYTES_MAX`], because the number of keys at this revision is computed by undoing them from the present
+    /// count. `None` if there are no readers.
     published: Option<Revision>,
-    /// All prunable keys, each once.
+    /// The keys from which garbage collection may have something to remove: those that have several versions or are
+    /// deleted. Each key is listed once.
     prunable: VecDeque<Key>,
-    /// The floor of the last garbage collection, and how many keys at the front of `prunable` that collection still has
-    /// to visit.
+    /// The floor of the latest garbage collection, which removes the versions that only a read below it could see.
     floor: Revision,
+    /// Number of keys that the latest garbage collection has not visited yet. They are at the front of `prunable`.
     unvisited: usize,
 }
 
@@ -216,8 +222,10 @@ impl Index {
     }
 
     /// Visits up to `keys_max` keys, starting at `from`. Appends to `places` the place of each version at or below
-    /// `floor` that the index still holds. Returns the key at which to continue. The store may drop all unlisted rows
-    /// up to `floor`, but must drop tombstones last (see `replica/store` of the adapter).
+    /// `floor` that the index still holds. Returns the key at which to continue.
+    ///
+    /// Once all keys have been visited, the store may drop each row up to `floor` whose place was not appended. But it
+    /// must keep a tombstone until the older values of that key are gone (see `replica/store` of the adapter).
     pub fn known(&self, from: &[u8], floor: Revision, keys_max: usize, places: &mut Vec<At>) -> Option<Key> {
         let mut left = keys_max;
         let mut next = None;
@@ -272,8 +280,8 @@ impl Index {
         first
     }
 
-    /// Number of live keys in a range, total length of their values, and number of all versions there. Costs two
-    /// lookups, however long the range is.
+    /// Three totals for a range: the number of live keys, the length of their values, and the number of all versions.
+    /// Costs two lookups, however long the range is.
     pub fn live_in(&self, range: &KeyRange) -> Live {
         let end = match &range.to {
             To::Itself => return self.tree.get(&range.from).map_or(Live::default(), |(_, versions)| versions.live()),
@@ -284,7 +292,8 @@ impl Index {
         end - self.tree.below(&range.from)
     }
 
-    /// Number of keys that were live in a range at `bound`. `None` if `bound` is too old to be counted without a
+    /// Number of keys that were live in a range at `bound`: the present count, minus the creations and plus the
+    /// deletions since `bound`. `None` if those deltas are no longer all remembered; the caller must then count with a
     /// walk.
     pub fn count_at(&self, range: &KeyRange, bound: At) -> Option<u64> {
         if bound < self.deltas_after {
@@ -297,8 +306,8 @@ impl Index {
 
     /// Calls `visitor` with the keys that were live at `bound`, in order, beginning at `from` if it is given. Stops
     /// when `visitor` returns `false` or after `steps` keys. Returns the key at which to continue, or `None` at the end
-    /// of the range or when `visitor` stopped the walk. If the index has changed since `bound`, deleted keys count as
-    /// steps too.
+    /// of the range or when `visitor` stopped the walk. If the index has changed since `bound`, a key that is deleted
+    /// now may have been live then. The walk must then visit deleted keys too, and they count as steps.
     pub fn walk(
         &self,
         range: &KeyRange,
@@ -389,7 +398,7 @@ impl Index {
             Some(group) => group.add(delta),
             None => self.deltas.push_back(Group::of(delta)),
         }
-        // Dropping one group for each new delta is enough to stay within the limits.
+        // No loop is needed: this call added one delta, and dropping a group removes at least one.
         self.drop_oldest_group();
     }
 
@@ -413,8 +422,9 @@ impl Index {
     /// Sets the newest revision that readers may see.
     pub(super) fn set_published(&mut self, revision: Revision) {
         self.published = Some(revision);
-        // Drop groups here as well as in `record_delta`, because a very large change leaves very many deltas, and the
-        // next creation or deletion of a key may come much later.
+        // A very large change leaves far more deltas than the limits allow, because they had to be kept until the
+        // change was published. Drop them here, because `record_delta` runs only at the next creation or deletion of a
+        // key, which may come much later.
         for _ in 0..GROUPS_AT_ONCE {
             if !self.drop_oldest_group() {
                 break;
@@ -422,8 +432,9 @@ impl Index {
         }
     }
 
-    /// Called after the index was rebuilt from rows. Counts before `revision` then need a walk, because the rows lack
-    /// the forgotten versions, so the deltas are incomplete.
+    /// Called after the index was rebuilt from rows. Discards the deltas that the rebuild recorded: they are
+    /// incomplete, because the rows lack the versions that garbage collection had removed. Counts before `revision`
+    /// then need a walk.
     pub(super) fn finish_restore(&mut self, revision: Revision) {
         self.deltas.clear();
         (self.deltas_len, self.deltas_bytes) = (0, 0);
@@ -434,7 +445,8 @@ impl Index {
     /// keys it visited.
     pub(super) fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         if floor != self.floor {
-            // Keys that become prunable from now on have nothing to forget at this floor.
+            // A new collection begins. It visits only the keys that are prunable now. A key that becomes prunable later
+            // does so by a change above the floor, so it has nothing to forget at this floor.
             (self.floor, self.unvisited) = (floor, self.prunable.len());
         }
         let visited = steps.min(self.unvisited);
@@ -487,208 +499,4 @@ fn cost(key: &[u8], version: &Version) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn key(key: &str) -> Key {
-        key.as_bytes().into()
-    }
-
-    fn put(index: &mut Index, name: &str, main: Revision) {
-        let before = index.latest(name.as_bytes()).filter(|v| !v.is_tombstone());
-        let (create, version) = before.map_or((main, 1), |v| (v.create, v.version + 1));
-        let at = At { main, sub: 0 };
-        index.insert(&key(name), Version { at, create, version, lease: 0, size: 1, digest: 0 });
-    }
-
-    fn delete(index: &mut Index, name: &str, main: Revision) {
-        let at = At { main, sub: 0 };
-        index.insert(&key(name), Version { at, create: 0, version: 0, lease: 0, size: 0, digest: 0 });
-    }
-
-    fn all() -> KeyRange {
-        KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"))
-    }
-
-    fn keys_at(index: &Index, revision: Revision) -> Vec<String> {
-        let mut keys = Vec::new();
-        let mut from = None;
-        loop {
-            from = index.walk(&all(), At::end_of(revision), from.as_ref(), 2, &mut |key, version| {
-                keys.push(format!("{}@{}", key.escape_ascii(), version.at.main));
-                true
-            });
-            if from.is_none() {
-                return keys;
-            }
-        }
-    }
-
-    /// The history of one key, and the versions that remain after each compaction.
-    #[test]
-    fn a_compaction_keeps_the_versions_visible_at_its_revision() {
-        let history = || {
-            let mut index = Index::default();
-            put(&mut index, "foo", 2);
-            put(&mut index, "foo", 3);
-            delete(&mut index, "foo", 4);
-            put(&mut index, "foo", 5);
-            delete(&mut index, "foo", 6);
-            put(&mut index, "other", 7);
-            index
-        };
-        let left = |floor| {
-            let mut index = history();
-            index.forget(floor, usize::MAX);
-            (2..=7).filter(|main| index.knows(b"foo", At { main: *main, sub: 0 })).collect::<Vec<_>>()
-        };
-        assert_eq!(left(1), [2, 3, 4, 5, 6]);
-        assert_eq!(left(2), [2, 3, 4, 5, 6]);
-        assert_eq!(left(3), [3, 4, 5, 6]);
-        assert_eq!(left(4), [4, 5, 6], "a tombstone at the floor is still reported to watchers");
-        assert_eq!(left(5), [5, 6]);
-        assert_eq!(left(6), [6]);
-        assert_eq!(left(7), [0; 0]);
-    }
-
-    #[test]
-    fn a_tombstone_is_kept_until_the_floor_passes_it() {
-        let mut index = Index::default();
-        put(&mut index, "a", 2);
-        delete(&mut index, "a", 3);
-        put(&mut index, "b", 4);
-        index.forget(3, usize::MAX);
-        assert!(index.knows(b"a", At { main: 3, sub: 0 }));
-        assert!(!index.knows(b"a", At { main: 2, sub: 0 }));
-        assert_eq!(index.forget(3, usize::MAX), 0, "nothing more to do at this floor");
-        index.forget(4, usize::MAX);
-        assert_eq!((index.latest(b"a"), index.versions(), index.prunable.len()), (None, 1, 0));
-    }
-
-    /// If the cost were per version, a frequently updated key would cost a step and memory for each put.
-    #[test]
-    fn forgetting_costs_one_step_per_changed_key() {
-        let mut index = Index::default();
-        for main in 2..1000 {
-            put(&mut index, &format!("k{}", main % 10), main);
-        }
-        (1000..2000).for_each(|main| put(&mut index, &format!("once {main}"), main));
-        delete(&mut index, "k5", 2000);
-        assert_eq!(index.forget(1500, usize::MAX), 10);
-        assert_eq!((index.versions(), index.forget(1500, usize::MAX)), (10 + 1000 + 1, 0));
-        assert_eq!((index.forget(2001, usize::MAX), index.versions()), (1, 9 + 1000), "one prunable key");
-    }
-
-    #[test]
-    fn forgetting_gives_the_same_result_for_any_step_size() {
-        let build = || {
-            let mut index = Index::default();
-            for main in 2..200 {
-                let name = format!("k{}", main * 7 % 13);
-                if main % 5 == 0 { delete(&mut index, &name, main) } else { put(&mut index, &name, main) }
-            }
-            index
-        };
-        let (mut large, mut small) = (build(), build());
-        large.forget(150, usize::MAX);
-        let mut rounds = 0;
-        while small.forget(150, 1) == 1 {
-            rounds += 1;
-        }
-        assert!(rounds > 10);
-        assert_eq!((large.versions(), large.bytes()), (small.versions(), small.bytes()));
-        for revision in 150..200 {
-            assert_eq!(keys_at(&large, revision), keys_at(&small, revision));
-            assert_eq!(keys_at(&large, revision), keys_at(&build(), revision));
-        }
-    }
-
-    #[test]
-    fn usage_includes_the_versions_of_deleted_keys() {
-        let mut index = Index::default();
-        ["/a/1", "/a/1", "/a/2", "/b/1"].iter().zip(2..).for_each(|(name, main)| put(&mut index, name, main));
-        delete(&mut index, "/b/1", 6);
-        let usage = |index: &Index| {
-            let parts = index.usage(&Bytes::new()).into_iter();
-            parts.map(|it| (it.part, it.keys, it.versions)).collect::<Vec<_>>()
-        };
-        let part = Bytes::from_static(b"/a/");
-        // A part without live keys is not listed.
-        assert_eq!(usage(&index), [(part.clone(), 2, 3), (Bytes::new(), 0, 2)]);
-        index.forget(7, usize::MAX);
-        assert_eq!(usage(&index), [(part, 2, 2)]);
-    }
-
-    #[test]
-    fn counts_match_walks_at_current_and_recent_revisions() {
-        let mut index = Index::default();
-        for main in 2..300 {
-            let name = format!("k{:02}", main * 11 % 37);
-            if main % 3 == 0 { delete(&mut index, &name, main) } else { put(&mut index, &name, main) }
-        }
-        for (from, end) in [("\0", "\0"), ("k05", "k20"), ("k05", ""), ("k20", "k05"), ("k30", "\0")] {
-            let range = KeyRange::new(Bytes::from_static(from.as_bytes()), Bytes::from_static(end.as_bytes()));
-            for revision in [299, 298, 250, 100, 3] {
-                let mut walked = 0;
-                index.walk(&range, At::end_of(revision), None, usize::MAX, &mut |_, _| {
-                    walked += 1;
-                    true
-                });
-                assert_eq!(index.count_at(&range, At::end_of(revision)), Some(walked), "{from}..{end} at {revision}");
-            }
-        }
-        index.finish_restore(299);
-        assert_eq!(index.count_at(&all(), At::end_of(298)), None, "a restore keeps no deltas");
-        assert_eq!(index.count_at(&all(), At::end_of(299)), Some(index.live()));
-    }
-
-    /// While a very large deletion is applied or written to the store, readers still read at the revision before it.
-    /// Without the deltas, every page of a list would then walk over all keys.
-    #[test]
-    fn counts_before_an_unpublished_change_need_no_walk() {
-        const KEYS: i64 = 3 * DELTAS_MAX as i64;
-        let mut index = Index::default();
-        let name = |n: i64| format!("k{n:07}");
-        (0..KEYS).for_each(|n| put(&mut index, &name(n), 2 + n));
-        let published = 1 + KEYS;
-        index.set_published(published);
-        let range = |from: &str, end: &str| KeyRange::new(from.to_owned().into(), end.to_owned().into());
-        let ranges = [all(), range("k", "l"), range(&name(1000), &name(100_000)), range(&name(7), ""), range("l", "m")];
-        let before = ranges.each_ref().map(|range| index.count_at(range, At::end_of(published)));
-        for n in 0..KEYS {
-            let at = At { main: published + 1, sub: n as u32 };
-            index.insert(&key(&name(n)), Version { at, create: 0, version: 0, lease: 0, size: 0, digest: 0 });
-            if n % 50_000 == 0 || n == KEYS - 1 {
-                assert_eq!(ranges.each_ref().map(|range| index.count_at(range, At::end_of(published))), before, "{n}");
-            }
-        }
-        assert_eq!(before, [KEYS, KEYS, 99_000, 1, 0].map(|count| Some(count as u64)));
-        assert_eq!(index.count_at(&all(), At::end_of(published + 1)), Some(0));
-        // Once the revision is published, the deltas are dropped, although no key is created or deleted any more.
-        (0..2 * KEYS as usize / GROUP_MAX / GROUPS_AT_ONCE).for_each(|_| index.set_published(published + 1));
-        assert!(index.deltas_len <= DELTAS_MAX && index.count_at(&all(), At::end_of(published)).is_none());
-        assert_eq!(index.count_at(&all(), At::end_of(published + 1)), Some(0));
-    }
-
-    #[test]
-    fn counts_before_the_oldest_kept_delta_need_a_walk() {
-        let mut index = Index::default();
-        let long = "k".repeat(DELTAS_BYTES_MAX / 8);
-        for main in 2..20 {
-            if main % 2 == 0 { put(&mut index, &long, main) } else { delete(&mut index, &long, main) }
-        }
-        let counts = [11, 10, 9].map(|revision| index.count_at(&all(), At::end_of(revision)));
-        assert_eq!(counts, [Some(0), None, None]);
-    }
-
-    #[test]
-    fn ranges_are_read_as_etcd_reads_them() {
-        let range = |from: &'static str, end: &'static str| {
-            KeyRange::new(Bytes::from_static(from.as_bytes()), Bytes::from_static(end.as_bytes()))
-        };
-        assert!(range("a", "").contains(b"a") && !range("a", "").contains(b"aa"));
-        assert!(range("a", "c").contains(b"b") && !range("a", "c").contains(b"c"));
-        assert!(range("b", "\0").contains(b"\xff") && !range("b", "\0").contains(b"a"));
-        assert!(!range("b", "a").contains(b"b") && !range("b", "b").contains(b"b"));
-    }
-}
+mod tests;

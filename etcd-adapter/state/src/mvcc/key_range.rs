@@ -19,8 +19,8 @@ pub(super) enum To {
 }
 
 impl KeyRange {
-    /// An empty `range_end` means only `key`. A single zero byte means everything from `key` on. An end at or below
-    /// `key` gives an empty range.
+    /// An empty `range_end` means only `key`. A `range_end` of a single zero byte means everything from `key` on. Any
+    /// other `range_end` is exclusive, so the range is empty if that end is at or below `key`.
     pub fn new(key: Bytes, range_end: Bytes) -> KeyRange {
         let to = match &range_end[..] {
             b"" => To::Itself,

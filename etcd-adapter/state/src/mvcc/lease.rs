@@ -10,8 +10,9 @@ use super::ids;
 use super::state::State;
 use super::types::{Answer, Refusal};
 
-/// Returns the requested id of a new lease, if it is free. If the requested id is 0, derives a positive id from the
-/// entry's position and the command's index in that entry.
+/// Chooses the id of a new lease. If the client requested an `id`, returns that id unless a lease already has it. If
+/// `id` is 0, derives a free positive id from the entry's `position` and the command's `index` in that entry, so that
+/// every adapter chooses the same id.
 pub(super) fn choose_id(state: &State, id: i64, position: Position, index: usize) -> Result<i64, Refusal> {
     if id != 0 {
         return if state.leases.contains_key(&id) { Err(Refusal::LeaseExists) } else { Ok(id) };
@@ -26,7 +27,7 @@ pub(super) fn choose_id(state: &State, id: i64, position: Position, index: usize
     }
 }
 
-/// The answer to a keep-alive.
+/// The answer to a keep-alive: the lease's granted TTL, or 0 if there is no such lease.
 pub(super) fn keep_alive(state: &State, id: i64) -> Answer {
     Answer::KeepAlive { id, ttl: state.leases.get(&id).map_or(0, |lease| lease.ttl) }
 }

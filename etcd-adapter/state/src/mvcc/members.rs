@@ -4,22 +4,23 @@
 //! a `Hello` at each start, after an outage of the journal, and after a refusal for lack of space. The id of a producer
 //! is the position of its `Hello`. Each entry has a sequence number. From each live producer, the state machine accepts
 //! only the entry with the next sequence number. It skips all other entries (`admit` in `apply.rs`), so an entry that
-//! is sent twice or delayed takes effect at most once. A `Hello` is a compare-and-set on the member's current producer,
-//! so the previous producer ends on all adapters at the same position.
+//! is sent twice or delayed takes effect at most once. A `Hello` names the producer that it replaces, and is refused
+//! unless that is still the adapter's current producer (a compare-and-set). An accepted `Hello` ends the replaced
+//! producer, so all adapters see that producer end at the same position.
 //!
-//! A **member** is an item of MemberList. There is one member for each name that a producer has had, and one for each
-//! member that an operator added. As in etcd, a member remains after its process exits, until it is removed. If an
-//! operator has added a member that was never started, a `Hello` with the same peer URLs takes over that member and its
-//! id. The name of a removed member is fenced: a `Hello` with this name is refused until the member is added again.
+//! A **member** is an item of MemberList. A member is created when an adapter sends a `Hello` under a new name, or when
+//! an operator adds one. As in etcd, a member remains after its process exits, until it is removed. If an operator has
+//! added a member that was never started, a `Hello` with the same peer URLs takes over that member and its id. The name
+//! of a removed member is fenced: a `Hello` with this name is refused until the member is added again.
 //!
 //! The **leader** is the producer that does the work which exactly one adapter must do. It leads until it ends or
 //! another producer is chosen. Each change of the leader begins a new **term**. A command that chooses a leader carries
 //! the term in which it was proposed, and is refused if that term has ended. So if several adapters notice that the
-//! leader has stopped reporting, only the first of them replaces the leader.
+//! leader has stopped writing status reports, and each proposes itself, only the first of these commands takes effect.
 //!
-//! When the leader ends, or hands over at shutdown, the oldest other producer whose member is not a learner leads. When
-//! the leader is silent for 700 ms, every other adapter that is not a learner proposes itself (`run_lease_clock` in the
-//! adapter's `periodic_tasks.rs`).
+//! When the leader ends, or hands over at shutdown, the oldest of the other producers becomes the leader. Producers of
+//! learners are skipped. When the leader is silent for 700 ms, every other adapter that is not a learner proposes
+//! itself as the leader (`run_lease_clock` in the adapter's `periodic_tasks.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,8 +46,9 @@ pub struct Producer {
     pub status_report: Option<StatusReport>,
 }
 
-/// Maximum number of nonces of past `Hello`s to remember. If a delayed `Hello` is older than all of these, only the
-/// compare-and-set on the current producer can refuse it.
+/// Each `Hello` carries a random nonce. The registry remembers the nonces of this many past `Hello`s, so that it can
+/// refuse a delayed copy of one of them. A copy of an older `Hello` is refused only if the producer that it wants to
+/// replace is not the member's current producer.
 const NONCES_MAX: usize = 256;
 
 /// Limit on the number of stopped members. A member counts as stopped if a `Hello` (not an operator) created it and its
@@ -54,7 +56,8 @@ const NONCES_MAX: usize = 256;
 /// Otherwise, adapters whose names change at each start would fill the member list.
 const STOPPED_MAX: usize = 100;
 
-/// Producers, members, and what must be remembered of removed members and past producers.
+/// Producers, members, and the leader. Also holds the facts needed to refuse a `Hello` of a removed member, or a
+/// repeated `Hello`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Registry {
     pub members: BTreeMap<u64, Member>,
@@ -69,7 +72,8 @@ pub(super) struct Registry {
     pub term: u64,
 }
 
-/// The changes that a command makes to the registry. Records are put or removed as a whole.
+/// The changes that a command makes to the registry. In `members` and `producers`, `Some` stores the whole record under
+/// its id, and `None` removes the record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RegistryChange {
     pub members: Vec<(u64, Option<Member>)>,
@@ -121,7 +125,8 @@ impl Registry {
         member.is_some_and(|member| !member.learner)
     }
 
-    /// The producer that leads next: the oldest eligible producer other than the leader.
+    /// The producer that leads next: the oldest one that may lead, other than the present leader. Returns
+    /// [`Position::NONE`] if there is none.
     pub fn successor(&self) -> Position {
         let mut others = self.producers.keys().copied().filter(|producer| *producer != self.leader);
         others.find(|producer| self.may_lead(*producer)).unwrap_or(Position::NONE)
@@ -191,8 +196,9 @@ impl Registry {
         Ok((Answer::Hello { member: id }, change))
     }
 
-    /// Ends a producer in two cases: `last_entry` is still the producer's last entry, or the producer itself sent the
-    /// command.
+    /// Decides a `Gone` command, by which `sender` declares that `producer` has stopped. A producer can always end
+    /// itself. Any other sender can end it only if it has written no entry after `last_entry`, because a later entry
+    /// shows that it still runs.
     pub fn gone(&self, producer: Position, last_entry: Position, sender: Position) -> (Answer, RegistryChange) {
         let mut change = RegistryChange::default();
         let record = self.producers.get(&producer).filter(|p| p.last_entry == last_entry || sender == producer);
@@ -279,8 +285,8 @@ impl Registry {
 
     /// Whether any member has one of these peer URLs, apart from the member `except`.
     fn has_url_of(&self, urls: &[String], except: Option<u64>) -> bool {
-        // Use a set, because clients control the length of both lists, and a quadratic search would stall every
-        // adapter.
+        // Use a set, because clients can make both `urls` and the members' URL lists very long. Comparing each URL with
+        // each other one would then stall every adapter.
         let urls: BTreeSet<&String> = urls.iter().collect();
         let others = self.members.values().filter(|member| Some(member.id) != except);
         others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url))
@@ -325,8 +331,8 @@ mod tests {
 
     use super::*;
 
-    /// The comparison must be quick, because an adapter is killed if one command takes minutes. Such a command would
-    /// hit every adapter, and hit it again at each replay.
+    /// The check for duplicate peer URLs must be quick, because an adapter is killed if one command takes minutes. All
+    /// adapters apply the same commands, so such a command would kill every adapter, and again at each replay.
     #[test]
     fn long_lists_of_peer_urls_are_compared_quickly() {
         const URLS: u32 = 200_000;

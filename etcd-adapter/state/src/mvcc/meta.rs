@@ -1,9 +1,10 @@
 //! Encodes the state as the store's `meta` records, and rebuilds a state from these records. The state hash has an
 //! encoding of its own ([`super::hash`]), so the encoding of the records may change between releases.
 //!
-//! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). These records are encoded once,
-//! when a batch is written ([`super::State::record`]). The index has no record, and neither has the list of keys of a
-//! lease, because they are rebuilt from `log`, the store's table of all versions.
+//! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). Each of these records is encoded
+//! only when a batch of entries is written to the store ([`super::State::record`]), so once per batch, however often it
+//! changed. The index and the key list of each lease have no record, because they are rebuilt from `log`, the store's
+//! table of all versions.
 
 use bytes::Bytes;
 use proto::Position;
@@ -74,7 +75,7 @@ fn scalars(state: &State) -> Vec<u8> {
     out
 }
 
-/// Reads the next position to apply and the compact revision from a scalars record.
+/// Reads two fields of the [`MetaKey::Scalars`] record: the next position to apply, and the compact revision.
 pub fn read_scalars(record: Bytes) -> Result<(Position, Revision), Unusable> {
     let mut restore = Restore::new();
     restore.record(MetaKey::Scalars, record)?;
@@ -229,8 +230,9 @@ impl Restore {
         self.state.revision
     }
 
-    /// Adds the next row. Rows that were superseded before the last compaction may be missing. But if an old version of
-    /// a deleted key is present, the key's tombstone must be present too.
+    /// Adds the next row. The caller may omit rows that were overwritten or deleted before the last compaction. But if
+    /// it adds an old version of a deleted key, it must add the key's tombstone too, or else the key would be live
+    /// again.
     pub fn row(&mut self, row: &Row) -> Result<(), Unusable> {
         if row.at.main > self.state.revision {
             return Err(Unusable::Row(row.at));

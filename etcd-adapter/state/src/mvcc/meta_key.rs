@@ -1,4 +1,4 @@
-//! The names of the records in which the store keeps the state.
+//! The names of the store's records. Records hold all parts of the state other than the versions of keys.
 
 use proto::Position;
 
@@ -7,7 +7,8 @@ use crate::command::wire::Malformed;
 /// The name of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MetaKey {
-    /// The applied position, the revisions, the hashes and the alarms. This record is written with every batch.
+    /// The applied position, the revisions, the hashes and the alarms. The store writes this record with every batch of
+    /// applied entries.
     Scalars,
     Lease(i64),
     Producer(Position),

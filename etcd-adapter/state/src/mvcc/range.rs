@@ -1,9 +1,9 @@
 //! Range reads: which keys, in which order, how many.
 //!
 //! A scan walks the index in steps, so that the caller can release the index lock between them. This is safe because
-//! later writes do not change the versions that are visible at the scan's revision. The caller checks twice that this
-//! revision is still readable: before the first step, and after the last value was fetched
-//! ([`super::State::readable`]).
+//! later writes do not change the versions that are visible at the scan's revision. But a compaction may remove these
+//! versions meanwhile. So the caller checks twice that the revision is readable ([`super::State::readable`]): before
+//! the first step, and after it has fetched the last value.
 //!
 //! As in etcd, the limit is applied after sorting if the request has a sort order or a filter, and before sorting
 //! otherwise. `count` ignores both the limit and the filters.
@@ -70,7 +70,7 @@ impl RangeScan {
                 && !self.request.count_only
                 && !self.request.has_filters()
             {
-                // Reserve the whole capacity now, so that `found_bytes` is known from the first step on.
+                // Reserve the whole capacity now, so that `found_bytes` returns the final size from the first step on.
                 self.found.reserve_exact(self.keys_needed().min(count as usize));
             }
         }
@@ -85,7 +85,8 @@ impl RangeScan {
             if !request.count_only && found.len() < keys_needed && passes_filters(request, version) {
                 found.push(Found { key: key.clone(), version: *version });
             }
-            // If the count is not known, the walk continues in order to count the keys.
+            // Returning `false` stops the walk. Stop once enough keys are found, but only if the count is known.
+            // Otherwise, the walk must visit the remaining keys in order to count them.
             !(counted && found.len() >= keys_needed)
         };
         self.next = index.walk(&self.range, self.bound, self.next.as_ref(), steps, &mut on_key);
@@ -190,7 +191,8 @@ fn sort_by_value(found: &mut Vec<Found>, descends: bool, values: &dyn Values) ->
     let places: Vec<At> = found.iter().map(|found| found.version.at).collect();
     let values = values.values(&places)?;
     let mut pairs: Vec<(Bytes, Found)> = values.into_iter().zip(found.drain(..)).collect();
-    // This module's `sort_by` is not used, because it would clone the values for each comparison.
+    // Use the slice's own method, because this module's `sort_by` needs an owned sort key, and so would clone the
+    // values for each comparison.
     if descends {
         pairs.sort_by(|a, b| a.0.cmp(&b.0).reverse())
     } else {

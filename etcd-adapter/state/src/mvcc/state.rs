@@ -68,7 +68,7 @@ impl State {
         self.applied
     }
 
-    /// Advances the applied position to `next`. All entries below `next` must have been applied.
+    /// Makes `next` the next position to apply. All entries below `next` must have been applied.
     pub fn advance(&mut self, next: Position) {
         assert!(next >= self.applied, "the applied position must not go back: {next} after {}", self.applied);
         self.applied = next;
@@ -78,14 +78,16 @@ impl State {
         self.revision
     }
 
-    /// False while a command is partly applied. During that time, keys can still be read at earlier revisions, but the
-    /// key lists of leases must not be returned to clients.
+    /// False while a command is partly applied. During that time, keys can still be read at earlier revisions. But the
+    /// key list of a lease must not be returned to clients, because it has no revisions, and so may show only some of
+    /// the command's changes.
     pub fn is_whole(&self) -> bool {
         self.whole
     }
 
-    /// Sets the newest revision that readers may see, so that the index keeps what it needs to count the keys of a
-    /// range at that revision.
+    /// Sets the newest revision that readers may see, which may be behind the applied revision. The index then
+    /// remembers which keys were created or deleted after that revision, because it counts the keys of a range at that
+    /// revision by undoing these changes from the present count.
     pub fn set_published(&mut self, revision: Revision) {
         self.index.set_published(revision);
     }
@@ -116,8 +118,9 @@ impl State {
         &self.index
     }
 
-    /// The revision that a plain read at `requested` refers to, or why it cannot be read. Call it again after the read,
-    /// because the state may have been compacted meanwhile.
+    /// Returns the revision to read for a request that asks for `requested`, or why that revision cannot be read. A
+    /// request for 0 or less reads the current revision. Call it again after the read, because the state may have been
+    /// compacted meanwhile.
     pub fn readable(&self, requested: Revision) -> Result<Revision, Refusal> {
         let revision = if requested <= 0 { self.revision } else { requested };
         if revision > self.revision {
@@ -197,7 +200,8 @@ impl State {
         &self.auth
     }
 
-    /// The bytes of all versions that the index knows, keys included, and of the leases. The quota limits this size.
+    /// The bytes of all versions that the index knows, keys included, plus a fixed amount for each lease. The quota
+    /// limits this size.
     pub fn logical_bytes(&self) -> u64 {
         self.index.bytes() + LEASE_BYTES * self.leases.len() as u64
     }
@@ -223,8 +227,9 @@ impl State {
     /// Lets the index forget the versions that only a read below `floor` could see. Takes at most `steps` steps, one
     /// for each key visited. Returns how many steps were taken: fewer than `steps` when nothing is left to do.
     ///
-    /// `floor` must be at or below the compact revision in the last *flushed* meta record, and at or below every
-    /// revision that is still being read.
+    /// `floor` must be at or below every revision that is still being read. It must also be at or below the compact
+    /// revision that the store has last *flushed*, because a crash undoes a compaction that is not flushed, and the
+    /// older versions are then needed again.
     pub fn forget(&mut self, floor: Revision, steps: usize) -> usize {
         let floor = floor.min(self.compact_revision);
         self.index.forget(floor, steps)

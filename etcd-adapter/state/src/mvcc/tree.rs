@@ -52,8 +52,9 @@ pub(super) trait Count {
 
 /// Maximum number of entries in a leaf, or of children in an inner node.
 const NODE_MAX: usize = 64;
-/// Maximum number of items in a node that results from merging neighbours. Well below [`NODE_MAX`], so that a node
-/// at the limit is not split and merged again and again.
+/// Maximum number of items in a node that results from merging neighbours. Well below [`NODE_MAX`], so that a merged
+/// node has room to grow. Otherwise, alternating inserts and removals could split and merge the same node again and
+/// again.
 const MERGED_MAX: usize = NODE_MAX * 3 / 4;
 
 #[derive(Clone, Debug)]
@@ -88,7 +89,7 @@ impl<V> Default for Node<V> {
 }
 
 impl<V: Count> Tree<V> {
-    /// The total over all live values.
+    /// The totals over all keys.
     pub fn live(&self) -> Live {
         self.live
     }
@@ -106,7 +107,7 @@ impl<V: Count> Tree<V> {
         }
     }
 
-    /// The total over the live values of all keys below `key`.
+    /// The totals over all keys below `key`.
     pub fn below(&self, key: &[u8]) -> Live {
         let mut node = &self.root;
         let mut before = Live::default();

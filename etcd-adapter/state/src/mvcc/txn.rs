@@ -1,10 +1,12 @@
 //! Works out the effects of puts, deletes and Txns. This reads the index but leaves it unchanged.
 //!
 //! A [`Draft`] collects the changes of one command. Only later operations of the same Txn see these changes. As in
-//! etcd, everything that can refuse a Txn is checked against the state *before* the Txn: the comparisons of nested
-//! Txns, leases, the keys that `ignore_value` needs, the revisions of ranges.
+//! etcd, everything that can refuse a Txn is checked against the state *before* the Txn: whether the leases of puts
+//! exist, whether the keys of puts with `ignore_value` exist, and whether the revisions of ranges are readable. The
+//! comparisons of nested Txns see that earlier state too.
 //!
-//! A key may change twice in one revision, because etcd's check for duplicate keys lets some nested Txns through.
+//! A key may change twice in one revision. etcd normally refuses a Txn that writes a key twice, but its check misses
+//! some cases with nested Txns.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,8 +21,9 @@ use crate::command::{Compare, DeleteRange, Op, Put, Range, Txn};
 
 /// Number of keys that a comparison visits before it fetches their values from the store in one batch.
 const COMPARED_AT_ONCE: usize = 1000;
-/// Values shorter than this, in bytes, are copied. A slice of the journal entry would keep that whole entry in memory,
-/// and the adapter keeps very many small rows in memory for a while.
+/// A put's value is a slice of its journal entry, so it keeps that whole entry in memory. A value shorter than this
+/// many bytes is therefore copied into its row. Otherwise, the very many small rows that the adapter holds for a while
+/// would keep all their entries in memory.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Why a decision ended early.
@@ -49,9 +52,10 @@ pub(super) struct Draft<'a> {
     /// The changes that earlier commands of the same entry made.
     earlier: &'a [Row],
     changes: Vec<Row>,
-    /// For each key, the offset of its last change in `changes`. Covers only `changes[..tracked]`. The map is updated
-    /// only when the next operation begins, so it stays empty for a command with a single operation.
+    /// For each key, the offset of its last change in `changes`. An operation's changes are added only when the next
+    /// operation begins, so the map stays empty for a command with a single operation.
     drafted: BTreeMap<Key, usize>,
+    /// How many items at the front of `changes` have been added to `drafted`.
     tracked: usize,
 }
 
@@ -144,8 +148,8 @@ impl<'a> Draft<'a> {
             true
         });
         if !self.drafted.is_empty() {
-            // Look only at the drafted keys in the range, because a Txn may have changed millions of keys and contain
-            // many deletes.
+            // Add the keys that this Txn has put. Visit only the part of `drafted` that lies in the range, because
+            // `drafted` may hold millions of keys, and this code runs for each delete of the Txn.
             let from = (Bound::Included(&range.from()[..]), Bound::Unbounded);
             let drafted = self.drafted.range::<[u8], _>(from).take_while(|(key, _)| range.contains(key));
             let rows = drafted.map(|(_, i)| &self.changes[*i]).filter(|row| !row.is_tombstone());
@@ -182,7 +186,8 @@ impl<'a> Draft<'a> {
         Ok(old.map(|old| old.at).filter(|_| put.prev_kv))
     }
 
-    /// An owned copy of a key. If the draft already holds the key (as a tombstone), that allocation is shared.
+    /// Returns an owned `Key` for a put that creates the key. If an earlier operation of this Txn deleted the key,
+    /// shares the allocation of that tombstone's key instead of copying.
     fn own_key(&self, key: &Bytes) -> Key {
         match self.drafted.get_key_value(&key[..]) {
             Some((key, _)) => key.clone(),

@@ -48,8 +48,9 @@ pub struct Version {
     pub create: Revision,
     pub version: i64,
     pub lease: i64,
-    /// The value's length and its xxh3-64.
+    /// The value's length in bytes.
     pub size: u32,
+    /// The value's xxh3-64 hash; 0 in a tombstone.
     pub digest: u64,
 }
 
@@ -124,8 +125,8 @@ pub trait Values {
     }
 }
 
-/// The store could not return a value that the index knows. This must never become a command's result: the process must
-/// exit.
+/// The store could not return a value that the index knows. The process must then exit. The error must never become a
+/// command's result, because other adapters can read the value, and would get a different result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value at {at} cannot be read: {why}")]
 pub struct ValueLost {
@@ -136,7 +137,7 @@ pub struct ValueLost {
 /// The result of a command, for its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// For the header: the revision after the command.
+    /// The revision after the command, for the response header.
     pub revision: Revision,
     pub result: Result<Answer, Refusal>,
 }
@@ -184,7 +185,7 @@ pub enum Answer {
     Gone {
         gone: bool,
     },
-    /// The level now in force, whether or not it rose.
+    /// The feature level now in force, whether or not the command raised it.
     Level {
         level: u32,
     },
@@ -214,8 +215,9 @@ pub struct OpAnswer {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
-    /// A read that the responding adapter must do with `RangeScan::new(request, bound)`, before the index forgets
-    /// the versions.
+    /// A range read that has not run yet. The adapter that answers the client runs it with
+    /// `RangeScan::new(request, bound)`. It must do so before garbage collection removes the versions that are visible
+    /// at `bound`.
     Range {
         request: Range,
         bound: At,
@@ -277,7 +279,8 @@ pub enum Refusal {
     /// The Txn would visit too many keys: see `budget`.
     #[error("too many keys in the ranges of txn request")]
     TooManyKeys,
-    /// A `Hello` or `Restored` in an entry that has a producer, or a `Hello` without a name.
+    /// A `Hello` or `Restored` must be in an entry that belongs to no producer, and a `Hello` must have a name. The
+    /// command breaks one of these rules.
     #[error("the command is misplaced")]
     Misplaced,
     /// A panic while the command was decided: a bug, with the same result on every adapter.

@@ -16,12 +16,13 @@ const PARTS_MAX: usize = 1000;
 /// The keys that begin with one part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// The common prefix of the keys, which ends with a `/`. In the last item of a list, `part` may be the requested
-    /// prefix itself. That item sums up all remaining keys: those without a further `/`, those beyond the first
-    /// thousand parts, and those in parts whose keys are all deleted.
+    /// The common prefix of the keys, which ends with a `/`. In the last item that [`Index::usage`] returns, `part` may
+    /// instead be the requested prefix itself. That item sums up the keys that no other item covers: keys with no `/`
+    /// after the prefix, keys beyond the first thousand parts, and keys in parts that have only deleted keys.
     pub part: Bytes,
-    /// Live keys, and the bytes of their newest values.
+    /// The number of live keys.
     pub keys: u64,
+    /// The bytes of the newest values of the live keys.
     pub bytes: u64,
     /// Versions that are not compacted, including those of deleted keys.
     pub versions: u64,

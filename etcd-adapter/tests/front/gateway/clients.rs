@@ -58,7 +58,8 @@ async fn gw_8_patroni_finds_the_cluster_takes_the_lead_and_watches() {
     // The response stream of a keep-alive must end when the request ends.
     let renewed = ask(&mut client, "/v3/lease/keepalive", json!({"ID": lease})).await;
     assert_eq!(renewed["result"]["TTL"], "30");
-    // Patroni's leader moves its key to another lease, or creates the key if the key is gone.
+    // With this Txn, Patroni's leader moves its key to another lease, or creates the key if the key is gone. Here both
+    // comparisons fail, because the key exists with a different value.
     let own = json!({"key": leader, "target": "VALUE", "value": encoded("another")});
     let create = json!({"compare": [{"key": leader, "target": "CREATE", "create_revision": "0"}],
         "success": [{"request_put": fields}]});

@@ -17,7 +17,8 @@ use tokio::time::timeout;
 use crate::world::{World, bytes};
 use client::Client;
 
-/// The response is sent before the last chunk of the request has arrived.
+/// The gateway refuses each of these requests before its last chunk has arrived. The connection must still serve the
+/// next request.
 #[tokio::test]
 async fn gw_3_a_connection_outlives_a_request_that_is_refused_early() {
     let world = World::new().await;
@@ -122,8 +123,8 @@ async fn gw_6_unlisted_origins_and_hosts_are_refused() {
     assert_eq!(Client::of(&without).await.ask("/v3/kv/range", range).await.0, 404);
 }
 
-/// The gateway may refuse an oversized request only after reading all of it, because clients send the whole request
-/// before they read the answer.
+/// The gateway must read all of an oversized request before it refuses the request. Clients send the whole request
+/// before they read the answer, so they would miss the refusal if the gateway stopped reading.
 #[tokio::test]
 async fn gw_3_requests_above_the_limit_are_refused() {
     let world = World::new().await;

@@ -141,7 +141,8 @@ async fn play(address: &str) -> String {
         assert_eq!(headers["access-control-allow-origin"], "*", "{path}");
         let (status, mut value) = client::read(response).await;
         blank(&mut value);
-        // Error messages about malformed JSON depend on the parser.
+        // Replace error messages about malformed JSON with a fixed text, because etcd's parser and ours word them
+        // differently.
         let message = value["message"].as_str().unwrap_or_default();
         if status == 400 && value["code"] == 3 && !message.starts_with("etcdserver: ") && message != "unexpected EOF" {
             value["message"] = "malformed".into();

@@ -21,7 +21,7 @@ enum Step {
     Leave,
     /// The stream ends with a refusal as its final message.
     EndRefused(Reason),
-    /// The connection breaks; the server may have accepted some of the entries in flight.
+    /// The server commits up to this many of the entries in flight, and the connection breaks before it answers.
     Lose(usize),
 }
 
@@ -149,7 +149,7 @@ impl World {
         }
     }
 
-    /// Answers everything that is left, on a stream without failures.
+    /// Ends the current stream. If the appender can continue, commits all remaining entries on a new stream.
     fn settle(&mut self) {
         if self.stream.is_some() {
             self.finish(End::Refused(Refusal::new(Reason::Moved, "")));
@@ -250,7 +250,7 @@ fn messages_respect_the_server_limit() {
     let mut taken = 0;
     while let Poll::Ready(Some(request)) = queue.poll_take(stream, &mut cx) {
         let bytes = prost::Message::encoded_len(&request);
-        // A server's limit is its largest entry plus the overhead of its encoding.
+        // A server accepts no message larger than its size limit for one entry plus the overhead of that entry.
         assert!(bytes <= entry_bytes_max as usize + ENTRY_OVERHEAD_BYTES, "{bytes} bytes");
         assert!(request.entries.len() > 1, "messages are much smaller than the limit");
         taken += request.entries.len();

@@ -62,14 +62,14 @@ enum Network {
     Down,
     /// Connections stay open, but no bytes arrive.
     Frozen,
-    /// All connections are closed once; then the network is up.
+    /// Existing connections are closed, but new ones are accepted. The number counts consecutive cuts.
     Cut(u64),
 }
 
 /// Deviations of one node from normal behaviour.
 #[derive(Default)]
 pub struct Script {
-    /// Behaviour for the next messages with entries, in order.
+    /// What the node does with the next append messages, one item for each message that has entries.
     pub appends: VecDeque<OnAppend>,
     /// Names this address as the leader.
     pub hint: Option<String>,
@@ -81,7 +81,7 @@ pub struct Script {
     pub cluster: Option<&'static str>,
     /// Does not check which cluster a call is meant for, like an old version.
     pub ignores_cluster: bool,
-    /// Cannot run the journal while this is set.
+    /// Refuses calls for the journal with `NotReady` while this is set.
     pub unready: bool,
     /// Delays the answers to CheckTail while this is set.
     pub hold_checks: bool,
@@ -115,7 +115,7 @@ pub enum OnAppend {
     Ignore,
     /// Handles the entries after this delay.
     Delay(Duration),
-    /// Answers for more entries than it got.
+    /// Commits the entries, but reports one more entry as committed than it received.
     Overanswer,
     /// Commits the first `commit` entries and moves the leadership to the node `to`.
     Move { commit: usize, to: usize },

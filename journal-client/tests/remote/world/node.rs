@@ -94,7 +94,7 @@ impl Interceptor for Service {
 
 /// How an append stream ends.
 enum Done {
-    /// With this refusal as the final message.
+    /// The node sends this refusal as the stream's final message.
     Ended(Refusal),
     Broken,
 }

@@ -12,7 +12,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Aligned to 4096 bytes, the largest alignment that devices require.
+/// A buffer of zeros. Writes that bypass the page cache need an aligned buffer, and 4096 bytes is the largest alignment
+/// that devices require.
 #[repr(align(4096))]
 struct Zeros([u8; 64 << 10]);
 
@@ -57,9 +58,9 @@ pub trait File: Debug + Send + Sync + 'static {
     fn zero(&self, from: u64, to: u64) -> io::Result<()> {
         write_zeros(from, to, |zeros, at| self.write_all_at(zeros, at))
     }
-    /// `fdatasync`: on return, everything written before the call survives a power cut. An error is final: the caller
-    /// must never retry, because after a failed sync the kernel may treat pages as clean although they never reached
-    /// the disk.
+    /// `fdatasync`: on return, everything written before the call survives a power cut. The caller must never retry
+    /// after an error. After a failed sync, the kernel may treat pages as clean although they never reached the disk,
+    /// so a second sync could succeed without writing them.
     fn sync(&self) -> io::Result<()>;
     fn len(&self) -> io::Result<u64>;
     /// Evicts the clean pages of the file from the page cache, so that the next reads come from the device.

@@ -28,7 +28,7 @@ const IOV_MAX: usize = libc::UIO_MAXIOV as usize;
 /// Only the owner may read a journal, because its entries are the clients' data.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
-/// Alignment in bytes for direct writes: the largest that devices require.
+/// Alignment in bytes for direct writes, which bypass the page cache. No device requires a larger one.
 const DIRECT_ALIGN: u64 = 4096;
 
 impl Fs for RealFs {
@@ -45,8 +45,8 @@ impl Fs for RealFs {
             };
             let Some(parent) = part.parent() else { continue };
             match self.sync_dir(parent) {
-                // Ignore the error, because this process may be allowed to traverse the parent but not to read it, or
-                // the parent's file system may not support sync.
+                // If the directory existed already, tolerate a parent that cannot be synced: this process may be
+                // allowed to traverse the parent but not to read it, or the parent's file system may not support sync.
                 Err(error) if !is_new && is_sync_unavailable(&error) => {}
                 synced => synced?,
             }
@@ -122,8 +122,9 @@ impl File for RealFile {
         write_all(buffers, offset, |slices, at| self.pwritev(slices, at))
     }
 
-    /// Bypasses the page cache where the file system allows it. Through the cache, zeroing a segment would cost as much
-    /// as writing its entries later, and would evict pages that readers use.
+    /// Writes the zeros directly to the device if the range is aligned and the file system allows it. If they went
+    /// through the page cache, zeroing a segment would cost as much as writing its entries later, and would evict pages
+    /// that readers use.
     fn zero(&self, from: u64, to: u64) -> io::Result<()> {
         let through = |file: &RealFile| write_zeros(from, to, |zeros, at| file.write_all_at(zeros, at));
         let aligned = from.is_multiple_of(DIRECT_ALIGN) && to.is_multiple_of(DIRECT_ALIGN);

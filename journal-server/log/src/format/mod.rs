@@ -1,10 +1,11 @@
 //! The on-disk format: segment header, frame header, payloads. This module only encodes and decodes; it opens no files.
 //! `docs/FORMATS.md` describes every byte of the format, and must change together with this module.
 //!
-//! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. The seal and the trailer together are
-//! called the footer. A frame is a header of [`FRAME_HEADER_BYTES`] and a payload. Every frame header repeats all the
-//! small state of the log at that point (vote, purge mark, hints, last id, chain), so if a frame is lost, recovery
-//! takes that state from any later frame. Only entries and versions of the state can be lost with a frame.
+//! A segment is `[header][header copy][frame][frame]...[seal]......[trailer]`. The seal is the last frame of a full
+//! segment, and the trailer points to it. Together they are called the footer. A frame is a header of
+//! [`FRAME_HEADER_BYTES`] and a payload. Every frame header repeats all the small state of the log at that point (vote,
+//! purge mark, hints, last id, chain), so if a frame is lost, recovery takes that state from any later frame. Only what
+//! a payload holds can be lost with a frame: entries, and versions (copies of the Raft group's replicated state).
 //!
 //! All numbers are little-endian; frames begin at multiples of 8.
 
@@ -21,8 +22,8 @@ pub(crate) use segment::{BadHeader, SegmentHeader, decode_trailer, encode_traile
 use super::types::{Ids, Kind, LogEntry, LogId, Stamp, Version, Vote, WriterTable, chain_next};
 
 pub(crate) const FORMAT_VERSION: u32 = 1;
-/// The unit, in bytes, that a disk is assumed to lose or keep as a whole. The two copies of a frame never share a
-/// block.
+/// The unit, in bytes, that a disk is assumed to lose or keep as a whole. Some kinds of frame are written twice, and
+/// their two copies never share a block.
 pub(crate) const BLOCK: u64 = 4096;
 /// Offset of the first frame. Before it lie the segment header and its copy, one block each.
 pub(crate) const DATA_START: u64 = 2 * BLOCK;
@@ -32,7 +33,8 @@ pub(crate) const ENTRY_RECORD_BYTES: usize = 16;
 /// each entry's writer by one byte.
 pub(crate) const FRAME_WRITERS_MAX: usize = u8::MAX as usize;
 pub(crate) const TRAILER_BYTES: u64 = 64;
-/// Largest payload in bytes that is written twice. Applies only to frame kinds that have two copies.
+/// Largest payload, in bytes, of a frame that is written twice. A frame with a larger payload is written only once,
+/// even if its kind normally has two copies (see [`FrameKind::is_double`]).
 pub(crate) const DOUBLE_PAYLOAD_MAX: usize = 1 << 20;
 
 pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"JfRm");
@@ -51,10 +53,11 @@ pub(crate) const fn align8(value: u64) -> u64 {
 #[repr(u8)]
 pub enum FrameKind {
     /// The whole state of the log at this point, without entries. It is the first frame of each segment, and of each
-    /// incarnation (opening of the log) within a segment. Payload: the versions. `aux`: the chain at the purge mark.
+    /// incarnation (opening of the log) within a segment. Payload: the versions of the replicated state. `aux`: the
+    /// chain at the purge mark.
     State = 1,
-    /// Consecutive entries of one term. `at`: the first entry's id. `aux`: the length of the table. Payload: the table,
-    /// then the bodies.
+    /// Consecutive entries of one term. `at`: the first entry's id. Payload: a table with one row per entry, then the
+    /// entries' bodies. `aux`: the length of the table in bytes.
     Entries = 2,
     /// A new vote. There is no payload, because the header holds the vote.
     Vote = 3,
@@ -62,14 +65,15 @@ pub enum FrameKind {
     Truncate = 4,
     /// A new purge mark, which the header holds. `aux`: the chain at the mark. `sub` is 1 if all entries were dropped.
     Purge = 5,
-    /// A version of the state in force from `at` on. Payload: its bytes.
+    /// A version of the replicated state, which is in force from the entry `at` on. Payload: the version's bytes.
     Version = 6,
     /// An installed snapshot: the log begins after `at`. `sub` is 1 if all entries were dropped, and 0 if the entries
     /// after `at` are kept. `aux`: the chain at `at`.
     Snapshot = 7,
-    /// Carries no data, and only proves that all earlier frames are synced. `sub`: 1 idle, 2 clean stop, 3 long idle.
+    /// Carries no data, and only proves that all earlier frames are synced. `sub` says why it was written: 1 after a
+    /// short idle time, 2 at a clean stop, 3 after a long idle time.
     Mark = 8,
-    /// The end of a segment. Payload: its index.
+    /// The last frame of a segment. Payload: the segment's index (`SealIndex`).
     Seal = 9,
 }
 
@@ -84,9 +88,9 @@ impl FrameKind {
     /// True if the frame is written twice, in two different blocks, before the same sync. One good copy is enough.
     ///
     /// A Mark frame proves that the frames before it are synced, but it may share a block with them. If that block were
-    /// lost, the proof would be lost too, and the damage would look like the end of the log. The mark's second copy
-    /// prevents that. Only the idle mark (`SUB_IDLE`) has no second copy, because it may be written after every entry,
-    /// and each second copy costs up to a block of disk space.
+    /// lost, the proof would be lost too, and recovery would mistake the damage for the end of the log. The mark's
+    /// second copy prevents that. Only the mark for a short idle time (`SUB_IDLE`) has no second copy, because such a
+    /// mark may follow every entry, and each second copy costs up to a block of disk space.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
         matches!(self, State | Vote | Truncate | Purge | Version | Snapshot) || (self == Mark && sub != SUB_IDLE)
@@ -104,15 +108,15 @@ pub(crate) const NOT_TRUNCATED: u64 = u64::MAX;
 /// Exclusive upper limit for terms and positions. No log reaches it, so a header with a number at or above it is
 /// invalid. The limit ensures that arithmetic on valid numbers cannot overflow.
 pub const NUMBERS_END: u64 = 1 << 62;
-/// The same limit for incarnations and for counters within one segment.
+/// Like [`NUMBERS_END`], but for a header's `incarnation`, `truncations` and `versions`.
 const COUNTS_END: u32 = 1 << 31;
 
 fn is_possible(id: LogId) -> bool {
     id.term < NUMBERS_END && id.position < NUMBERS_END
 }
 
-/// The header of a frame. The vote, purge mark and hints include the effect of this frame; `last`, `chain` and the
-/// counters describe the log *before* this frame.
+/// The header of a frame. The vote, purge mark and hints include the effect of this frame; `last`, `chain`,
+/// `truncations`, `truncated_low` and `versions` describe the log *before* this frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FrameHeader {
     pub segment: u64,
@@ -121,19 +125,19 @@ pub struct FrameHeader {
     pub incarnation: u32,
     pub kind: FrameKind,
     pub sub: u8,
-    /// This is the second of two copies; `twin` is the offset of the first.
+    /// True if this frame is the second of two copies. `twin` is then the offset of the first.
     pub copy: bool,
-    /// This is the first of two copies.
+    /// True if this frame is the first of two copies.
     pub doubled: bool,
-    /// Distance in bytes to the next frame. In a first copy: to the frame after the second copy.
+    /// Distance in bytes to the next frame. In the first of two copies, the distance also spans the second copy.
     pub frame_len: u32,
     pub payload_len: u32,
     /// CRC-32 of the payload. In an Entries frame it covers only the table, because each body has its own CRC.
     pub payload_crc: u32,
     pub count: u32,
     /// Number of truncations in this segment before this frame. Dropping all entries counts as a truncation.
-    /// `truncated_low` is the lowest position that these truncations removed.
     pub truncations: u32,
+    /// The lowest position that those truncations removed, or `NOT_TRUNCATED` if there were none.
     pub truncated_low: u64,
     /// Number of Version and Snapshot frames in this segment before this frame.
     pub versions: u32,
@@ -209,7 +213,8 @@ const PRESENT_ALL: u16 = 255;
 const FLAG_COPY: u8 = 1;
 const FLAG_DOUBLED: u8 = 2;
 
-/// A hash that distinguishes the frames of one segment, journal and incarnation from all other frames.
+/// A hash of the log's ids, the segment number and the incarnation. Every frame header stores it, so that `decode` can
+/// refuse an otherwise valid frame that was written for another log or segment.
 fn salt(ids: &Ids, segment: u64, incarnation: u32) -> u64 {
     let mut bytes = [0u8; 44];
     bytes[0..16].copy_from_slice(&ids.cluster.to_le_bytes());
@@ -520,7 +525,8 @@ pub(crate) fn decode_versions(payload: &Bytes) -> Option<Vec<Version>> {
     (at == payload.len()).then_some(versions)
 }
 
-/// A point in the sparse index where a scan can start: the frame at `offset` holds `position`.
+/// An item of a segment's sparse index, which lists only some of the entries. The frame at `offset` holds the entry at
+/// `position`, so a scan for that entry or a later one can start there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     pub position: u64,
@@ -532,7 +538,7 @@ pub(crate) struct Place {
 pub(crate) struct SealIndex {
     /// The sparse index of this segment, sorted by position, without the places of truncated entries.
     pub places: Vec<Place>,
-    /// The first id of each term among this segment's current entries.
+    /// For each term, the id of its first entry in this segment. Truncated entries do not count.
     pub term_starts: Vec<LogId>,
 }
 

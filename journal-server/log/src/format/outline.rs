@@ -1,8 +1,8 @@
 //! Tracks which ids a log holds. The outline stores no entries, only the purge mark, the first id of each term, and the
 //! last id. It is small and does no I/O, so checking whether an id is in the log needs no disk access.
 //!
-//! Invariants: `term_starts` increases in position and term; `term_starts` is empty iff no entry is present, and then
-//! `last == purged`; present positions are `[term_starts[0].position, last.position]`.
+//! Invariants: The ids in `term_starts` increase in both position and term. `term_starts` is empty exactly when the log
+//! holds no entry, and then `last == purged`. The log holds the positions `[term_starts[0].position, last.position]`.
 
 use crate::types::{LogId, Version, next_position};
 
@@ -103,7 +103,7 @@ impl Outline {
         }
     }
 
-    /// True if an entry at or above `position` is known already.
+    /// True if the outline already holds the id of an entry at or above `position`.
     pub(crate) fn holds_past(&self, position: u64) -> bool {
         !self.term_starts.is_empty() && self.last.is_some_and(|last| last.position >= position)
     }
@@ -123,8 +123,9 @@ impl Outline {
         }
         let keep = self.term_starts.partition_point(|start| start.position < first_removed);
         self.term_starts.truncate(keep);
-        // The terms in a hole are guessed from the id at its end, and may be too high. So prefer the term of `before`,
-        // which the Truncate frame records as the new last id of the log.
+        // The last remaining term may be too high: recovery cannot read the entries in a hole, so it gives them all the
+        // term of the hole's last entry. `before` has the true term, because it comes from the Truncate frame. So if
+        // that term is lower, it replaces the guess.
         let stated = before.filter(|before| before.position + 1 == first_removed);
         if let (Some(stated), Some(start)) = (stated, self.term_starts.last_mut())
             && stated.term < start.term
@@ -146,7 +147,8 @@ impl Outline {
         if !self.term_starts.is_empty() && self.contains(mark) {
             self.purge(mark);
         }
-        // Keep a last id above the mark, because it may be the only id known there.
+        // If the last id is above the mark, keep it, even if `term_starts` is empty. The entries up to that id may lie
+        // before the oldest segment, and then recovery knows no other id of them.
         self.purged = Some(mark);
         self.last = last.or(Some(mark));
         if last.is_none() {
@@ -164,7 +166,7 @@ impl Outline {
         }
     }
 
-    /// True if every position above the purge mark is known.
+    /// True if the outline knows the id at every position from the purge mark to the last id.
     pub(crate) fn is_complete(&self) -> bool {
         match self.term_starts.first() {
             Some(first) => first.position <= next_position(self.purged),
@@ -178,8 +180,8 @@ impl Outline {
     }
 }
 
-/// The versions of the state from the purge mark on, oldest first. The first version is the snapshot, if it is at or
-/// below the purge mark.
+/// The versions of the replicated state from the purge mark on, oldest first. If the first version is at or below the
+/// purge mark, it serves as Raft's snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Versions(Vec<Version>);
 
@@ -199,7 +201,8 @@ impl Versions {
         self.0.push(version);
     }
 
-    /// Makes a snapshot's version the first one. Returns how many versions it replaced.
+    /// Makes a snapshot's version the first one, and removes all versions at or below its id. Returns how many versions
+    /// were removed.
     pub(crate) fn install(&mut self, version: Version) -> usize {
         let before = self.0.len();
         self.0.retain(|old| old.at > version.at);
@@ -207,7 +210,7 @@ impl Versions {
         before + 1 - self.0.len()
     }
 
-    /// The index of the version in force at a purge mark.
+    /// The index of the version in force at `mark`, which is the newest version at or below `mark`.
     pub(crate) fn base(&self, mark: LogId) -> Option<usize> {
         self.0.partition_point(|version| version.at <= mark).checked_sub(1)
     }
@@ -216,8 +219,8 @@ impl Versions {
         self.0.truncate(count);
     }
 
-    /// Removes all versions older than the version in force at `upto`. These older versions are never needed again,
-    /// because the log cannot be truncated below its purge mark.
+    /// Removes all versions older than the version in force at `upto`. Only a truncation below `upto` could bring an
+    /// older version back into force, and the log cannot be truncated below its purge mark.
     pub(crate) fn purge(&mut self, upto: LogId) {
         let keep_from = self.0.partition_point(|version| version.at <= upto).saturating_sub(1);
         self.0.drain(..keep_from);

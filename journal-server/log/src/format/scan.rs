@@ -60,9 +60,9 @@ impl Window {
         self.unreadable.range(offset / BLOCK * BLOCK..).copied()
     }
 
-    /// After a read of `piece` has failed with `error`, reads it block by block and skips the bad blocks. If every
-    /// block of the piece is unreadable, tries the first block of the file. If that read fails too, returns `error`,
-    /// because then the whole device is unavailable, perhaps only briefly.
+    /// After a read of `piece` has failed with `error`, reads the piece block by block and skips the bad blocks. If
+    /// every block is unreadable, the cause may be an outage of the whole device, perhaps a brief one, and not damage.
+    /// To find out, this reads the first block of the file, and returns `error` if that read fails too.
     fn read_around(&mut self, piece: &mut [u8], offset: u64, error: io::Error) -> io::Result<()> {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return Err(error);
@@ -98,14 +98,15 @@ impl Window {
         unreadable
     }
 
-    /// True if the device itself, and not only the page cache, can return the first block.
+    /// True if the device itself, and not only the page cache, can return the first block of the file.
     fn is_beginning_readable(&self) -> bool {
         let mut block = [0; BLOCK as usize];
         self.file.drop_cache().and_then(|()| self.file.read_exact_at(&mut block, 0)).is_ok()
     }
 }
 
-/// An Entries frame with a verified header and table. Its bodies are not verified yet.
+/// An Entries frame whose header and table (one record for each entry) have passed their checksums. The bodies of the
+/// entries are not verified yet.
 pub(crate) struct EntriesFrame {
     pub header: FrameHeader,
     pub records: Vec<EntryRecord>,
@@ -141,7 +142,7 @@ impl EntriesFrame {
 pub(crate) enum FrameRead {
     /// Header and table are good. The caller verifies the bodies.
     Entries(EntriesFrame),
-    /// A good frame of any other kind, with the payload of its first copy.
+    /// A good frame of any other kind, with its payload. If the frame is stored twice, only this copy was read.
     Other(FrameHeader, Bytes),
     /// The header is good, but the payload is not.
     BadPayload(FrameHeader),
@@ -188,8 +189,8 @@ pub(crate) fn read_frame(
     })
 }
 
-/// Finds the second copy of the frame at `offset`, whose first copy is damaged. The returned header has the offset of
-/// the second copy, so its `end()` is the offset of the next frame.
+/// Some kinds of frames are stored twice. If the copy at `offset` is damaged, this finds the second copy. The returned
+/// header has the offset of the second copy, so its `end()` is the offset of the next frame.
 pub(crate) fn second_copy(
     window: &mut Window,
     ids: &Ids,

@@ -33,12 +33,17 @@ pub struct SegmentHeader {
     pub ids: Ids,
     pub number: u64,
     pub incarnation: u32,
-    /// The end of the previous segment: the offset of its seal, its last id and chain, and its counters.
+    /// The offset at which the previous segment's frames end. Normally its Seal frame begins there.
     pub previous_end: u64,
+    /// The last id of the log at the end of the previous segment.
     pub previous_last: Option<LogId>,
+    /// The chain checksum at `previous_last`.
     pub previous_chain: u64,
+    /// Number of truncations in the previous segment.
     pub previous_truncations: u32,
+    /// The lowest position that those truncations removed.
     pub previous_truncated_low: u64,
+    /// Number of Version and Snapshot frames in the previous segment.
     pub previous_versions: u32,
 }
 

@@ -28,7 +28,8 @@ pub struct Verification {
     pub clean: bool,
     /// Holes: synced entries that the log still needs, but that cannot be read.
     pub holes: Vec<Hole>,
-    /// The state at the purge mark cannot be read. Entries from peers cannot replace it.
+    /// The version of the replicated state at the purge mark cannot be read. Entries from peers cannot restore it,
+    /// because the entries that produced it are purged.
     pub state_lost: bool,
     /// Why the files are not a valid log.
     pub invalid: Option<String>,

@@ -16,7 +16,7 @@ use crate::shared::index::{Segment, Stretch};
 /// Largest read-ahead of one scan, in bytes. A larger frame is still read at once.
 const PIECE_BYTES: u64 = 256 << 10;
 
-/// Why a reader stops.
+/// Why a read failed.
 enum Stop {
     /// An unreadable frame, which may hold the requested entry.
     Damage {
@@ -77,8 +77,9 @@ impl<'a> SegmentScan<'a> {
 }
 
 /// Runs `read` for `position`. If the read hits damage, the segment is inspected once. If the inspection finds a hole
-/// at `position`, returns that hole as an error. Otherwise runs `read` again, which succeeds because the index now
-/// points past the damage or to the repaired file.
+/// at `position`, returns that hole as an error. Otherwise the entry itself is readable, so this runs `read` again. The
+/// second read avoids the damage: either the inspection has added an offset after the damage to the index, or a repair
+/// has replaced the file in the meantime.
 fn read_at<T>(shared: &Shared, position: u64, mut read: impl FnMut() -> Result<T, Stop>) -> Result<T, Error> {
     let segment = match read() {
         Ok(value) => return Ok(value),
@@ -131,7 +132,7 @@ pub(crate) fn read_blocking(shared: &Shared, from: u64, to: u64, max_bytes: usiz
         match read_at(shared, at, || read_disk(shared, at, stop, max_bytes, &mut bytes, &mut out)) {
             Ok(full) if full => return Ok(out),
             Ok(_) => {}
-            // Return the entries before the hole first.
+            // Return the entries before the hole. The caller gets the error when its next read begins in the hole.
             Err(Error::Damaged { .. }) if !out.is_empty() => return Ok(out),
             Err(error) => {
                 if purged_meanwhile(shared, at).is_some() {
@@ -158,8 +159,8 @@ fn purged_meanwhile(shared: &Shared, position: u64) -> Option<u64> {
     (position < first).then_some(first)
 }
 
-/// Reads one `Stretch` of a segment. If there is damage after the first entry, stops before the damage. Returns true if
-/// `max_bytes` is reached.
+/// Reads entries from `from` on, but only within one `Stretch`: the part of a segment between two offsets of the index.
+/// If there is damage after the first entry, stops before the damage. Returns true if `max_bytes` is reached.
 fn read_disk(
     shared: &Shared,
     from: u64,
@@ -203,7 +204,8 @@ fn read_disk(
     Ok(*bytes >= max_bytes)
 }
 
-/// The chain at a position, from the frame that holds it.
+/// The chain checksum at a position. The chain at the purge mark and the chains that other nodes have reported are in
+/// memory. Any other chain is computed from the frame that holds the position.
 pub(crate) fn chain_at(shared: &Shared, position: u64) -> Result<u64, Error> {
     {
         let state = shared.state.lock();

@@ -25,7 +25,7 @@ pub struct Scrubber {
     shared: Arc<Shared>,
     /// The scrubber continues with the first sealed segment whose number is at least this.
     number: u64,
-    /// The segment being read, and the offset in it.
+    /// The segment being read, its read buffer, and the offset at which the next step continues.
     reading: Option<(Segment, Window, u64)>,
     done_bytes: u64,
 }
@@ -96,7 +96,8 @@ impl Scrubber {
             FrameRead::Entries(frame) => frame.bad_bodies().is_empty().then_some(frame.header.end()),
             FrameRead::Other(header, _) => Some(header.end()),
             FrameRead::BadPayload(header) if header.kind == FrameKind::Entries => None,
-            // The frame's content can be read elsewhere: in its second copy, or in later headers and State frames.
+            // This frame holds no entries, so its bad payload leaves no hole. Its content can be read elsewhere: in its
+            // second copy, or in later headers and State frames.
             FrameRead::BadPayload(header) => Some(header.end()),
             FrameRead::NoFrame => {
                 let copy = second_copy(window, ids, number, offset, 0).map_err(reading)?;

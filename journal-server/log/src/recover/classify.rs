@@ -11,21 +11,23 @@ pub(crate) enum BadFrame {
     Damaged,
 }
 
-/// Classifies the unreadable frame at `at`. `synced_offsets` are the `synced_upto` values of all readable frames after
-/// it; `followed` is true if another segment was begun after this one.
+/// Classifies the unreadable frame at `at`. Every frame header records in `synced_upto` the offset up to which the
+/// segment was synced when that frame was written. `synced_offsets` are these values from the readable frames after
+/// `at`. `followed` is true if another segment was begun after the frame's segment.
 ///
-/// These inputs suffice, because the writer syncs one write batch before it lays out the next, and every header records
-/// the offset up to which earlier batches are synced. So every batch proves that all earlier batches were synced. Only
-/// the last batch has no such proof: it may never have been acknowledged, or it may have been synced with no later
-/// frame to record the sync.
+/// The writer syncs one write batch before it lays out the next. So the headers of every batch prove that all earlier
+/// batches were synced. Only the last batch has no such proof: it may never have been acknowledged, or it may have been
+/// synced with no later frame to record the sync.
 ///
-/// To supply the proof, the writer adds a Mark frame (the idle mark) ten milliseconds after the last write. That mark
-/// may be lost together with the batch, because they may share a block. So after two seconds, and at a clean stop, the
-/// writer adds another mark, which has a copy in the next block.
+/// To supply the proof for the last batch, the writer adds a Mark frame (the idle mark) ten milliseconds after the last
+/// write. That mark may share a disk block with the batch, so one bad block can destroy both the batch and its proof.
+/// So after two seconds, and at a clean stop, the writer adds another mark, which has a copy in the next block.
 ///
 /// A following segment is a proof too, because a segment is sealed and synced before the first write to the next
-/// segment. (The caller checks one more proof. A deleted segment proves that a frame with a purge mark was synced,
-/// because segments are deleted only after that sync.)
+/// segment.
+///
+/// The caller checks one more proof. Segments are deleted only after the frame with their purge mark is synced. So if
+/// segments are gone and no frame before `at` holds their purge mark, then a frame at or after `at` was synced.
 pub(crate) fn classify(at: u64, synced_offsets: impl IntoIterator<Item = u64>, followed: bool) -> BadFrame {
     let is_proven = synced_offsets.into_iter().any(|synced_upto| synced_upto > at);
     if is_proven || followed { BadFrame::Damaged } else { BadFrame::Torn }

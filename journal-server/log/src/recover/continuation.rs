@@ -33,14 +33,17 @@ pub(crate) struct Continuation {
     pub layout: FrameLayout,
     pub spares: Arc<SpareSegments>,
     pub index: Index,
-    /// If a new segment must be begun first: its number, and the end of the previous segment.
+    /// Set if writing must begin with a new segment, because the log has no segment yet or its last one is sealed.
+    /// Holds the new segment's number, and the end of the previous segment.
     begins: Option<(u64, PreviousSegment)>,
 }
 
 impl Continuation {
-    /// Moves the state of the log, the index and the last segment out of `replay`. For a log with holes, pass
-    /// `seals = false`, which keeps the last segment unsealed. If that segment were sealed, the next start would trust
-    /// its footer, skip its frames and miss the hole.
+    /// Moves the state of the log, the index and the last segment out of `replay`.
+    ///
+    /// With `seals = false`, the last segment has no size limit, so it is never sealed. A log with holes needs this,
+    /// because recovery normally reads only the footer of a sealed segment. The next start would then skip the frames,
+    /// and miss the holes.
     pub(crate) fn on(
         location: &LogLocation,
         replay: &mut Replay,

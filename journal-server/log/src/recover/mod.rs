@@ -5,12 +5,12 @@
 //! have repaired the damage, or have confirmed that they never had those entries ([`crate::Damaged`]).
 //!
 //! **Order.** Recovery first syncs unsealed segments and the directory, because a killed process may have left unsynced
-//! bytes in the page cache. The log must not acknowledge such bytes before they are on disk. Then recovery drops the
-//! cached pages of those segments, and only then reads them.
+//! bytes in the page cache. The log must not acknowledge such bytes before they are on disk. Recovery then drops the
+//! cached pages of those segments, so that it reads what the disk really holds.
 //!
-//! **Stale frames.** Each opening of a journal is an incarnation with its own number, which never decreases within a
-//! segment. If a frame has a lower number than a frame before it, it is a leftover of an earlier opening, and is never
-//! accepted.
+//! **Stale frames.** Each opening of a log has a higher number than the one before: its incarnation. Every frame
+//! carries the number of the opening that wrote it. If a frame has a lower number than a frame before it, it is a
+//! leftover of an earlier opening, and is never accepted.
 
 pub(crate) mod classify;
 pub(crate) mod continuation;
@@ -54,7 +54,8 @@ pub(crate) fn recover(location: &LogLocation) -> Result<(Replay, Option<(u64, Sp
 
 struct Files {
     begun: Vec<BegunSegment>,
-    /// The spare segment: preallocated, or torn while its header was written.
+    /// The spare segment and its number. This file has no valid header: either it was only preallocated, or a crash
+    /// interrupted the write of its header.
     unused: Option<(u64, Spare)>,
 }
 
@@ -87,8 +88,9 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
         opened.push((number, path, file, file_bytes));
     }
     // Find the last segment that has a header. The segments before it are sealed, and were synced before that header
-    // was written. That segment and all later files may hold unsynced bytes, because one write batch may begin several
-    // segments. The segment before it is treated in the same way, as a precaution.
+    // was written. The segment with that header may hold unsynced bytes. So may all later files, because one write
+    // batch may begin several segments. The loop below syncs all these files and, as a precaution, one segment before
+    // them.
     let last_begun = opened.iter().rposition(|(_, _, file, bytes)| read_header(file, *bytes).is_ok());
     let maybe_unsynced = last_begun.unwrap_or(0).saturating_sub(1);
     let mut begun: Vec<BegunSegment> = Vec::new();
@@ -125,7 +127,9 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
                     }
                     from = frame.offset + 8;
                 }
-                // The segment was never begun, or its first write batch is torn, so nothing in it was acknowledged.
+                // No frame proves a sync in this file. So the segment was never begun, or its first write batch is
+                // torn. Either way nothing in it was acknowledged. The first such file becomes the spare segment, and
+                // any others are deleted.
                 if unused.is_some() {
                     fs.unlink(&path).map_err(io("removing"))?;
                     continue;

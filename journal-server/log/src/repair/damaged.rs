@@ -3,8 +3,9 @@
 //!
 //! **Nothing is guessed.** A hole is filled only with entries that are proven to be the lost ones
 //! (`shared/open_hole.rs`). Alternatively, the caller may cut the log at the hole, after other nodes have confirmed
-//! that the entries in the hole cannot have been committed. Before a cut the node stores a vote
-//! ([`Damaged::store_vote`]), so that it cannot later help an older leader commit the dropped entries.
+//! that the entries in the hole cannot have been committed. Before a cut, the node stores a newer vote
+//! ([`Damaged::store_vote`]). That vote makes the node reject older leaders, so it cannot later help one of them commit
+//! the dropped entries.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,8 +24,9 @@ use crate::types::{Error, Hole, LogEntry, LogId, Version, Vote, next_position};
 
 pub struct Damaged {
     pub(crate) location: LogLocation,
+    /// All holes that are not repaired on disk yet. A hole is called complete once peers have supplied all its entries.
     open_holes: Vec<OpenHole>,
-    /// The holes that still wait for entries. Once peers have supplied all entries of a hole, it is called complete.
+    /// Those of `open_holes` that are not complete, and so still wait for entries.
     holes: Vec<Hole>,
     vote: Option<Vote>,
     purged: Option<LogId>,
@@ -100,7 +102,7 @@ impl Damaged {
         &self.location.options.name
     }
 
-    /// Open holes, lowest position first.
+    /// The holes that still wait for entries from peers, lowest position first.
     pub fn holes(&self) -> &[Hole] {
         &self.holes
     }
@@ -229,7 +231,8 @@ impl Damaged {
                 FrameRead::BadPayload(header) if header.kind != FrameKind::Entries || header.last_position() < *at => {
                     offset = header.end();
                 }
-                // The caller continues after the damage, at the next offset in the index.
+                // Without a second copy, stop here. `read` then lists positions as unreadable until it reaches one that
+                // the index locates after the damage.
                 FrameRead::BadPayload(_) | FrameRead::NoFrame => {
                     match second_copy(&mut window, ids, segment.number, offset, 0)? {
                         Some((header, _)) => offset = header.end(),
@@ -276,8 +279,9 @@ impl Damaged {
         }
     }
 
-    /// Returns a segment that can be rewritten. The last segment is rewritten only when the holes of all segments are
-    /// complete, because until then votes and cuts are appended to the last segment.
+    /// Returns a segment that can be rewritten, because peers have supplied the entries of all its holes. The last
+    /// segment must also wait until that is true for every other segment. Until then, `store_vote` and `cut` may still
+    /// append frames to the last segment's present file.
     fn complete_segment(&self) -> Option<u64> {
         let last = self.continuation.index.segments().next_back()?.number;
         let is_complete = |number: u64| {
@@ -385,8 +389,9 @@ impl Damaged {
         })
     }
 
-    /// Erases the trailers of segments with holes. Without its trailer a segment is read frame by frame at every start,
-    /// so the holes are found again, even if another segment follows.
+    /// Erases the trailers of segments with holes. If a segment has a trailer and another segment follows, recovery may
+    /// skip its frames, and would then miss the holes. Without the trailer, every start reads the segment frame by
+    /// frame and finds the holes again.
     fn erase_trailers(&self) -> io::Result<()> {
         for open_hole in &self.open_holes {
             let Some(segment) = self.continuation.index.segment(open_hole.hole.segment) else { continue };

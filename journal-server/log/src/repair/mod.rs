@@ -1,9 +1,9 @@
-//! Repair of holes that are found while the log is in use, by readers or by the scrubber. When a peer has the same
-//! entries, the whole segment is rewritten (`rewrite.rs`).
+//! Repair of holes that are found while the log is in use, by readers or by the scrubber. Once peers have supplied the
+//! lost entries, the whole segment is rewritten (`rewrite.rs`).
 //!
-//! To find all damage, the segment is read once more (`replay`) and compared with the current log. Damage is a hole
-//! only if it destroyed entries that the log still needs. Truncated and purged entries are not needed. The index
-//! directs readers past all other damage.
+//! To find all damage, the recovery code (`Replay`) reads the whole segment, and the result is compared with the
+//! current log. Damage is a hole only if it destroyed entries that the log still needs. Truncated and purged entries
+//! are not needed. The index directs readers past all other damage.
 
 pub(crate) mod damaged;
 pub(crate) mod rewrite;
@@ -91,8 +91,9 @@ pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
     let Some(segment) = shared.index.read().segment(segment).cloned() else { return Ok(()) };
     let replay = examine(shared, &segment)?;
     if replay.ends_unread {
-        // Make the writer begin a new segment. The header of the new segment will show what the unreadable frames held,
-        // and will prove to crash recovery that these frames were synced. The next inspection then finds the hole.
+        // The segment ends with unreadable frames, and no later header shows what they held. So make the writer begin a
+        // new segment. The header of the new segment will show what the unreadable frames held, and will prove to crash
+        // recovery that these frames were synced. The next inspection then finds the hole.
         shared.end_segment(segment.number);
     }
     shared.index.write().add_places(segment.number, replay.index.places());
@@ -101,7 +102,8 @@ pub(crate) fn inspect_all(shared: &Shared, segment: u64) -> Result<(), Error> {
 }
 
 /// Rereads the segments of all open holes. Closes holes that can be read now, because some disk errors are temporary.
-/// Also closes holes that have been purged since, because the peers may have purged those entries as well.
+/// Also closes holes whose positions this node has purged in the meantime. Such a hole needs no repair, and could stay
+/// open forever, because the peers may have purged those entries as well.
 pub(crate) fn recheck(shared: &Shared) -> Result<(), Error> {
     let _patching = shared.patching.lock();
     let damaged_numbers: BTreeSet<u64> = shared.holes.lock().iter().map(|open_hole| open_hole.hole.segment).collect();
@@ -134,9 +136,9 @@ fn examine(shared: &Shared, segment: &Segment) -> Result<Replay, Error> {
         header: header.unwrap_or_else(|_| SegmentHeader::unknown(&shared.ids, segment.number)),
     };
     let mut replay = Replay::for_inspection(shared.ids, shared.options.index_step_bytes);
-    // `segment` is a copy from the index, and may be out of date. Use the next segment's header only if the copy is
-    // marked as sealed. If the writer sealed the segment after the copy was made, that header records an end beyond
-    // `segment.end`.
+    // `segment` is a copy from the index, and may be out of date. If the copy is not marked as sealed, ignore the next
+    // segment's header. The writer may have added frames and sealed the segment since the copy was made. The header
+    // would then record an end beyond `segment.end`, and replay would report the added frames as a hole.
     let next = if segment.sealed { next_header(shared, segment) } else { None };
     replay.inspect(&begun, next.as_ref())?;
     Ok(replay)
@@ -165,7 +167,8 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
     if open_hole.is_void() {
         return None;
     }
-    // If the index maps a position to another location, the entry in this hole was truncated.
+    // A truncation may have removed entries of this hole. The index then locates their positions elsewhere, at the
+    // entries that replaced them. Keep only the positions that the index still locates in the damaged bytes.
     let index = shared.index.read();
     let (first, offset, end) = (open_hole.hole.first, open_hole.hole.offset, open_hole.hole.end);
     let here =
@@ -187,7 +190,8 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
     let hole = &mut open_hole.hole;
     hole.identities = (hole.first..=hole.last).map(|position| outline.id_at(position)).collect();
     hole.before = hole.before.or_else(|| outline.id_at(hole.first.checked_sub(1)?));
-    // If the last id differs, another entry has replaced the damaged one, and the hole is dropped.
+    // Compare the hole's last id (`after`) with the id that the log now has at that position. If they differ, another
+    // entry has replaced the damaged one, so drop the hole.
     let is_there = hole.identities.as_ref().and_then(|ids| ids.last()).is_none_or(|last| *last == hole.after);
     is_there.then_some(open_hole)
 }
@@ -247,7 +251,7 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
     for open_hole in open_holes {
         tracing::info!(journal = &*shared.options.name, "repaired: {}", open_hole.hole);
     }
-    // Add damage that appeared after the holes were found.
+    // The new file may have further holes, if the old file was damaged again after its inspection. Record them.
     shared.remember(&segment, needed(shared, &segment, replay));
     Ok(())
 }

@@ -29,12 +29,14 @@ use crate::write::ops::DiskOps;
 const STEP_BYTES: u64 = 4 << 20;
 
 /// During a repair, the size limit of a frame is raised to at least this many bytes, several times the normal limit.
-/// The repair then needs no more frames than were lost. More frames could make the repaired segment longer than the
-/// original, because each frame repeats the names of the clients that wrote its entries. A longer segment is refused.
+/// The reason is that a repair is refused if the new segment is longer than the original. Each extra frame adds bytes,
+/// because it repeats the names of the clients that wrote its entries. With the higher limit, the repair needs no more
+/// frames than were lost.
 const FRAME_BYTES_MIN: usize = 4 << 20;
 
-/// A repair starts only if `segment_bytes / KEPT_FREE_PART` bytes stay free after it has written the new file. With the
-/// default segment size that is 8 MiB, enough for a thousand votes.
+/// A repair starts only if `segment_bytes / KEPT_FREE_PART` bytes stay free after it has written the new file. This
+/// space is kept for votes, because failing to write a vote is fatal for the log. With the default segment size, 8 MiB
+/// stay free, enough for a thousand votes.
 const KEPT_FREE_PART: u64 = 8;
 
 /// The log that the segment belongs to.
@@ -48,8 +50,8 @@ pub(crate) struct RepairContext<'a> {
 pub(crate) enum End {
     /// Another segment follows, and its header records that state.
     Followed(SegmentHeader),
-    /// The log ends in this segment. `last` is the last id and its chain, or `None` if the newest entries were lost;
-    /// then the last entry from the peers ends the log.
+    /// The log ends in this segment. `last` is the log's last id and its chain checksum. It is `None` if the newest
+    /// entries are in a hole. Both values then come from the last entry that the peers supply.
     Last { last: Option<(Option<LogId>, u64)>, header_state: HeaderState },
 }
 
@@ -96,7 +98,8 @@ fn write(
     if let (Some(seal), End::Followed(next)) = (copy.seal, end)
         && seal > next.previous_end
     {
-        // Recovery would treat everything after `previous_end` as a leftover.
+        // The next segment's header records where this segment's frames end (`previous_end`). Recovery would ignore the
+        // frames beyond that offset as leftovers, so the new file must not be longer.
         return Err(Error::Refused {
             why: "the segment would be longer than it was: this node must be replaced".into(),
         });
@@ -120,8 +123,9 @@ fn write(
             why: format!("the offered entries cannot be read back from the new file ({})", open_hole.hole),
         });
     }
-    // A footer does not record holes. So write the trailer only if the new segment is free of holes. A segment that
-    // still has holes (in trimmed or truncated entries) has no complete footer, so recovery reads it frame by frame.
+    // Write the trailer only if the new segment is free of holes; it may still have some in trimmed or truncated
+    // entries. With a trailer, recovery reads only the footer (the Seal frame and the trailer), which does not record
+    // holes. Without a trailer, recovery reads the segment frame by frame.
     if let Some(seal) = copy.seal.filter(|_| replay.open_holes.is_empty()) {
         let trailer = encode_trailer(context.ids, number, seal);
         file.write_all_at(&[std::io::IoSlice::new(&trailer)], offset).and_then(|()| file.sync()).map_err(writing())?;
@@ -145,9 +149,11 @@ struct SegmentCopy<'a> {
 
 impl<'a> SegmentCopy<'a> {
     fn new(context: &'a RepairContext<'a>, number: u64, file: Arc<dyn File>) -> Self {
-        // A repair looks up no chain checksums, and begins no other segment.
+        // `FrameLayout` requires a function that looks up chain checksums. A repair never calls it, so it can always
+        // fail.
         let lookup = Box::new(|position| Err(Error::Refused { why: format!("{position} is being repaired") }));
-        // Use few, large frames, so that the repaired entries need no more bytes than the lost ones.
+        // Use few, large frames, so that the repaired entries need no more bytes than the lost ones. Also lift the size
+        // limit of the segment, so that the layout never begins another one.
         let frame_bytes = context.options.frame_bytes.max(FRAME_BYTES_MIN);
         let options = Options { segment_bytes: u64::MAX, frame_bytes, ..context.options.clone() };
         let (active, registers) = (Active::new(number, file, 0), Registers::default());
@@ -178,8 +184,8 @@ impl<'a> SegmentCopy<'a> {
                 .iter()
                 .filter(|open_hole| open_hole.hole.offset == at)
                 .partition(|open_hole| open_hole.lost.is_some());
-            // Fill each offset only once, because a hole that spans no bytes has the same offset as the next good
-            // frame.
+            // A hole may span no bytes, and then `at` does not advance. `filled_at` makes the next iteration copy the
+            // good frame at that offset, instead of filling the hole again.
             if let Some(open_hole) = lost.first().filter(|_| filled_at != Some(at)) {
                 self.fill(open_hole).map_err(writing())?;
                 filled_at = Some(at);
@@ -220,7 +226,8 @@ impl<'a> SegmentCopy<'a> {
             self.take(&header, &payload).map_err(writing())?;
             (at, incarnation) = (header.end(), header.incarnation);
         }
-        // If a Seal follows the last frame, it holds the newest vote.
+        // The loop stops at `upto`, where the Seal frame may begin. If a header is readable there, keep its state,
+        // because it holds the newest vote even if the frames before it are lost.
         let mut window = Window::new(old.file.clone(), old.file_bytes, 4096);
         if let Some(header) = header_at(&mut window, ids, number, at, incarnation).map_err(reading())? {
             self.header_state = Some(HeaderState::of(&header));
@@ -255,8 +262,8 @@ impl<'a> SegmentCopy<'a> {
         self.perform(STEP_BYTES)
     }
 
-    /// Writes the last frame: a Seal if the segment is sealed. Otherwise writes the vote, because no later frame
-    /// repeats it.
+    /// Writes the last frame: a Seal if the segment is sealed. Otherwise writes a Vote frame, because the newest vote
+    /// may have been in a frame that was not copied, and no later frame would repeat it.
     fn end(&mut self, end: &End, is_sealed: bool) -> std::io::Result<()> {
         let (layout, ops) = (&mut self.layout, &mut self.ops);
         let (last, chain, header_state) = match end {

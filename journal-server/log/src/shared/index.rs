@@ -1,6 +1,6 @@
 //! The sparse index that locates the synced part of the log on disk. It holds the list of segments, and a list of
-//! places in position order. A place is a position and the offset of its frame. Readers use the index for every
-//! position that the ring does not hold.
+//! places in position order. A place is a position and the offset of its frame. Readers use the index for every entry
+//! that is not in the ring (the in-memory cache of recent entries).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -34,9 +34,10 @@ pub(crate) struct Index {
     /// Sorted by position, and therefore also by segment number.
     spots: VecDeque<Spot>,
     segments: BTreeMap<u64, Segment>,
-    /// Purge mark and last position of the log *as written*. Only synced requests count, because a crash may undo an
-    /// unsynced purge, and the log then still needs its old segments.
+    /// The position of the purge mark *as written*. Only synced purges count, because a crash may undo an unsynced
+    /// purge, and the log then still needs its old segments.
     purged: Option<u64>,
+    /// The last position of the log, also as of the newest sync.
     last: Option<u64>,
 }
 
@@ -46,7 +47,8 @@ pub(crate) struct Index {
 pub(crate) struct Stretch {
     pub segment: Segment,
     pub offset: u64,
-    /// The position of the next place. Entries in this stretch at or beyond that position were truncated.
+    /// The position of the next place. The scan may still meet entries at or beyond this position, but those are old
+    /// entries that a truncation has removed from the log.
     pub limit: u64,
 }
 
@@ -77,8 +79,10 @@ impl Index {
         self.spots.iter().map(|spot| spot.place)
     }
 
-    /// Adds the places that a full read of a segment found, if the log still uses them. Skips the places of entries
-    /// that were truncated during that read. Such a place has a lower offset than the entries that replaced it.
+    /// Adds the places that a full read of a segment found, if the log still uses them. A truncation during that read
+    /// may have replaced some of the entries. Their replacements were written later, at higher offsets or in a later
+    /// segment. So a place is added only if the place before it in the index is in the same segment and has a lower
+    /// offset.
     pub(crate) fn add_places(&mut self, segment: u64, places: impl Iterator<Item = Place>) {
         for place in places.filter(|place| Some(place.position) <= self.last) {
             let after = self.spots.partition_point(|spot| spot.place.position <= place.position);
@@ -181,8 +185,9 @@ mod tests {
     use super::*;
     use crate::disk::fault::FaultDisk;
 
-    /// A reader that hits damage reads the whole segment. Meanwhile a new leader may replace the segment's newest
-    /// entries.
+    /// A reader that hits damage reads the whole segment, and then adds the places that it found to the index. During
+    /// that read, a new leader may replace the segment's newest entries. The places of the replaced entries must stay
+    /// out of the index.
     #[test]
     fn no_place_leads_to_an_entry_that_was_truncated() {
         let path = Path::new("/1.seg");

@@ -56,20 +56,22 @@ pub(crate) struct State {
     pub outline: Outline,
     pub vote: Option<Vote>,
     pub versions: Versions,
-    /// Hints that arrived while the queue was empty.
+    /// Hints for the headers of the next frames. A hint is stored here if the queue is empty when it arrives. Otherwise
+    /// it waits in the queue, as an `Item::Hints`.
     pub hints: Hints,
     pub queue: VecDeque<Item>,
-    /// Number of truncations, purges and snapshots in the queue.
+    /// Number of truncations, purges and snapshots in the queue. While it is 0, `settle_durable` need not search the
+    /// queue for requests that remove entries.
     pub rewinds_queued: usize,
     pub ring: Ring,
     pub durable: Option<LogId>,
     /// The last id as of the newest sync; later requests do not change it.
     pub written: Option<LogId>,
     pub purged_durable: Option<LogId>,
-    /// The purge mark and its chain checksum, where that is known.
+    /// The purge mark and its chain checksum. `None` if there is no mark, or if the checksum is not known.
     pub purged_chain: Option<(LogId, u64)>,
-    /// Chain checksums from other nodes, for positions whose frames are damaged here. Only the newest few are kept,
-    /// because each node reports the chain at its own purge mark.
+    /// Chain checksums from other nodes, for positions whose frames are damaged here. Only the newest few are kept.
+    /// That is enough, because each node reports just one checksum: the one at its own purge mark.
     pub reported_chains: VecDeque<(LogId, u64)>,
     pub recovered_commit: Option<LogId>,
     pub recovered_applied: Option<LogId>,
@@ -186,8 +188,9 @@ pub(crate) struct KeeperWakeup {
     pub state: Mutex<Wakeup>,
     pub wake: Condvar,
     pub notify: Notify,
-    /// True if the last step failed and the keeper pauses before it retries. During that pause the writer must stop its
-    /// usual wakeups after every batch, because each attempt creates a file and logs a line.
+    /// True if the keeper's last step failed, so that it pauses before it retries. While a spare segment is due, the
+    /// writer normally wakes the keeper after every batch. It must not do so during this pause, because each wakeup
+    /// would cause a retry, which creates a file and logs a line.
     pub retries: AtomicBool,
 }
 

@@ -1,9 +1,9 @@
 //! A hole in the log, and the proof that entries offered by peers are the ones that were lost.
 //!
 //! An id and a body checksum identify an entry; the chain checksum identifies a whole log up to an id. So there are two
-//! proofs that offered entries are correct. First, their ids match the known ids of the lost entries. Second, the chain
-//! checksum over them equals the chain in the next readable frame. One proof is enough, but if both can be checked,
-//! both must hold.
+//! proofs that offered entries are correct. First, their ids match the known ids of the lost entries. Second, extending
+//! the chain from before the hole with these entries gives the chain that the next readable frame records. One proof is
+//! enough, but if both can be checked, both must hold.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +23,8 @@ pub(crate) struct Start {
 #[derive(Debug, Clone)]
 pub(crate) struct OpenHole {
     pub hole: Hole,
-    /// The state before and after the lost frames. `None` if the frame itself is readable and only some bodies are
-    /// damaged.
+    /// If whole frames are lost, the state of the log before and after them. `None` if the hole lies in one readable
+    /// frame, in which only the bodies of some entries are damaged.
     pub lost: Option<(Start, HeaderState)>,
     /// Entries offered by peers so far, kept in memory until the whole segment can be rewritten.
     pub offered: BTreeMap<u64, LogEntry>,

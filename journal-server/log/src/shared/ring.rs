@@ -1,5 +1,5 @@
-//! A cache of the newest entries in memory, for readers near the end of the log. The cache always holds all unsynced
-//! entries, because it is the only place where readers can find them.
+//! The ring: a cache of the newest entries in memory, for readers near the end of the log. The cache always holds all
+//! unsynced entries, because it is the only place where readers can find them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use crate::types::{LogEntry, RingBudget};
 
 #[derive(Debug)]
 pub(crate) struct Ring {
-    /// Contiguous positions.
+    /// Entries at consecutive positions, oldest first.
     entries: VecDeque<LogEntry>,
     bytes: usize,
     bytes_max: usize,
@@ -52,7 +52,8 @@ impl Ring {
         self.budget.give_back(bytes);
     }
 
-    /// Evicts the oldest entries until the ring is within its limits. Entries above `durable` always stay.
+    /// Evicts the oldest entries until the ring holds at most `bytes_max` bytes, and at most as many bytes as are still
+    /// free in the budget that all rings share. Entries above `durable` always stay.
     pub(crate) fn evict(&mut self, durable: Option<u64>) {
         self.evict_to(durable, self.bytes_max);
     }
@@ -135,7 +136,7 @@ mod tests {
         for ring in &rings {
             assert!(ring.bytes.abs_diff(BUDGET / (RINGS + 1)) < slack, "{}", ring.bytes);
         }
-        // While the other rings are idle, only a ring's own limit applies.
+        // Idle rings free their memory. The shared budget then has room, so only the busy ring's own limit applies.
         rings[1..].iter_mut().for_each(|ring| ring.shrink(Some(999)));
         write(&mut rings[0], 1000..2000);
         assert!(rings[0].bytes.abs_diff(OWN_MAX) < slack, "{}", rings[0].bytes);

@@ -70,7 +70,8 @@ impl SpareSegments {
         {
             return Ok(spare);
         }
-        // The file may exist already: the keeper has renamed a spare to this name, but failed to sync the directory.
+        // No spare is ready, so create the file. It may exist already, if the keeper renamed a spare to this name but
+        // then failed to sync the directory.
         let path = self.dir.join(file_name(number));
         let file = self.create_or_open(&path)?;
         let file_bytes = file.len()?;
@@ -85,9 +86,11 @@ impl SpareSegments {
         }
     }
 
-    /// Syncs the directory. A failed sync is fatal, because a later sync does not make the lost changes durable. The
-    /// exception is a sync that could not start because the process ran out of file descriptors; `Fs` reports that as
-    /// `QuotaExceeded` without an OS error number.
+    /// Syncs the directory. A failed sync must be fatal, because a later sync does not make the lost changes durable.
+    /// Callers retry after an error that looks like a full disk, so this returns the error with the kind `Other`.
+    ///
+    /// One error keeps its kind: `QuotaExceeded` without an OS error number. `Fs` returns it when the process has run
+    /// out of file descriptors. The sync has then not started, so a retry is safe.
     pub(crate) fn sync_names(&self) -> io::Result<()> {
         self.fs.sync_dir(&self.dir).map_err(|error| match (error.kind(), error.raw_os_error()) {
             (ErrorKind::QuotaExceeded, None) => error,
@@ -118,8 +121,8 @@ impl SpareSegments {
 
     /// Zeroes and syncs one more piece of the spare. It works in pieces, because one sync for the whole file would
     /// delay the writer's syncs until the disk has written a whole segment. Returns true if the spare is complete and
-    /// now has the next segment's name. After an error (a full disk, for example) the file is deleted, and the writer
-    /// works without a spare.
+    /// now has the next segment's name. If zeroing fails (on a full disk, for example), the file is deleted, and the
+    /// writer works without a spare.
     pub(crate) fn advance(&self, spare: &mut PartialSpare) -> io::Result<bool> {
         match self.zero_piece(spare) {
             Ok(()) if spare.zeroed < self.segment_bytes => Ok(false),
@@ -146,7 +149,8 @@ impl SpareSegments {
     pub(crate) fn check_free_space(&self, bytes: u64, kept: u64) -> io::Result<()> {
         match self.fs.space(&self.dir) {
             Ok(space) if space.free_bytes < bytes + kept => Err(ErrorKind::StorageFull.into()),
-            // Ignore the error, because a failed disk also fails the next write.
+            // Either there is enough space, or the free space cannot be read. That error can be ignored, because a
+            // failed disk also fails the next write.
             _ => Ok(()),
         }
     }

@@ -160,7 +160,8 @@ mod tests {
         }
     }
 
-    /// While a file system is frozen for a backup, a write does not return, and the sync after it never begins.
+    /// The watch must begin before a batch's writes, and not only at its sync. While a file system is frozen for a
+    /// backup, a write does not return, so the sync after it never begins.
     #[test]
     fn a_write_that_hangs_is_watched() {
         let disk = FaultDisk::new(1);

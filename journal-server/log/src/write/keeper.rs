@@ -16,8 +16,8 @@ use crate::shared::spares::PartialSpare;
 /// something is deleted.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Pause between two pieces of a spare segment, so that other writes get most of the disk. With 64 pieces, a spare
-/// takes about a third of a second.
+/// The keeper fills the next segment (the spare) with zeros, one piece at a time. It pauses this long between two
+/// pieces, so that other writes get most of the disk. A spare of 64 pieces takes about a third of a second.
 const PIECE_PAUSE: Duration = Duration::from_millis(4);
 
 pub struct Keeper {
@@ -53,11 +53,13 @@ impl Keeper {
         done
     }
 
-    /// Deletes, oldest first, the segments that the *durable* purge mark has made obsolete. Each deletion must be
-    /// durable before the next one begins, because a log opens only if its segment numbers are consecutive.
+    /// Deletes, oldest first, the segments whose entries are all purged. Only a *durable* purge counts, because a crash
+    /// could undo any other. Each deletion must be durable before the next one begins, because a log opens only if its
+    /// segment numbers are consecutive.
     fn remove_purged(&mut self) -> io::Result<()> {
         loop {
-            // Wait for a running repair, because its rename would bring the segment back.
+            // Wait for a running repair. A repair renames a rewritten copy over the segment's file, which would bring a
+            // deleted segment back.
             let _patching = self.shared.patching.lock();
             let oldest = self.shared.index.read().purged_segment().cloned();
             let Some(segment) = oldest else { return Ok(()) };
@@ -173,8 +175,8 @@ mod tests {
     use crate::disk::fault::FaultDisk;
     use crate::{Ids, Kind, LogEntry, LogId, Opened, Options, Step};
 
-    /// The keeper must not retry after every write batch, because each attempt creates a file and logs a line, and a
-    /// busy journal writes thousands of batches a second.
+    /// After a failed step, write batches must not wake the keeper before its `RETRY_DELAY` is over, because each
+    /// attempt creates a file and logs a line, and a busy journal writes thousands of batches a second.
     #[test]
     fn write_batches_do_not_hasten_the_retry_on_a_full_disk() {
         const SEGMENT_BYTES: u64 = 1 << 20;
@@ -187,7 +189,7 @@ mod tests {
         };
         disk.set_capacity(disk.used_bytes() + SEGMENT_BYTES);
         assert!(keeper.step().is_err_and(|error| is_full(&error)), "the spare segment must not fit");
-        // Fill half of the segment.
+        // Fill half of the segment. From a quarter on, the writer normally wakes the keeper to get a spare segment.
         for position in 1..=5 {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; ENTRY_BYTES]);
             log.append(vec![entry], Box::new(|_| ()));

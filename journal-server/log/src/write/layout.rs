@@ -2,9 +2,9 @@
 //!
 //! **The order of writes makes this crash-safe.** Frames are laid out in the order of the requests, at increasing
 //! offsets, and one write batch is performed and synced before the next one is laid out. So a crash can only lose a
-//! part of the last batch, and `synced_upto` in a header records what earlier batches have made durable. A segment is
-//! sealed and synced before the first write to the next segment, so a begun segment proves that the whole previous
-//! segment was durable.
+//! part of the last batch. Each frame header records, in `synced_upto`, the offset up to which earlier batches are
+//! durable. A segment is sealed and synced before the first write to the next one, so any write in a segment proves
+//! that the whole previous segment was durable.
 
 use std::collections::VecDeque;
 use std::io;
@@ -66,10 +66,10 @@ pub(crate) struct Active {
     pub truncated_low: u64,
     pub versions: u32,
     pub index: SealIndex,
-    /// The next Entries frame must be in the index, even if the last indexed frame is close.
+    /// The next Entries frame must get a place in the sparse index, even within `index_step_bytes` of the last place.
     pub place_due: bool,
-    /// End offset of the State frame that opened the segment. A segment that holds only this frame never counts as
-    /// full, even if the next frame does not fit.
+    /// End offset of the segment's opening State frame. While the segment holds only this frame, it accepts a frame of
+    /// any size, because a new segment would have no more room.
     pub opened_upto: u64,
 }
 
@@ -362,8 +362,8 @@ impl FrameLayout {
         self.rotate_if_full(ops, double_len(0))?;
         let before = self.before();
         if self.registers.outline.contains(upto) {
-            // The chain is unreadable if the mark lies in a hole. Purge anyway, because a purge must not wait for a
-            // repair.
+            // The chain checksum at `upto` is unreadable if that entry lies in a hole. Purge without the checksum then,
+            // because a purge must not wait for a repair.
             let chain = self.chain_at(upto.position).ok();
             self.registers.outline.purge(upto);
             self.registers.chain_at_purge = chain;
@@ -447,8 +447,8 @@ impl FrameLayout {
         Ok(())
     }
 
-    /// Pads the write with zeros to the end of its block; the file holds zeros there anyway. Without the padding, the
-    /// kernel would first have to read the block from disk whenever it is missing from the page cache.
+    /// Pads the write to the end of its block with zeros, which the file holds there anyway. To write only a part of a
+    /// block, the kernel would first have to read that block from disk, unless it is in the page cache.
     fn fill_block(&self, ops: &mut DiskOps) {
         let end = align_up(self.active.offset, BLOCK);
         if ops.open.is_some() && end <= self.active.file_bytes {
@@ -544,7 +544,8 @@ impl FrameLayout {
     /// Makes sure that a frame of `len` bytes fits, and moves on to the next segment if it does not.
     fn rotate_if_full(&mut self, ops: &mut DiskOps, len: u64) -> io::Result<()> {
         let active = &self.active;
-        // Reserve space for one more place and one more term, which this frame may add to the index.
+        // The Seal frame, which ends the segment and holds its index, must still fit after the new frame. The 32 bytes
+        // are for the place and the term that the new frame may add to that index.
         let seal = (FRAME_HEADER_BYTES + active.index.encoded_len() + 32) as u64;
         let needed = active.offset + len + align8(seal) + TRAILER_BYTES;
         if needed <= self.segment_bytes || active.offset <= active.opened_upto {
@@ -594,8 +595,8 @@ impl FrameLayout {
         offset
     }
 
-    /// During a repair, copies a good frame from the old file of this segment. Does not update the state at the end of
-    /// the log; [`FrameLayout::continue_from`] sets it.
+    /// During a repair, copies a good frame from the old file of this segment. Does not update `registers`, so call
+    /// [`FrameLayout::continue_from`] before laying out a new frame.
     pub(crate) fn copy(&mut self, ops: &mut DiskOps, header: &FrameHeader, payload: &[u8]) -> io::Result<()> {
         self.flush(ops)?;
         match header.kind {
@@ -654,7 +655,7 @@ impl PreviousSegment {
         PreviousSegment { end: 0, truncations: 0, truncated_low: NOT_TRUNCATED, versions: 0 };
 }
 
-/// An upper bound for the bytes of a frame that is written twice.
+/// An upper bound for the bytes of a frame with two copies, including the padding that puts them in different blocks.
 fn double_len(payload: usize) -> u64 {
     2 * align8((FRAME_HEADER_BYTES + payload) as u64) + BLOCK
 }

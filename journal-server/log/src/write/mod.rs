@@ -28,8 +28,9 @@ use crate::write::ops::{DiskOps, apply_effect};
 /// Maximum number of bytes of staging memory that are kept from one batch to the next. A larger buffer is freed.
 const KEEP_STAGED_BYTES: usize = 1 << 20;
 
-/// After this time without requests, the writer adds a Mark frame with two copies. It also frees its buffers, so that
-/// idle journals use little memory. A shorter time would waste disk space, because such a mark uses up to a block.
+/// After this time without requests, the writer frees its buffers, so that idle journals use little memory. It also
+/// writes a Mark frame, which proves that the last batch was synced, with a second copy in another block. A shorter
+/// time would waste disk space, because each such mark uses up to a block.
 const LONG_IDLE: Duration = Duration::from_secs(2);
 
 /// The writer's next step.
@@ -37,8 +38,9 @@ const LONG_IDLE: Duration = Duration::from_secs(2);
 pub enum Step {
     /// Perform this batch, then report with [`Writer::done`].
     Write(WriteBatch),
-    /// Nothing is queued. If `mark_due` is true, wait for [`crate::Options::idle_mark`]. If the queue is then still
-    /// empty, write the batch that [`Writer::mark`] returns.
+    /// Nothing is queued. `mark_due` is true if no Mark frame proves yet that the last batch was synced. In that case,
+    /// wait for [`crate::Options::idle_mark`], and if the queue is still empty, write the batch that [`Writer::mark`]
+    /// returns.
     Idle { mark_due: bool },
     /// The log was closed or has failed. Nothing will ever be written again.
     Closed,
@@ -130,9 +132,9 @@ impl Writer {
         Step::Write(batch)
     }
 
-    /// Lays out a Mark frame, which proves that the last batch was synced. The first mark after a batch is the idle
-    /// mark, with one copy. The second mark has two copies. Returns `None` if the log already ends with a two-copy
-    /// mark, or if a request has been queued in the meantime.
+    /// Lays out a Mark frame, which proves that the last batch was synced. A batch gets up to two marks: first one with
+    /// a single copy (the idle mark), and later one with two copies, which survives the loss of a block. Returns `None`
+    /// if the log already ends with a two-copy mark, or if a request has been queued in the meantime.
     pub fn mark(&mut self) -> Option<WriteBatch> {
         let sub = match self.layout.proof {
             SyncProof::Missing => SUB_IDLE,
@@ -321,9 +323,9 @@ impl Writer {
         metrics.rotations.increment(u64::from(ops.rotations));
     }
 
-    /// True if a quarter of the segment is written and there is no spare segment. The writer then wakes the keeper
-    /// after every batch, which cuts the keeper's pauses short. False if the keeper's last step failed, because the
-    /// keeper then retries on its own timer.
+    /// Whether the writer should wake the keeper after this batch, so that the keeper prepares the next (spare) segment
+    /// without its usual pauses. True if a quarter of the current segment is written and no spare is ready. But false
+    /// while the keeper's last step has failed, because the keeper then retries on its own timer.
     fn spare_is_due(&self) -> bool {
         let Shared { options, spares, keeper, .. } = &*self.shared;
         options.preallocate
@@ -348,7 +350,8 @@ impl Writer {
         self.mark()
     }
 
-    /// Frees the memory of the ring and of the last batches. Readers then read those entries from disk.
+    /// Frees the cache of recent entries (the ring) and the buffers of the last batch. Readers then read the recent
+    /// entries from disk.
     fn free_memory(&mut self) {
         let mut state = self.shared.state.lock();
         if !state.queue.is_empty() {

@@ -43,7 +43,7 @@ pub(crate) struct DiskOps {
     pub(crate) staged: Vec<u8>,
     pub(crate) parts: Vec<Part>,
     ops: Vec<Op>,
-    /// The unfinished write: its offset and its first part.
+    /// The write that is still collecting parts: its offset in the file, and the index of its first part in `parts`.
     pub(crate) open: Option<(u64, usize)>,
     pub effects: Vec<Effect>,
     pub entries: usize,

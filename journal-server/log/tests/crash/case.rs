@@ -1,6 +1,6 @@
 //! One random crash case: a log is opened several times on one disk. Each opening simulates one process. A power cut, a
 //! kill, a disk error or a clean stop ends the process at a random moment, perhaps while it is still opening the log.
-//! After each opening the oracle checks the log.
+//! After each opening, the oracle (`model.rs`) checks that the log holds every acknowledged request.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -44,7 +44,7 @@ pub fn run(seed: u64, wrap_fs: FsWrapper) -> Result<Counts, String> {
     Ok(counts)
 }
 
-/// Runs the process for this seed many times, and stops each run at a different disk step, until all steps are covered.
+/// Runs the random requests of this seed once for each disk step that they cause, and stops the disk at that step.
 /// After each stop, tries a kill and several kinds of power cut, and checks the log after each of them. Returns the
 /// number of such checks.
 pub fn end_at_every_step(seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
@@ -69,14 +69,15 @@ pub fn end_at_every_step(seed: u64, wrap_fs: FsWrapper) -> Result<u64, String> {
     Ok(endings)
 }
 
-/// Calls `arm` to set up the disk's faults. Then opens the log, and runs the process for this seed.
+/// Calls `arm` to set up the disk's faults. Then opens the log, and takes up to 60 random steps, which the seed
+/// determines.
 fn run_process(seed: u64, wrap_fs: FsWrapper, arm: impl Fn(&FaultDisk)) -> Result<Machine, String> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut machine = Machine::new(&mut rng, wrap_fs);
     arm(&machine.disk);
     match machine.open() {
         Ok(_) => {}
-        // Nothing was acknowledged yet.
+        // An injected fault hit the opening. No request was made yet, so none can be lost.
         Err(OpenError::Stopped | OpenError::Refused(_)) => return Ok(machine),
         Err(OpenError::Bug(why)) => return Err(why),
     }
@@ -154,7 +155,8 @@ fn run_processes(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts)
     check_durability(machine, rng, counts)
 }
 
-/// Requires that everything readable in an opened log survives a power cut.
+/// Requires that everything readable in an opened log survives a power cut. The first `open` records what is readable,
+/// and the second compares the log with that record.
 fn check_durability(machine: &mut Machine, rng: &mut SmallRng, counts: &mut Counts) -> Result<(), String> {
     open(machine, rng, counts, 0.0)?;
     machine.disk.crash_with(Loss::ALL, rng);

@@ -1,5 +1,6 @@
-//! Interrupted repairs: a crash at any step of a repair, a cut or an accepted loss must leave the log in either its old
-//! or its new state. The log must never end up shorter than it is in both of these states.
+//! Interrupted repairs. A hole in a log is either filled with entries from peers, or the log is cut at the hole. The
+//! log is cut if the lost entries were never committed, or if an operator accepts their loss. A crash at any step must
+//! leave the log in either its old or its new state, and never shorter than both.
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
@@ -68,7 +69,7 @@ fn end_at_every_step(
     unreachable!("every repair ends")
 }
 
-/// Requires that the log holds exactly `original`, except that versions may be missing.
+/// Requires that the log holds exactly `original`. Versions are not compared, because a repair restores only entries.
 fn must_be(log: &Log, original: &LogState) {
     let found = read_state(log).unwrap();
     let expected = LogState { versions: found.versions.clone(), ..original.clone() };
@@ -105,7 +106,8 @@ fn an_interrupted_repair_at_startup_is_atomic() {
     assert!(waited >= 40 && repaired_already > 40);
 }
 
-/// Opens a log in which a reader finds a hole, and prepares it for repair.
+/// Opens the log and reads all of it. If the read finds a hole, returns the log, ready for repair. Returns `None` if
+/// there is no hole, or if the opening has already found it.
 fn open_with_hole(machine: &Machine) -> Option<(Log, Writer)> {
     let Opened::Ready { log, mut writer, .. } = open(machine) else { return None };
     read_state(&log).err()?;

@@ -1,6 +1,6 @@
 //! Bit rot: flips bits on the disk of a log after a clean stop or a power cut. If a damaged frame is proven to have
-//! been synced, the log must report or repair the damage, and must never cut the frame. Frames without such a proof are
-//! cut and counted. Readers never get data that was not written.
+//! been synced, the log must report or repair the damage, and must never cut the frame. Recovery cuts a damaged frame
+//! without such a proof, and must count it in its report. Readers never get data that was not written.
 
 use std::path::{Path, PathBuf};
 
@@ -152,7 +152,8 @@ pub fn in_last_batch(before: &FaultDisk, after: &FaultDisk, path: &Path, offset:
         .into_iter()
         .rfind(|path| after.durable_bytes(path).is_some_and(|bytes| bytes.iter().any(|byte| *byte != 0)));
     let (Some(old), Some(new)) = (before.durable_bytes(path), after.durable_bytes(path)) else { return false };
-    // Frames never begin with a zero byte, so the first difference is where the write begins.
+    // The last write replaced zeros, and a frame never begins with a zero byte. So the first byte that differs is where
+    // that write begins.
     let Some(begins) = old.iter().zip(&new).position(|(old, new)| old != new) else { return false };
     newest.as_deref() == Some(path) && begins >= FIRST_FRAME && offset >= begins as u64
 }
@@ -166,8 +167,8 @@ fn check_outcome(machine: &Machine, proven: usize, unproven: bool, outcomes: &mu
             check(!unproven, || format!("a torn write was classified as damage: {:?}", damaged.holes()))?;
             return repair_at_start(damaged, original, outcomes);
         }
-        // One flipped bit must never stop the log from opening, because the neighbouring frames describe the damaged
-        // one.
+        // One flipped bit must never stop the log from opening, because it damages only one frame, and the headers of
+        // the neighbouring frames show what that frame held.
         Err(error) => return Err(format!("refused: {error}")),
     };
     match read_state(&log) {
@@ -213,7 +214,8 @@ fn repair_at_start(mut damaged: Damaged, original: &LogState, outcomes: &mut Out
         Err(error) => return Err(format!("the repaired log does not open: {error}")),
     };
     let found = read_state(&log)?;
-    // Lost versions are computed again when the entries are applied.
+    // The newest versions may be missing, because a node computes them again when it applies the entries. The log must
+    // then drop its applied hint, so that the node does apply those entries again.
     let kept = found.versions.len();
     check(found.versions.as_slice() == original.versions.get(..kept).unwrap_or_default(), || {
         "the versions differ".into()

@@ -1,6 +1,6 @@
 //! Compatibility of the on-disk format: two segments in the first format version are checked in, and must stay readable
-//! for ever. All other tests read what the same code has written, and would pass if a field moved in both the writer
-//! and the reader.
+//! for ever. No other test would notice a field that moved in both the writer and the reader, because the other tests
+//! read only what the current code has written.
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
@@ -84,7 +84,7 @@ fn segments_of_format_1_stay_readable() {
         let copy = disk.create(&Path::new(DIR).join(file.file_name())).unwrap();
         copy.write_all_at(&[IoSlice::new(&fs::read(file.path()).unwrap())], 0).unwrap();
     }
-    // `open` also checks the log, including its hints.
+    // `open` checks the log and its hints, and then replaces `oracle.requested` with what it has read.
     let report = machine.open().unwrap_or_else(|why| panic!("{why:?}"));
     assert!(machine.oracle.requested == original, "{:?} instead of {original:?}", machine.oracle.requested);
     assert!(report.frames < 9, "the sealed segment was not read by its footer");
@@ -92,8 +92,8 @@ fn segments_of_format_1_stay_readable() {
     assert!(log.recovered_commit().is_some() && log.recovered_applied().is_some(), "the hints are gone");
 }
 
-/// A difference means that the format or the layout has changed. If the change is intended and the checked-in files
-/// belong to a release, keep the old files, and add the new files beside them. `KEPT_WRITE=1` writes the files.
+/// If this test fails, the format or the layout of segments has changed. If the change is intended and the checked-in
+/// files belong to a release, keep the old files, and add the new files beside them. `KEPT_WRITE=1` writes the files.
 #[test]
 fn written_segments_equal_the_format_1_files() {
     for (path, bytes) in segments(&written()) {

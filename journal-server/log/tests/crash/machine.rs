@@ -33,8 +33,8 @@ pub struct Machine {
     /// Makes the entries of this machine differ from those of others.
     pub salt: u64,
     running: Option<Running>,
-    /// Number of requests that were answered before the last write. If any single frame is damaged, another frame
-    /// proves that these requests were synced.
+    /// Number of requests that were answered before the last write. The frames of that write prove that these requests
+    /// were synced, so recovery must not cut them as torn, whichever single frame is damaged.
     pub proven: usize,
     /// A copy of the disk from before the last write, if `keep_before` is set.
     pub before_last: Option<FaultDisk>,
@@ -58,8 +58,8 @@ struct Answers {
     unanswered: BTreeSet<usize>,
     /// A request was answered with an error.
     failed: bool,
-    /// A request that was reported as durable after another request had failed. Not recorded while the log runs on
-    /// threads, because the answer may already have been in flight when another thread failed.
+    /// A request that was reported as durable after another request had failed, which is a bug. Not recorded while the
+    /// log runs on threads, because there one thread may still be delivering a success when another reports a failure.
     late: Option<usize>,
     on_threads: bool,
 }
@@ -75,8 +75,8 @@ pub enum OpenError {
     Bug(String),
 }
 
-/// Repairs a log in use with entries from its peers. Runs the writer first, because a new hole may lie in the current
-/// segment, which must be sealed before its repair.
+/// Repairs a log in use with entries from its peers. Runs the writer first, because only a sealed segment can be
+/// repaired. If a hole lies in the current segment, the writer has to seal that segment.
 pub fn patch(log: &Log, writer: &mut Writer, entries: &[LogEntry]) -> Result<(), Error> {
     while let Step::Write(batch) = writer.take() {
         let result = writer.perform(&batch);
@@ -127,8 +127,8 @@ impl Machine {
         let fs = (self.wrap_fs)(self.disk.mount());
         match journal_log::open(fs, Path::new(DIR), IDS, self.options.clone()) {
             Ok(Opened::Ready { log, writer, keeper, report }) => {
-                // Ignore the result if the machine stopped in the meantime, because the reads may have failed for that
-                // reason.
+                // The check reads the log. Ignore its result if an injected stop has hit the disk by now, because all
+                // reads fail after such a stop.
                 let checked = self.oracle.check_recovered(&log);
                 if self.disk.is_stopped() {
                     return Err(OpenError::Stopped);
@@ -346,7 +346,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Writes both marks that a log gets during a long idle time.
+    /// Writes the idle mark, and then the mark with two copies that the writer adds after a long idle time.
     pub fn mark_twice(&mut self) -> Result<(), String> {
         self.mark()?;
         self.running().writer().mark().map_or(Ok(()), |batch| self.perform(batch))
@@ -508,8 +508,8 @@ impl Running {
         })
     }
 
-    /// Notes that entries up to `id` are committed and applied, because only such entries are purged or replaced by a
-    /// snapshot.
+    /// Records a purge or a snapshot at `id`. Raft purges or replaces only entries that are committed and applied, so
+    /// from now on the random requests treat all entries up to `id` as both.
     fn note_applied(&mut self, id: LogId) {
         self.term = self.term.max(id.term);
         if self.committed.is_none_or(|old| old.position < id.position) {

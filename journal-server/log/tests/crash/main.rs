@@ -51,7 +51,7 @@ fn after_any_crash_the_log_equals_a_prefix_of_the_calls() {
         counts += case::run(seed, without_bug).unwrap_or_else(|why| panic!("{why}"));
     }
     print_result(&counts.to_string());
-    // Every kind of event must have happened, because otherwise it was not tested.
+    // Require that each kind of event happened often enough, because the cases test only the events that they hit.
     let few = cases / 100;
     for (what, count) in [
         ("power cuts", counts.crashes),

@@ -147,8 +147,10 @@ pub struct Oracle {
     /// The expected state while nothing fails.
     pub requested: LogState,
     commit_hints: Vec<LogId>,
-    /// Each applied hint, with the number of requests that must have survived if recovery returns that hint.
+    /// Each applied hint, with the value of `versions_upto` when it was given. Recovery may return the hint only if
+    /// that many requests survived, because the hint implies that the versions saved before it are on disk.
     applied_hints: Vec<(LogId, usize)>,
+    /// The number of the latest request that saved a version or installed a snapshot.
     versions_upto: usize,
 }
 
@@ -189,7 +191,8 @@ impl Oracle {
         self.applied_hints.push((id, self.versions_upto));
     }
 
-    /// Checks the state of a log after a crash. The found state becomes the new base, because readers may have seen it.
+    /// Checks the state of a log after a crash. Later checks start from the found state, and require that none of it is
+    /// lost, because readers may have seen it.
     pub fn check_recovered(&mut self, log: &Log) -> Result<(), String> {
         let found = read_state(log)?;
         let reached = self.matching_prefix(&found, self.answered)?;
@@ -210,7 +213,8 @@ impl Oracle {
     /// if it is shorter than `floor`.
     pub fn matching_prefix(&self, found: &LogState, floor: usize) -> Result<usize, String> {
         let mut state = self.base.clone();
-        // Use the longest prefix that matches, because some requests change nothing.
+        // Several prefixes may match, because some requests change nothing. Keep the longest, because a shorter one
+        // could fall below `floor` although nothing was lost.
         let mut reached = (state == *found).then_some(0);
         for (number, request) in (1..).zip(&self.requests) {
             match request {

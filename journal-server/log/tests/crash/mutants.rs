@@ -1,5 +1,6 @@
-//! Mutation tests of the crash tests: each test plants a bug of the log, simulated by a disk that misbehaves. The crash
-//! tests must find every such bug, because otherwise their success proves nothing.
+//! Mutation tests of the crash tests: each test simulates a bug in the log by wrapping the disk, for example so that
+//! the log's syncs do nothing. The crash tests must find every such bug, because otherwise their success proves
+//! nothing.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};

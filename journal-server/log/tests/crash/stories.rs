@@ -61,8 +61,8 @@ fn frame_of(machine: &Machine, bytes: &[u8], position: u64) -> u64 {
     (0..body).rev().find(|at| bytes[*at..].starts_with(b"JfRm")).expect("every entry is in a frame") as u64
 }
 
-/// One write batch may fill several segments. A crash in the middle leaves several empty files, which are not damage.
-/// The segment before those files may be unsynced, because the process may have been killed before the sync.
+/// A write batch creates the files of all segments that it will fill before it writes to any. So a crash in the batch
+/// may leave several empty files, which are not damage. After a kill, the segment before them may also be unsynced.
 #[test]
 fn a_lost_batch_that_began_several_segments_is_not_damage() {
     let mut several_unbegun = 0;
@@ -91,9 +91,9 @@ fn a_lost_batch_that_began_several_segments_is_not_damage() {
     assert!(several_unbegun > 3, "the scenario occurred only {several_unbegun} times");
 }
 
-/// Each segment begins with a State frame, which holds the versions and the chain at the purge mark. So the footer of
-/// the previous, sealed segment omits them. If a crash has torn the State frame, recovery must read the sealed segment
-/// frame by frame.
+/// Each segment begins with a State frame, which holds the versions and the chain at the purge mark. The footer of the
+/// previous segment does not repeat them. So if a crash has torn the State frame, recovery must get them by reading the
+/// previous segment frame by frame.
 #[test]
 fn a_torn_first_state_frame_loses_no_state() {
     let mut torn_off = 0;
@@ -134,8 +134,8 @@ fn a_replaced_entry_reads_as_its_replacement() {
     assert_eq!(machine.oracle.requested.entry_at(3).expect("the entry exists").id, LogId::new(2, 3));
 }
 
-/// The keeper may only delete segments that the *durable* log does not need, because a crash undoes a truncation that
-/// is not written yet.
+/// The keeper must keep a segment whose entries a queued truncation removes, because a crash undoes a truncation that
+/// is not written yet, and the log then needs those entries again.
 #[test]
 fn an_unwritten_truncation_deletes_no_segment() {
     let (mut machine, mut rng) = machine();
@@ -238,7 +238,7 @@ fn a_segment_that_cannot_be_removed_keeps_later_ones() {
     }
 }
 
-/// The peers have purged as well, so they only have the part of the hole above the purge mark.
+/// A purge removes the first part of a hole. The rest must be repairable alone, because the peers have purged, too.
 #[test]
 fn a_partly_purged_hole_needs_only_the_unpurged_entries() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -262,8 +262,8 @@ fn a_partly_purged_hole_needs_only_the_unpurged_entries() {
     machine.read_all().unwrap();
 }
 
-/// The frame at the purge mark is damaged, so its chain is unknown, and no node has the entries below the mark any
-/// more. The repair is still possible, because other nodes report the chain at the mark.
+/// A repair verifies entries by continuing the chain checksum from the purge mark. Here the frame at the mark is
+/// damaged, and no node has the purged entries any more. So the log must use the checksum that peers report.
 #[test]
 fn a_purge_through_a_lost_header_uses_the_peers_chain() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -327,7 +327,7 @@ fn a_purge_into_two_lost_frames_stays_repairable() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// Every later frame repeats the vote, even a frame that was never synced.
+/// Every frame header repeats the latest vote, so recovery can read a lost vote even from a torn frame after it.
 #[test]
 fn a_lost_vote_is_recovered_from_the_next_frame() {
     let (mut machine, mut rng) = machine_of(64 << 10);
@@ -342,7 +342,7 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     machine.write_queued().unwrap();
     machine = machine.fork();
     let (path, bytes) = segments(&machine).swap_remove(0);
-    // Damage both copies of the vote, and the entry that proves that they were synced.
+    // Damage both copies of the vote, and the body of the next frame. That frame's header proves the vote's sync.
     let copies = (before.len()..voted.len()).filter(|at| bytes[*at..].starts_with(b"JfRm"));
     let copies: Vec<_> = copies.collect();
     assert_eq!(copies.len(), 2);
@@ -359,7 +359,7 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
         };
         assert_eq!((log.vote(), log.last()), (Some(vote), Some(LogId::new(1, 1))));
     };
-    // The vote must survive a crash at any step before the node has written it again.
+    // Recovery cuts the torn frame, and writes the vote again. The vote must survive a crash at any step of that.
     for stop in 0.. {
         for _ in 0..20 {
             let dying = machine.fork();
@@ -375,9 +375,9 @@ fn a_lost_vote_is_recovered_from_the_next_frame() {
     }
 }
 
-/// A crash in the write batch that ends a segment may tear a frame but leave the Seal after it intact. Here the torn
-/// frame's header also describes an earlier damaged frame. So recovery must leave these bytes in place, and the log
-/// must continue in the next segment.
+/// A crash in the write batch that ends a segment may tear a frame but leave the Seal after it intact. Recovery
+/// normally erases a torn end. Here it must not, because only the torn frame's header shows what an earlier damaged
+/// frame held. So the log continues in the next segment, and every later start sees that Seal again.
 #[test]
 fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     let (mut machine, mut rng) = machine();
@@ -404,8 +404,9 @@ fn a_seal_after_a_torn_frame_is_ignored_at_every_start() {
     assert_eq!(machine.oracle.requested.entries.len(), 1);
 }
 
-/// Raft applies entries that are not durable yet. If the log wrote a hint before the entry that it names, a crash could
-/// lose the entry, and with it this hint and all earlier hints. openraft would then have to read the whole log again.
+/// Raft applies entries that are not durable yet. The log must still not write a hint before the entry that it names.
+/// Otherwise a crash could lose the entry, and recovery would drop the hint, which has replaced all earlier hints.
+/// Without a hint, openraft would have to read the whole log again.
 #[test]
 fn a_crash_loses_only_the_hints_of_lost_entries() {
     let (mut machine, _) = machine_of(64 << 10);
@@ -525,7 +526,7 @@ fn the_keeper_retries_after_running_out_of_descriptors() {
     assert!(segments(&machine).len() < before - 1, "the keeper removed at most one segment");
 }
 
-/// The writer may need the spare segment before its name is known to be durable.
+/// The keeper creates the spare segment, but fails to sync the directory. The writer must still be able to use it.
 #[test]
 fn a_spare_with_an_unsynced_name_is_used() {
     let (mut machine, mut rng) = machine();
@@ -601,8 +602,8 @@ fn a_frame_ends_at_the_limit_of_distinct_writers() {
     assert_eq!(machine.oracle.requested.entries[899].stamp.writer().as_ref(), "client-299");
 }
 
-/// Every frame repeats the names of the clients that wrote its entries. If the repaired entries took more frames than
-/// before, the segment would outgrow its length as recorded in the next segment's header.
+/// A repair must not spread entries over more frames than before, because each frame repeats the names of its entries'
+/// clients. The segment would grow beyond the length that the next segment's header records for it.
 #[test]
 fn long_frames_are_repaired_within_their_space() {
     let (mut machine, mut rng) = machine_of(4 << 20);
@@ -636,8 +637,8 @@ fn long_frames_are_repaired_within_their_space() {
     must_recover(&mut machine, &mut rng);
 }
 
-/// A lost block may hold the last entries and the idle mark that proves that they were synced. Then only the running
-/// log still knows of the sync; the next start would cut the entries as torn.
+/// A lost block may hold the last entries and the idle mark that proves that they were synced. The next start would cut
+/// those entries as torn. The running log still knows of the sync, so it must report a hole and repair it.
 #[test]
 fn damage_up_to_the_end_of_a_running_log_is_repaired() {
     let (mut machine, mut rng) = machine_of(64 << 10);

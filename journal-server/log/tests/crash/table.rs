@@ -4,25 +4,25 @@
 //! | found | verdict | then |
 //! |---|---|---|
 //! | bad frame, a later segment exists | damaged | hole, repaired from peers |
-//! | bad frame, a later frame whose `synced_upto` lies beyond it | damaged | hole, never cut |
+//! | bad frame, and a later frame's header (`synced_upto`) proves its sync | damaged | hole, never cut |
 //! | bad frame, only frames of the same write batch after it | torn | cut there, without asking other nodes |
-//! | the same, but the process was killed without a power cut | synced at startup, then read | kept if good, else cut |
+//! | unsynced frames, left by a kill without a power cut | decided after a sync at startup | kept if good, else cut |
 //! | bad frame, only a torn frame proves its sync | damaged | hole; the torn end is cut only after the repair |
 //! | bad last frame, nothing after it | torn | cut; its entries come back from peers |
 //! | bad last frame, an idle mark or a clean stop after it | damaged | hole |
 //! | the last block of entries is lost, after a long idle time or a clean stop | damaged | hole |
 //! | bad frames, and a later segment truncates some of them | damaged | hole up to the truncation |
-//! | bad last write batch, but its purge mark has allowed the deletion of segments | damaged | skipped, or a hole |
-//! | a hint to an entry that is not in the log | lost in the crash | dropped, never clamped |
+//! | bad last batch, but deleted segments prove that its purge was synced | damaged | skipped if purged, else a hole |
+//! | a hint to an entry that is not in the log | lost in the crash | dropped, never lowered to the last entry |
 //! | the log ends before the last acknowledged entry | lost data | the leader fences the node (`raft/network.rs`) |
 //! | one copy of a doubled frame (a frame written twice) is bad | good | read from the other copy |
 //! | both copies of a vote are bad, a frame follows | harmless: every later frame repeats the vote | skipped |
 //! | both copies of a vote are bad, nothing after them | torn: never acknowledged | cut |
 //! | both copies of a segment's header are bad, the segment has synced frames | damaged beyond repair | refused |
-//! | leftovers after a cut | from an older incarnation | zeroed, and never read again |
+//! | old frames behind the point of a cut | from an older incarnation | zeroed, and never read again |
 //! | unreadable blocks after the end or in a spare segment | never used | zeroed, or the spare is replaced |
 //! | the last segment ends with its Seal, and no next one exists | lost | refused |
-//! | the log was opened before, but no segment has been begun | lost | refused |
+//! | the log was opened before, but no segment has a header | lost | refused |
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
@@ -182,8 +182,8 @@ fn must_count(recorder: &PrometheusRecorder, metric: &str) {
 
 #[test]
 fn a_bad_frame_in_a_segment_that_another_follows_is_a_hole() {
-    // No frame of this segment proves that the others were synced, because one write batch filled the segment and
-    // continued in the next one.
+    // One write batch fills the first segment and continues in the next. A frame proves only the sync of earlier
+    // batches, so here only the next segment proves that the first one was synced.
     let mut case = case(16 << 10);
     let place = case.end();
     case.submit(40);
@@ -208,9 +208,9 @@ fn a_bad_frame_that_a_later_one_proves_is_a_hole() {
     case.must_wait_for(2, 2);
 }
 
-/// The last segment is rewritten only once all of its holes are filled, but entries from peers must be readable before
-/// that. If no peer can fill a later hole, the node cuts the log at that hole. Before the cut, it must look up the
-/// voters in the entries below the hole.
+/// A repair rewrites the last segment only once peers have filled all of its holes. Entries for an earlier hole must be
+/// readable before that. The reason is that a later hole may never be filled. The node then cuts the log there, but
+/// first has to look up the voters in the entries below that hole.
 #[test]
 fn entries_from_peers_are_readable_before_the_rewrite() {
     let mut case = default_case();
@@ -311,7 +311,8 @@ fn a_bad_last_frame_before_a_clean_stop_is_a_hole() {
     case.must_wait_for(2, 2);
 }
 
-/// The block holds the last entry and the first copy of each mark after it.
+/// The lost block holds the last entry, and the first copy of each mark that proves the entry's sync. The last mark has
+/// a second copy in the next block, so the proof survives.
 #[test]
 fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
     for end in [Machine::mark_twice, Machine::close] {
@@ -326,8 +327,9 @@ fn a_lost_last_block_of_an_idle_or_stopped_log_is_a_hole() {
     }
 }
 
-/// Repairing the rest of the hole needs the chain checksum at the truncation point. Only the Truncate frame has that
-/// checksum, so recovery must read the segment with that frame in full, instead of only its footer.
+/// A truncation in a later segment removes the end of a hole. To verify the entries that fill the rest, the repair
+/// needs the chain checksum at the truncation point. Only the Truncate frame has that checksum, so recovery must read
+/// the later segment in full, instead of only its footer.
 #[test]
 fn a_hole_that_a_later_segment_truncates_is_repaired() {
     let mut case = case(32 << 10);
@@ -472,7 +474,8 @@ fn cut_frames_never_reappear() {
     case.flip(&place);
     case.must_be_cut_to(Some(0));
     let (_, bytes) = (case.power_cut(), case.machine.disk.durable_bytes(&place.0).unwrap());
-    // The incarnation that made the cut has written its State frame there, followed by zeros.
+    // The opening that made the cut has written a State frame at the cut, followed by zeros. So no Entries frame (kind
+    // 2, in byte 28 of the header) may be left from there on.
     let leftovers = (place.1 as usize..bytes.len() - 8).step_by(8).filter(|at| bytes[*at..].starts_with(b"JfRm"));
     let entries = leftovers.filter(|at| bytes[at + 28] == 2).count();
     assert_eq!(entries, 0, "frames that were cut are still there");
@@ -500,8 +503,9 @@ fn an_unreadable_unused_block_is_harmless() {
     }
 }
 
-/// The name of the next segment is durable before a Seal is written. So a Seal without a next segment proves that
-/// entries and votes are lost, and a voter that has lost its votes must not vote.
+/// The writer makes the next segment's file durable before it writes a Seal. So a Seal without a next segment proves
+/// that a file is lost, with any entries and votes in it. The log must not open, because a node that has forgotten its
+/// vote could vote twice in one term.
 #[test]
 fn a_log_without_its_newest_segment_does_not_open() {
     let mut case = case(16 << 10);
@@ -538,8 +542,8 @@ fn a_known_log_without_a_begun_segment_does_not_open() {
 }
 
 /// A crash may leave a sealed segment, followed by a spare segment that is still unused. If a block of the spare is
-/// unreadable, recovery replaces the spare. A file with the spare's name must exist at every step, because otherwise
-/// the log would count as lost.
+/// unreadable, recovery replaces the spare. A file with the spare's name must exist at every step, because recovery
+/// treats a sealed segment without a successor as a lost log.
 #[test]
 fn an_unreadable_spare_is_replaced_without_losing_its_name() {
     const SEGMENT: u64 = 16 << 10;

@@ -209,8 +209,8 @@ impl Life<'_> {
         }
     }
 
-    /// Retries `attempt` until it succeeds or `TIMEOUT` passes. Errors are transient, as on a node: damage gets
-    /// repaired, and a truncation or a repair may have changed the entries during the read.
+    /// Retries `attempt` until it succeeds or `TIMEOUT` passes. A node retries reads too, because their errors pass: a
+    /// read may hit damage that is about to be repaired, or race with a truncation or a repair.
     fn retry_until_timeout(&self, mut attempt: impl FnMut() -> Result<(), String>) -> Result<(), String> {
         let until = Instant::now() + TIMEOUT;
         loop {

@@ -1,6 +1,7 @@
-//! Three nodes hold the same log, except that one copy is a little shorter and one a little longer. Each node may have
-//! a flipped bit. The nodes repair each other as they would over the network. In the end each node must hold its
-//! original log, or report what it lacks. No node may return other data, or cut anything that was proven to be synced.
+//! Three nodes hold copies of one log: the log itself, a slightly shorter copy, and a slightly longer one. Each node
+//! may have a flipped bit. The nodes repair each other as they would over the network. In the end each node must hold
+//! its original log, or report what it lacks. No node may return other data, or cut anything that was proven to be
+//! synced.
 
 use std::path::Path;
 

@@ -196,7 +196,7 @@ impl Sender {
             None => {
                 match self.journal.appender().await {
                     Ok(opened) => self.stream.insert(opened),
-                    // Nothing was sent, so this is a temporary rejection.
+                    // No node answers, so no entry was sent. Report a temporary rejection, which `send` retries.
                     Err(Error::Unavailable(why)) if self.resend => {
                         let refusal = Refusal::new(Reason::NotReady, why);
                         return Ok((Vec::new(), Some(AppendError::Rejected(refusal))));
@@ -210,8 +210,9 @@ impl Sender {
         let appended = answers.iter().take_while(|answer| answer.is_ok()).count();
         let positions = answers[..appended].iter().flatten().copied().collect();
         let rest = &answers[appended..];
-        // Resending the rest could create duplicates in two cases: an entry has an unknown outcome, or an entry was
-        // appended after an earlier entry was rejected. Report both cases as unknown.
+        // A retry sends all entries of `rest` again. That could create duplicates in two cases: one of them has an
+        // unknown outcome, or one of them was appended although an earlier one was rejected. Report both cases as
+        // unknown, so that `send` retries only with `--resend`.
         let unknown = rest.iter().find_map(|answer| match answer {
             Err(error @ AppendError::Unknown(_)) => Some(error.clone()),
             _ => None,

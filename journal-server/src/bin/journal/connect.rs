@@ -75,8 +75,9 @@ impl Connection {
         journal.with_context(|| format!("cannot open the journal {name}"))
     }
 
-    /// A possible reason why no node answers. A node that requires a client certificate closes a connection without
-    /// one, and with TLS 1.3 the client does not always see the reason.
+    /// Advice to print if no node answers: which TLS flags may be missing. The error alone may not show this. A node
+    /// that requires a client certificate closes the connection if the client presents none, and with TLS 1.3 the
+    /// client does not always learn why.
     pub fn hint(&self) -> Option<&'static str> {
         match (&self.tls_ca, &self.tls_cert) {
             (Some(_), None) => Some(

@@ -37,7 +37,7 @@ pub struct Usage(pub String);
 pub fn code(done: anyhow::Result<()>, hint: Option<&str>) -> ExitCode {
     let Err(error) = done else { return ExitCode::SUCCESS };
     if is_closed_pipe(&error) {
-        // The reader of our output (`head`, for example) has stopped reading.
+        // The reader of our output (`head`, for example) has stopped reading, which is not a failure.
         return ExitCode::SUCCESS;
     }
     let number = number(&error);

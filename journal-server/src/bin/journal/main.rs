@@ -99,8 +99,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    // Reading a data directory opens all its segments at once. So raise the limit on open files. Ignore a failure,
-    // because opening a file reports an error if the limit is too low.
+    // Raise the limit on open files, because commands that read a data directory open all its segments at once. Ignore
+    // a failure here: if the limit turns out to be too low, opening a segment reports the error.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
     let hint = cli.connection.hint();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -143,10 +143,11 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
     }
 }
 
-/// Checks that a promotion took effect, because a promotion also ends when another change replaces it.
+/// Checks that the promoted node is a voter now. `watch` only shows that the promotion is no longer in progress, which
+/// is also true if another change replaced it before it took effect.
 async fn must_vote(admin: &Admin, node: NodeId) -> anyhow::Result<()> {
     let begun = Instant::now();
-    // The node that answers may be slightly behind.
+    // Retry for a while, because the node that answers may not have applied the promotion yet.
     while begun.elapsed() < Duration::from_secs(10) {
         let view = View::take(admin).await?;
         if view.nodes.iter().any(|it| it.node_id() == Some(node) && it.role == "voter") {
@@ -163,7 +164,8 @@ pub async fn find(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
     if let Some(id) = view.node(query).and_then(|node| node.node_id()) {
         return Ok(id);
     }
-    // Accept a complete id even if the view lacks it, because the other nodes may have forgotten that node.
+    // Accept a complete id (16 hex digits) even if the view lacks it, so that an operator can name a node that the
+    // answering nodes no longer list.
     if query.len() == 16
         && let Ok(id) = query.parse()
     {
@@ -237,7 +239,7 @@ async fn watch(admin: &Admin, change: &RecordedChange, timeout: Duration) -> any
                 printed = remaining;
             }
             Ok(None) => break,
-            // Errors are retried too, because the change survives an election.
+            // Keep polling after an error, too. An election can cause errors for a moment, but the change continues.
             Ok(Some(_)) | Err(_) => {}
         }
     }

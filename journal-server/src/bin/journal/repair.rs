@@ -1,5 +1,5 @@
-//! `journal repair --accept-loss`: the last resort when no peer has the entries that a node lost. Deletes the damaged
-//! positions and all after them, prints them, and records the loss.
+//! `journal repair --accept-loss`: the last resort when no peer has the entries that a node lost. Cuts each damaged log
+//! at its first damaged position, prints which positions are lost, and records the loss.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -19,7 +19,8 @@ use crate::verify::{Progress, START_IS_ENOUGH, check, entries};
 /// The file that records accepted losses, one JSON object per line.
 const RECORD: &str = "accepted-losses.jsonl";
 
-/// Advice after a loss. This command cannot raise a journal's generation, because that needs a quorum (ADR 16).
+/// Advice that is printed after a loss. A higher generation would tell clients that a journal has lost entries. This
+/// command cannot raise the generation, because it is stored in the catalogue, which only a quorum can change (ADR 16).
 const RESTORE_ADVICE: &str = "\
 If another node has the deleted entries, start this node. If none has them, clients may remember entries that are
 gone, and this command does not raise the generation that tells them so. For a journal of etcd adapters, keep this

@@ -1,9 +1,10 @@
 //! `journal restore`: copies the journals of one remaining node of a lost cluster into a new cluster.
 //!
-//! Every entry keeps its position, because other programs have stored positions: readers store their progress, and
-//! adapters store which entries are theirs. So the new journal begins shortly before the old journal's first entry. At
-//! each position where the old journal holds no entry, the new journal gets an empty entry. The only change to the old
-//! directory is the log recovery that a start of its node would also perform.
+//! Every entry keeps its position, because other programs have stored positions: readers store how far they have read,
+//! and adapters identify leases and producers by positions. The new journal therefore begins shortly before the old
+//! journal's first entry, which may be far above position 1. At each position where the old journal holds no entry, the
+//! new journal gets an empty entry. Opening the old node's logs runs the same recovery as a start of that node. Nothing
+//! else in its directory changes.
 //!
 //! A journal that was trimmed up to its checkpoints is of no use without them, so the checkpoints are copied, too. A
 //! checkpoint beyond the end of the log is skipped (ADR 17).
@@ -44,8 +45,9 @@ pub struct Args {
 
 /// Limit on bytes that are read in one step.
 const WINDOW_BYTES: usize = 1 << 20;
-/// How many positions before the first copied entry the new journal begins. This leaves room for elections before the
-/// copy starts, because each newly elected leader uses one position. The remaining positions get empty entries.
+/// The new journal begins this many positions before the first entry to copy. Each leader that is elected before the
+/// copy starts uses up one position, and must not take the position of that entry. The spare positions that no leader
+/// uses get empty entries.
 const LEADERS_MAX: u64 = 64;
 
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
@@ -60,7 +62,8 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
         return Err(Usage(format!("the node has no journal {name}")).into());
     }
     let cluster = connection.cluster()?;
-    // Parents come before their children, which were created later.
+    // Maps old journal ids to new ones. The loop goes by rising id, and a parent is older than its children, so each
+    // parent is restored before its children need its new id.
     let mut restored: BTreeMap<u64, JournalId> = BTreeMap::new();
     for (id, record) in catalogue.journals.iter().filter(|(_, record)| record.checkpoint.is_none()) {
         let name: JournalName = record.name.parse()?;
@@ -77,8 +80,10 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
             let outcome = async {
                 copy(&cluster, &name, record, &log, start).await?;
                 let copied = restore_checkpoints(&cluster.journal_with_id(new), &catalogue, *id, last, &groups).await?;
-                // If a `checkpointed` journal begins above position 1, it began with a checkpoint. A `free` journal can
-                // begin above position 1 without a checkpoint, if it was trimmed and then restored.
+                // A journal needs a checkpoint if one stands in for its early entries. That is so if a checkpoint
+                // allowed a trim (`covered` is above 0), or if the journal began with a checkpoint. A first position
+                // above 1 proves the latter only for a `checkpointed` journal, because a `free` journal also begins
+                // there after it was trimmed and then restored.
                 let began_with_checkpoint = record.first > 1 && record.policy == state::TrimPolicy::Checkpointed;
                 ensure!(
                     copied > 0 || (record.covered == 0 && !began_with_checkpoint),
@@ -139,8 +144,8 @@ async fn create(
     log: &Log,
 ) -> anyhow::Result<(JournalId, u64)> {
     let state = state_of(log, GroupState::Journal(state::Journal::default()))?;
-    // The log may begin above the state's `start`, because `journal repair --accept-loss` may have cut off a trim
-    // command after the trimmed entries were deleted.
+    // The log may begin above the state's `start`. This happens if a trim deleted entries, and
+    // `journal repair --accept-loss` later cut the trim command off the log, so that the state does not show the trim.
     let start = state.start().max(log.first_position());
     let policy = match record.policy {
         state::TrimPolicy::Free => TrimPolicy::Free,
@@ -158,7 +163,7 @@ async fn create(
     Ok((created.id, start))
 }
 
-/// Copies the entries from `start` on into the new journal, and then its trim position and its quota.
+/// Copies the entries from `start` on into the new journal. Then trims that journal to `start`, and sets the old quota.
 async fn copy(
     cluster: &Cluster,
     name: &JournalName,
@@ -168,8 +173,8 @@ async fn copy(
 ) -> anyhow::Result<()> {
     let journal = cluster.journal(name).await?;
     fill(&journal, log, start).await?;
-    // Only a journal with the policy `free` can be trimmed here. In other journals, the positions below `start` keep
-    // their empty entries.
+    // `fill` put empty entries below `start`. Trim them if the policy is `free`. A `checkpointed` journal keeps them,
+    // because it refuses trims by clients.
     if record.policy == state::TrimPolicy::Free && start > journal.describe().await?.start.0 {
         journal.trim(Position(start)).await?;
     }
@@ -221,7 +226,8 @@ async fn restore_checkpoints(
     let mut copied = 0;
     for (id, checkpoint) in catalogue.checkpoints(old) {
         let Some(registered) = checkpoint.registered else { continue };
-        // The new cluster would refuse this checkpoint, because it covers entries that the journal does not have.
+        // Skip a checkpoint beyond the end of the log. It covers entries that the restored journal does not have, so
+        // the new cluster would refuse it.
         if registered.position > last {
             let position = registered.position;
             eprintln!("checkpoint {id} is not restored: it is at position {position}, and the log ends at {last}");

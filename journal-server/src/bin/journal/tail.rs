@@ -77,7 +77,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let journal = cluster.journal(&args.journal).await;
     let journal = journal.with_context(|| format!("cannot open the journal {}", args.journal))?;
 
-    // Without --follow, reading ends at the tail of this moment.
+    // Without --follow, reading ends at the tail that this call returns, even if more entries are appended meanwhile.
     let bounds = journal.check_tail().await.context("cannot read the journal's tail")?;
     let from = match args.from {
         From::Start => bounds.start,

@@ -65,8 +65,8 @@ impl Drop for Screen {
     }
 }
 
-/// A bar chart with one character per value and eight heights, newest to the right, scaled to the highest
-/// value.
+/// Draws the last `width` values as a bar chart, one character per value, with the newest on the right. A bar has one
+/// of eight heights, and the highest value shown gets the full height.
 pub fn sparkline(values: &[f64], width: usize) -> String {
     const STEPS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let newest = &values[values.len().saturating_sub(width)..];
@@ -85,7 +85,8 @@ mod sys {
     use std::io;
     use std::mem::MaybeUninit;
 
-    /// Delivers keys one by one and without echo; Ctrl-C still interrupts. Returns the previous settings.
+    /// Sets the terminal to deliver each key at once and without echo; Ctrl-C still interrupts. Returns the previous
+    /// settings.
     pub fn keys_without_enter() -> io::Result<libc::termios> {
         let mut before = MaybeUninit::<libc::termios>::uninit();
         // SAFETY: the structure is read only if tcgetattr succeeded, and then tcgetattr has filled it.

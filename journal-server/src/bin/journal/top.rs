@@ -50,7 +50,8 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    // The first request comes before the screen is taken over, so that an error message stays readable.
+    // Send the first request before switching to the full-screen display, so that an error stays readable on the normal
+    // screen.
     let mut view = View::take(&admin).await?;
     history.record(&view, Instant::now());
     let screen = Screen::open().map_err(|error| Usage(format!("{error}: use --once, or `journal status`")))?;

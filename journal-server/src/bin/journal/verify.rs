@@ -74,8 +74,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 pub const START_IS_ENOUGH: &str =
     "if another node has these entries, starting this node is enough: it fetches them from there";
 
-/// Checks one log. Two more cases count as damage: a log is missing although the node file lists it, or a log cannot be
-/// read at all.
+/// Checks one log. Besides damaged frames, two cases count as damage: the log is missing although the node file lists
+/// it, or the log cannot be read at all.
 pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verification> {
     let done = progress.done.clone();
     let display = progress.clone();
@@ -93,7 +93,8 @@ pub fn check(group: &GroupDir, progress: &Progress) -> anyhow::Result<Verificati
     let verified = verify::verify(&RealFs, &group.dir, group.ids, Arc::new(on_read));
     let mut verdict = verified.with_context(|| format!("cannot check {}", group.dir.display()))?;
     if verdict.segments == 0 && !group.listed {
-        // This is not damage: the log was created but never used, or was being deleted.
+        // A log without segments is not damaged if the node file does not list it. The node stopped while it was
+        // creating or deleting that log.
         verdict.invalid = None;
     }
     Ok(verdict)

@@ -45,8 +45,8 @@ pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
     sources.into_values().collect()
 }
 
-/// Moves the members that did not answer to the end of `sources`. Asking such a member may take seconds, and the other
-/// members may be enough to fill the next hole.
+/// Moves the members that did not answer to the end of `sources`. Asking such a member may take seconds, and for the
+/// next hole it need not be asked at all if the other members can fill that hole.
 pub fn move_silent_last(sources: &mut [Source], answers: &[PeerAnswer]) {
     sources.sort_by_key(|source| answers.iter().any(|answer| answer.source == *source && answer.state.is_err()));
 }
@@ -145,8 +145,9 @@ fn is_trimmed_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
     answers.iter().all(|answer| answer.state.as_ref().is_ok_and(|state| state.first > hole.last))
 }
 
-/// Whether all other members have answered, and hold different entries at all positions of the hole. Waiting does not
-/// help then: only this node held the lost entries, and no other node can receive them while the group is stopped here.
+/// Whether all other members have answered, and their logs are undamaged at all positions of the hole. The hole is
+/// still open after their answers, so their entries there must differ from the lost ones. Waiting does not help then:
+/// only this node held the lost entries, so no other node can ever receive them.
 fn conflicts_everywhere(answers: &[PeerAnswer], hole: &Hole) -> bool {
     let holds_all = |state: &Answer| {
         state.first <= hole.first
@@ -193,7 +194,8 @@ mod tests {
         PeerAnswer { source, state: state.map(holding).map_err(str::to_owned) }
     }
 
-    /// A running journal has ten seconds to fill all of its holes.
+    /// A running journal has only ten seconds to fill all of its holes, so it cannot wait for a silent member at each
+    /// hole.
     #[test]
     fn members_that_do_not_answer_are_asked_last() {
         let answers = [answer("n1", Err("does not answer")), answer("n2", Ok(1))];
@@ -201,7 +203,8 @@ mod tests {
         let names = |sources: &[Source]| sources.iter().map(|source| source.name.clone()).collect::<Vec<_>>();
         move_silent_last(&mut sources, &answers);
         assert_eq!(names(&sources), ["n2", "n3", "n1"]);
-        // The next hole was filled before the silent member was asked.
+        // The next hole is filled before the silent member n1 is asked, so `answers` says nothing about n1. It must
+        // still stay last.
         move_silent_last(&mut sources, &answers[1..]);
         assert_eq!(names(&sources), ["n2", "n3", "n1"]);
     }

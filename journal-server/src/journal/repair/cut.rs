@@ -17,18 +17,19 @@
 //! A voter *rules E out* if its durable vote has a term above `b`, and its log lacks E: the log ends before the
 //! position of E, or has another entry there. A log that is trimmed or damaged there proves nothing.
 //!
-//! The *voter sets* are those of the last membership below E: one set, or two during a change (joint consensus). That
-//! membership is in the same log as E, as the chain checksum proves.
+//! The *voter sets* are those of the last membership below E: one set, or two during a change (joint consensus). This
+//! node reads that membership from its own log. The chain checksum proves that the membership and E belong to the same
+//! log.
 //!
-//! E may be cut if every majority of every voter set contains a voter that rules E out. Before the cut, this node
-//! stores the newest vote of those voters as its own.
+//! E may be cut if every majority of every voter set contains a voter that rules E out. Before the cut, this node takes
+//! the newest vote among the voters that rule E out, and stores it as its own vote.
 //!
 //! # Why this is safe
 //!
 //! Assume that a leader of term `t` commits E, and counts this node's acknowledgement.
 //!
-//! - Case `t` > `b`. This node has acknowledged nothing in term `t`, and will not acknowledge E before it has stored E
-//!   again. So the leader did not count the damaged copy.
+//! - Case `t` > `b`. By the definition of `b`, this node has not acknowledged E in term `t`, and it will not do so
+//!   before it has stored E again. So the leader did not count the damaged copy.
 //! - Case `t` <= `b`.
 //!   1. A majority of at least one voter set has acknowledged E in term `t`. (If E itself ends a change of voters, the
 //!      new set decides alone, but the new set is one of the two voter sets. Any other set takes over only through a
@@ -44,11 +45,12 @@
 //! By storing the newer vote before the cut, this node stops acknowledging entries to any leader of a term up to `b`.
 //! Such a leader might believe that this node still has E.
 //!
-//! The rule compares the term of V with `b`, because comparing it with the term of E would be unsafe. The leader of a
-//! later term may have sent E again, and may still lead. That leader may have this node's acknowledgement already, and
-//! wait only for the acknowledgement of V.
+//! The rule compares the term of V's vote with `b`. Comparing it with the term of E would be unsafe, because the leader
+//! of a later term may have sent E to this node again, and may still lead. That leader may have this node's
+//! acknowledgement already, and may commit E as soon as V receives it.
 //!
-//! In a hole of several positions, E is the first entry. The later entries can be committed only if E is.
+//! In a hole of several positions, E is the first entry. The cut removes all later entries, too. That is safe because
+//! they can be committed only if E is.
 
 use std::collections::BTreeSet;
 
@@ -63,7 +65,7 @@ pub struct HoleFacts {
     pub first: u64,
     /// The log id at `first`, if it is known.
     pub identity: Option<LogId>,
-    /// The last id of the hole: no entry in it is of a later term.
+    /// The log id at the hole's last position. No entry in the hole has a later term.
     pub after: LogId,
     /// This node's own durable vote.
     pub vote: Option<Vote>,
@@ -196,7 +198,8 @@ mod tests {
     fn a_voter_of_a_former_leader_does_not_prove_absence() {
         let shorter = LogId::new(4, 9);
         let mut case = case(THREE);
-        // The entry is of term 5, but this node may have acknowledged it again to the leader of term 8.
+        // The entry has term 5, but this node may have acknowledged it again to the leader of term 8. So only a vote
+        // above term 8 rules the entry out.
         case.vote = Some(Vote { term: 8, node: 2, committed: true });
         assert_eq!(case.rule(&[answer(2, 8, shorter), answer(3, 8, shorter)]), Decision::Wait);
         assert_eq!(case.rule(&[answer(2, 9, shorter), answer(3, 9, shorter)]), cut(2, 9));

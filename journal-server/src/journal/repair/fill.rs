@@ -21,7 +21,7 @@ use journal_log::{Error, Hole, Log, LogEntry};
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Interval between checks whether the damage is still there.
+/// Interval at which the damaged frames are read from the disk again, in case they have become readable.
 const RECHECK: Duration = Duration::from_secs(3);
 
 /// Fills the holes of one running log.
@@ -98,7 +98,8 @@ impl HoleFiller {
                 }
             }
             if self.log.holes().is_empty() {
-                // A reader whose timeout ended a moment earlier may have stopped the replica already.
+                // Check the replica, too: a read that waited for the hole may have timed out just before the repair,
+                // which also stops the replica.
                 return stopped || self.replica.get().is_some_and(|replica| replica.status().role == Role::Stopped);
             }
             if Instant::now() >= deadline && !stopped && self.is_needed() {
@@ -127,10 +128,11 @@ impl HoleFiller {
         }
     }
 
-    /// Whether the entries of a hole may still be read. Entries below the journal's start are normally not needed. The
-    /// other members have purged them, and the next trim removes the hole, provided that the log is undamaged at that
-    /// trim's position. But a leader may have to send even trimmed entries to a follower that is far behind, and a
-    /// failed read would stop its replica without an explanation.
+    /// Whether the entries of any hole may still be read. Only such a hole stops the group. A follower does not need a
+    /// hole below the journal's start. The other members have purged those entries, so they cannot fill the hole, but
+    /// the next trim removes it, provided that the log is undamaged at that trim's position. On a leader every hole
+    /// counts, because a leader may have to send even trimmed entries to a follower that is far behind. That read would
+    /// fail, and would stop the replica without reporting the damage as the cause.
     fn is_needed(&self) -> bool {
         let start = self.progress.get().start;
         let follows = self.replica.get().is_some_and(|replica| replica.status().role != Role::Leader);
@@ -139,8 +141,9 @@ impl HoleFiller {
 
     /// Asks all members once for all missing entries. Returns which holes are still open, and why.
     async fn round(&self) -> String {
-        // Wait for the writer, because a hole in the newest segment can be repaired only after the writer has moved on
-        // to a new segment. The result does not matter: if the writer has failed, the node exits.
+        // Wait until the log's writer has finished its queued work (a barrier), because a hole in the newest segment
+        // can be repaired only after the writer has moved on to a new segment. Ignore the barrier's result, because the
+        // node exits anyway if the writer has failed.
         let (done, written) = oneshot::channel();
         self.log.barrier(Box::new(move |result| drop(done.send(result))));
         let _ = written.await;

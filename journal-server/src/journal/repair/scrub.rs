@@ -1,5 +1,6 @@
-//! The scrubber: slowly reads all sealed segments, because clients rarely read the old ones, and damage must be found
-//! while other nodes still have the lost entries. `HoleFiller` fills the holes that the scrubber finds.
+//! The scrubber: slowly reads all sealed segments (those that the writer has finished). Damage must be found while
+//! other nodes still have the lost entries, and clients read old segments too rarely to find it. `HoleFiller` fills the
+//! holes that the scrubber finds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +48,8 @@ async fn pass(pace: &Pace, offload: Offload, journal: &str, mut scrubber: Scrubb
                 scrubber = back;
                 result
             }
-            // The runtime shuts down, and this task with it.
+            // The offloaded step was cancelled because the runtime is shutting down, or it panicked, which ends the
+            // process. In both cases this task ends, too.
             Err(_) => return std::future::pending().await,
         };
         match stepped {

@@ -1,5 +1,6 @@
 //! Repairs a log before its group runs, however long that takes. Each hole that was found when the log was opened is
-//! filled from peers. If no peer can fill a hole and it is safe to do so, the log is cut (truncated) at the hole.
+//! filled from peers. If no peer can fill a hole, and its entries cannot have been committed, the log is cut
+//! (truncated) at the hole.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -60,8 +61,9 @@ enum Round {
     Waits(String),
 }
 
-/// A position, and the voter sets of the last membership below it. Cached between rounds, because the lookup may have
-/// to read the whole log, and the log does not change below that position.
+/// The first position of the lowest hole, and the voter sets of the last membership below it. These voters decide
+/// whether the log may be cut there. Cached between rounds, because the lookup may have to read the whole log, and the
+/// log does not change below that position.
 type Voters = Option<(u64, Vec<BTreeSet<u64>>)>;
 
 /// Asks all members once for all missing entries.
@@ -136,10 +138,12 @@ async fn cut(
     }
     if voters.as_ref().is_none_or(|(below, _)| *below != hole.first) {
         let (log, below) = (log.clone(), hole.first);
-        // If the lookup fails, leave the log as it is and keep waiting, because that is better than failing the repair.
+        // A failed lookup does not fail the repair. The voters stay unknown, so nothing is cut, and the next round
+        // tries again.
         let look_up = move || {
             let versions = log.with(|damaged| damaged.versions().to_vec());
-            // Read in steps, because answers to peers need the lock, too.
+            // Read in steps and release the log's lock between them, because answering the repair requests of peers
+            // needs the same lock.
             let read = |from| log.with(|damaged| damaged.read(from, below, STEP_BYTES));
             let found = raft::voters_below(below, &versions, read);
             let found = found.inspect_err(|error| {

@@ -1,10 +1,11 @@
 //! Disk space that ordinary entries must leave free for checkpoints.
 //!
-//! This module does no I/O. The journal of etcd adapters is trimmed only up to a checkpoint, so a disk without space
-//! for the next checkpoint stays full for ever. Therefore ordinary entries are refused early enough to leave that
-//! space. For each journal, the space kept free is the size of its newest checkpoint, minus the part of the next
-//! checkpoint that is already written. If the next checkpoint is much larger and still runs out of space, the older
-//! checkpoint is deleted, so that the next attempt can use its space, too.
+//! This module does no I/O. A journal that etcd adapters use is trimmed only up to a checkpoint. So if the disk has no
+//! space for the next checkpoint, nothing can be trimmed, and the disk stays full for ever. Therefore ordinary entries
+//! are refused early enough to leave that space. For each journal, the space kept free is the size of its newest
+//! checkpoint, minus the part of the next checkpoint that is already written. The next checkpoint may still run out of
+//! space, if it is much larger. In that case the older of the journal's two registered checkpoints is deleted, so that
+//! the next attempt has more space.
 //!
 //! Two rules limit the harm on a disk that is too small for the checkpoints:
 //!

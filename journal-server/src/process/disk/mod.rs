@@ -1,9 +1,9 @@
 //! The disk under a node: its free space, and its health, which is judged by the latency of its syncs.
 //!
-//! [`Disk`] is the one handle for both. A leader consults it before admitting an entry, and a follower before accepting
-//! an entry. The logs' writers report every sync to it. The decision logic is in `space_level` and `slow`. This file
-//! takes the samples, publishes the results and updates the metrics. A slow disk is only reported here: the task that
-//! watches [`Disk::transfers`] moves the leaderships.
+//! [`Disk`] is the one handle for space and health. A leader consults it before admitting an entry, and a follower
+//! before accepting an entry. The logs' writers report every sync to it. The decision logic is in `space_level` and
+//! `slow`. This file takes the samples, publishes the results and updates the metrics. This file only reports a slow
+//! disk. Another task watches [`Disk::transfers`], and moves this node's leaderships to other nodes.
 
 mod checkpoint_space;
 pub mod mounts;
@@ -35,9 +35,10 @@ use space_level::ReserveUse;
 pub use space_level::{SpaceLevel, SpaceThresholds, available};
 pub use urgent_rate_limit::UrgentRateLimit;
 
-/// Bounds of the interval between two samples of the free space. Within these bounds, the interval is the time that a
-/// fast disk needs to use up the free space down to the `low` threshold. At 500 MB/s, the shortest interval allows 100
-/// MB of writes, which is less than the distance between two thresholds.
+/// Bounds of the interval between two samples of the free space. Within these bounds, the interval is the time in which
+/// writes at `FAST_DISK_BYTES_PER_SECOND` would reach the `low` threshold, where ordinary entries are refused. The
+/// shortest interval is short enough that a disk which writes 500 MB/s skips no space level: it writes 100 MB between
+/// two samples, and the default thresholds are further apart than that.
 const SAMPLE_MIN: Duration = Duration::from_millis(200);
 const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const FAST_DISK_BYTES_PER_SECOND: u64 = 2_000_000_000;
@@ -70,9 +71,10 @@ struct Inner {
     total_bytes: AtomicU64,
     free_bytes: AtomicU64,
     journal_bytes: AtomicU64,
-    /// Space that ordinary entries must leave free for checkpoints. `kept_free` is the amount in force, and
-    /// `kept_free_next` is the amount that was computed last.
+    /// Bytes that ordinary entries must now leave free for checkpoints.
     kept_free: AtomicU64,
+    /// The amount that [`Disk::keep_free_for`] computed last. It may exceed `kept_free`, because an increase takes
+    /// effect one call later.
     kept_free_next: AtomicU64,
     health: AtomicU8,
     transfers: watch::Sender<u64>,
@@ -90,7 +92,7 @@ struct Syncs {
 }
 
 impl Disk {
-    /// Samples the disk once; blocks.
+    /// Creates the handle, and takes the first sample of the free space. Blocks on the file system.
     pub fn open(fs: Arc<dyn Fs>, config: &Config) -> Result<Disk, DiskError> {
         let dir = config.data_dir.clone();
         let space = fs.space(&dir).map_err(|error| DiskError::Unreadable(dir.clone(), error))?;
@@ -132,7 +134,7 @@ impl Disk {
         SpaceLevel::from_wire(self.0.space_level.load(Ordering::Relaxed).into())
     }
 
-    /// Whether a follower accepts a request that has this many bytes of ordinary entries in it.
+    /// Whether this node, as a follower, accepts a replication request that has this many bytes of ordinary entries.
     pub fn has_space_for(&self, ordinary_bytes: u64) -> bool {
         self.0.reserve_use.lock().takes(self.space_level(), ordinary_bytes)
     }
@@ -159,8 +161,9 @@ impl Disk {
     }
 
     /// Keeps space free for the next checkpoints of these journals, by refusing ordinary entries that much earlier.
-    /// Call it periodically. An increase takes effect only at the second call, because right after a checkpoint is
-    /// registered, the oldest checkpoint still occupies space that is about to be freed.
+    /// Call it periodically. An increase of the amount takes effect one call later. This is because the amount rises
+    /// when a checkpoint is registered, but the oldest checkpoint is deleted only a moment afterwards. In between,
+    /// ordinary entries would be refused needlessly.
     pub fn keep_free_for(&self, journals: impl IntoIterator<Item = CheckpointSizes>) {
         let total_bytes = self.space().total_bytes;
         let usable_bytes = self.0.quota.unwrap_or(total_bytes).min(total_bytes).saturating_sub(self.0.thresholds.low());
@@ -222,7 +225,8 @@ impl Disk {
                     warned = false;
                     self.sampled(space);
                 }
-                // If the disk is gone, the next write fails. Until then the last level stays in force.
+                // A warning is enough, because if the disk is gone, the next write fails. The last space level stays in
+                // force.
                 Err(error) if !warned => {
                     warned = true;
                     tracing::warn!(dir = %self.0.dir.display(), %error, "cannot read the free space");
@@ -342,7 +346,7 @@ pub struct SyncTimer {
 }
 
 impl SyncTimer {
-    /// The sync ended, with or without an error.
+    /// Records that the sync ended, with or without an error, and returns how long it took.
     pub fn done(self) -> Duration {
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);

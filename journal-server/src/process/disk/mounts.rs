@@ -1,8 +1,8 @@
 //! Warns about file systems that do not suit a data directory.
 //!
 //! Segments are preallocated, so that a sync changes no metadata. A copy-on-write file system allocates new blocks at
-//! every write, which defeats the preallocation. Some file systems lose everything at a power cut. The node runs on
-//! both kinds, but warns the operator.
+//! every write, which defeats the preallocation. Other file systems, such as tmpfs, lose everything at a power cut. The
+//! node runs on either kind of file system, but warns the operator.
 
 use std::path::{Path, PathBuf};
 
@@ -32,15 +32,16 @@ fn trouble(kind: &str) -> Option<&'static str> {
 
 /// The type of the file system that holds `dir`. The longest mount point that is a prefix of `dir` decides.
 ///
-/// A line of the table: `36 35 98:0 /root /mount/point rw,noatime shared:1 - ext4 /dev/root rw`, with
-/// any number of fields before the dash.
+/// `table` is the content of `/proc/self/mountinfo`. A line of it looks like this:
+/// `36 35 98:0 /root /mount/point rw,noatime shared:1 - ext4 /dev/root rw`, with any number of fields before the dash.
 fn kind_of(table: &str, dir: &Path) -> Option<String> {
     let mounts = table.lines().filter_map(|line| {
         let (before, after) = line.split_once(" - ")?;
         let point = PathBuf::from(unescape(before.split(' ').nth(4)?));
         Some((point, after.split(' ').next()?))
     });
-    // A later mount on the same point hides the earlier one; `max_by_key` takes the last of equals.
+    // A later mount on the same point hides the earlier one. `max_by_key` agrees, because in a tie it returns the last
+    // item.
     let (_, kind) =
         mounts.filter(|(point, _)| dir.starts_with(point)).max_by_key(|(point, _)| point.components().count())?;
     Some(kind.to_owned())

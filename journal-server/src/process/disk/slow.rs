@@ -10,7 +10,8 @@
 //! with the peers transfers the leaderships.
 //!
 //! The inputs are the latency of each sync, the age of the oldest sync under way, and the disk health that the peers
-//! report. Shared storage slows every node at once, so a node exits only while the other nodes form a healthy majority.
+//! report. A node exits only while the other nodes form a healthy majority. Otherwise a fault of storage that all nodes
+//! share would make all of them exit at once.
 
 use std::fmt;
 use std::time::Duration;
@@ -70,8 +71,9 @@ pub const TRANSFER_PAUSE: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct LatencyMonitor {
     limits: SlowDisk,
-    /// The last time that a sync reached the `degraded` limit, and the last time that one reached the `slow` limit.
+    /// The end of the last sync that took at least `limits.degraded`.
     last_degraded: Option<Instant>,
+    /// The end of the last sync that took at least `limits.slow`.
     last_slow: Option<Instant>,
     last_transfer: Option<Instant>,
 }
@@ -92,6 +94,7 @@ impl LatencyMonitor {
     }
 
     /// Rates the disk at `now` and decides what to do. `waiting` is the age of the oldest unfinished sync.
+    /// `peers_healthy` says whether a healthy majority remains without this node.
     pub fn evaluate(&mut self, now: Instant, waiting: Duration, peers_healthy: bool) -> DiskAction {
         let recent = |at: Option<Instant>| at.is_some_and(|at| now.saturating_duration_since(at) < SLOW_SYNC_WINDOW);
         let health = if waiting >= self.limits.failed {

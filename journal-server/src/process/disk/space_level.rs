@@ -1,8 +1,9 @@
 //! Space levels: how much disk space is left, as a level that decides what is still admitted (disk pressure).
 //!
-//! This module does no I/O. `low > urgent > reserve > floor` are amounts of free space; the level is the lowest
-//! threshold that the free space is under. The level gets worse at once, but better only with a margin (hysteresis), so
-//! that creating or deleting one file does not make it flap.
+//! This module does no I/O. There are four thresholds of free space: `low > urgent > reserve > floor`. The level is
+//! named after the lowest threshold that the free space is under. The level gets worse as soon as the free space falls
+//! under a threshold. It gets better only when the free space exceeds the threshold by a margin (hysteresis), so that
+//! creating or deleting one file does not make the level flap.
 
 use std::fmt;
 
@@ -120,8 +121,9 @@ impl SpaceThresholds {
         self.bytes[0]
     }
 
-    /// The new level, given the free space and the previous level `before`. `kept_free`, the space for checkpoints, is
-    /// added to the `low` threshold only, because only ordinary entries must leave that space free.
+    /// The new level, given the free space and the previous level `before`. `kept_free` is the space that is kept free
+    /// for checkpoints. Only ordinary entries must leave it free, so it is added only to `low`, the threshold at which
+    /// they are refused.
     pub fn evaluate(&self, free_bytes: u64, kept_free: u64, before: SpaceLevel) -> SpaceLevel {
         let mut thresholds = *self;
         thresholds.bytes[0] = thresholds.bytes[0].saturating_add(kept_free);
@@ -140,7 +142,7 @@ impl SpaceThresholds {
     }
 }
 
-/// Free space above a threshold, in bytes, at which the level gets better again.
+/// The bytes by which the free space must exceed a threshold before the level gets better again.
 fn margin(threshold: u64) -> u64 {
     (threshold / 10).min(256 << 20)
 }
@@ -219,11 +221,11 @@ mod tests {
             (SpaceLevel::Reserve, 5 * MIB, true),
             (SpaceLevel::Reserve, 3 * MIB, true),
             (SpaceLevel::Reserve, 1, false),
-            // A trim.
+            // A request with only a trim has 0 bytes of ordinary entries, so it is still accepted.
             (SpaceLevel::Reserve, 0, true),
             (SpaceLevel::Floor, 0, false),
             (SpaceLevel::Reserve, 1, false),
-            // The disk has left the `reserve` level in between, which resets the count.
+            // A level better than `reserve` resets the count of accepted bytes.
             (SpaceLevel::Urgent, 1, true),
             (SpaceLevel::Reserve, 8 * MIB + 1, false),
             (SpaceLevel::Reserve, 8 * MIB, true),

@@ -1,20 +1,20 @@
 //! Rate limit for urgent entries while ordinary entries are refused for lack of disk space (a token bucket).
 //!
 //! This module does no I/O. Urgent entries are those needed to recover from a full disk: deletes, compactions,
-//! checkpoints, and the status reports of the adapters that propose these commands. Urgent entries are few and small. A
-//! client that marks everything as urgent must not fill the reserve, so the size of each urgent entry is deducted from
-//! an allowance that is refilled at a fixed rate. The limit does not apply while ordinary entries are admitted, because
-//! urgency then has no effect.
+//! checkpoints, and the status reports of the adapters that propose these commands. Urgent entries are few and small.
+//! But a client could mark all its entries as urgent, and so use up the space that recovery needs. To prevent that, the
+//! size of each urgent entry is deducted from an allowance that is refilled at a fixed rate. The limit does not apply
+//! while ordinary entries are admitted, because urgency then has no effect.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Growth of the allowance, in bytes per second. Enough for one status report per second from every adapter, and for
-/// deletes as fast as a compaction can follow them.
+/// Growth of the allowance, in bytes per second. Enough for one status report per second from every adapter, and for as
+/// many deletes as compactions can keep up with.
 pub const BYTES_PER_SECOND: u64 = 1 << 20;
-/// Largest allowance, in bytes. It is smaller than the least distance between two thresholds, so a burst cannot cross a
-/// level.
+/// Largest allowance, in bytes. It is smaller than the distance between any two thresholds of free space, so a burst of
+/// urgent entries cannot skip a space level.
 pub const BYTES_MAX: u64 = 8 << 20;
 /// Bytes added to the cost of each entry, because an entry takes more disk space than its payload.
 const ENTRY_OVERHEAD: u64 = 256;

@@ -20,11 +20,11 @@ pub const NAMES: [&str; 3] = ["checkpoint_p99", "checkpoint_rate", "checkpoint_d
 const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
 const CLIENTS: usize = 256;
-/// Interval between two compactions. Kubernetes compacts every five minutes, but it writes much more slowly than this
-/// benchmark.
+/// Interval between two compactions. It is much shorter than Kubernetes' five minutes, because this benchmark writes
+/// much faster than Kubernetes does.
 const COMPACT_EVERY: Duration = Duration::from_secs(10);
-/// Interval at which the checkpoints and the disk usage are sampled. The upload of one checkpoint takes hundreds of
-/// these intervals.
+/// How often to sample the list of checkpoints and the disk usage. This is precise enough to tell when the upload of a
+/// checkpoint begins and ends, because an upload takes hundreds of these intervals.
 const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 
 /// Measures all three figures under one load. Clients write as fast as they can, while checkpoints are written and the
@@ -47,7 +47,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     scene.stop().await
 }
 
-/// The puts during one checkpoint upload, or between two uploads.
+/// A period of the load, with the results of its puts. The period is either one upload, in which the adapter writes a
+/// checkpoint to the journal's nodes, or the time between two uploads.
 struct Phase {
     is_upload: bool,
     puts: Outcome,
@@ -83,7 +84,7 @@ async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: 
             }
         }
     };
-    // Stop the load whenever `watch` returns, including when it fails.
+    // Stop the load whenever `watch` returns, even with an error. Otherwise `join!` would wait until `end`.
     let watch = watch.inspect(|_| stop.store(true, Ordering::Relaxed));
     let (puts, watched) = tokio::join!(scene.load("puts", load), watch);
     watched?;
@@ -119,13 +120,16 @@ fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The largest sizes that were seen on a node's disk, in bytes.
+/// What the samples showed of a node's disk. Each size is the largest that was seen, in bytes.
 #[derive(Default)]
 struct DiskUse {
+    /// The size of all journals together.
     journals: u64,
+    /// The size of one checkpoint.
     checkpoint: u64,
-    /// The bytes of entries that were appended between two checkpoints.
+    /// The most bytes of entries that were appended between two consecutive checkpoints.
     interval: u64,
+    /// How many registered checkpoints were seen.
     checkpoints: usize,
     newest: Option<Registered>,
 }

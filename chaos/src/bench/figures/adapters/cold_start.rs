@@ -77,8 +77,9 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 /// Writes the objects, then one checkpoint, then at least [`TAIL`] more entries. Returns the size of the checkpoint in
 /// bytes, and the number of entries after the checkpoint.
 ///
-/// Checkpoints are disabled while the objects are written. An earlier checkpoint would delay the checkpoint of all
-/// objects, because after an upload the adapter pauses for three times the upload's duration.
+/// Checkpoints are disabled while the objects are written, so that the first checkpoint holds all objects and begins at
+/// once. After each checkpoint, the adapter waits three times as long as the upload took before it begins the next, so
+/// a checkpoint of only some objects would delay the complete one.
 async fn prepare(scene: &mut Scene, objects: u64) -> anyhow::Result<(u64, u64)> {
     const NEVER: u64 = 1 << 50;
     scene.checkpoint_after(NEVER).await?;

@@ -17,7 +17,7 @@ pub const NAMES: [&str; 1] = ["compaction_p99"];
 
 const REVISIONS: u64 = 1_000_000;
 const KEYS: u64 = 10_000;
-/// Seconds of load before the compaction, for comparison.
+/// Seconds of load before the compaction. The latency during the compaction is compared with the latency of this load.
 const BEFORE_S: u64 = 60;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -33,7 +33,8 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         let scene = Scene::adapters(plan, adapters).await?;
         let full = scene.load("full", closed_loop(Profile::Put, 256, KEYS, 256, plan.adapter_duration_s)).await?;
         let rate = (full.per_second / 2.0) as u64;
-        // The loads `full` and `before` also count toward `REVISIONS`, so write only the remaining revisions here.
+        // The store must have `REVISIONS` revisions when the compaction begins. Count the puts of the load `full` above
+        // and those that the load `before` will send below, and write only the rest here.
         let mut put = full.answers + rate * BEFORE_S;
         while put < REVISIONS {
             let seconds = ((REVISIONS - put) as f64 / full.per_second).ceil() as u64;

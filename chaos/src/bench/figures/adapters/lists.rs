@@ -11,7 +11,8 @@ use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 
 pub const NAMES: [&str; 2] = ["list_own_kind_p99", "list_other_kind_p99"];
 
-/// The prefixes of the result lines that the driver prints. The driver is the client program that sends the lists.
+/// The prefixes of the driver's result lines, in the order of `NAMES`. The driver is the Go program that sends the
+/// writes and the list requests to the API server.
 const PREFIXES: [&str; 2] =
     ["consistent lists right after a write of their kind:", "consistent lists right after a write of another kind:"];
 const COUNT: usize = 400;

@@ -15,8 +15,8 @@ struct Load {
     profile: Profile,
     clients: usize,
     keys: u64,
-    /// If set, the load is an open loop. Its rate is half of the rate that the named earlier load reached on the same
-    /// servers.
+    /// If set, names an earlier load. This load then sends at a fixed rate (an open loop): half of the rate that the
+    /// earlier load reached on the same servers.
     half_of: Option<&'static str>,
 }
 
@@ -205,7 +205,7 @@ async fn run_all(
         if let Some(whole) = load.half_of {
             let whole = outcomes.get(&(side, whole)).and_then(|all| all.last());
             loaded.rate = Some((whole.context("the load with the full rate runs first")?.per_second / 2.0) as u64);
-            // The commit times of etcd cannot be observed.
+            // Record commit times only for adapters, because those of etcd (side 0) cannot be observed.
             loaded.commits = (side > 0).then(Commits::default);
         }
         let outcome = scene.load(load.name, loaded).await?;
@@ -220,7 +220,8 @@ async fn run_all(
 
 /// Whether any figure of the plan needs this load.
 fn needs(plan: &Plan, load: &Load) -> bool {
-    // The figures of a load at half rate also need the load with the full rate.
+    // A load also runs for the figures of any load that names it in `half_of`, because that other load derives its rate
+    // from this one's result.
     let halves = LOADS.iter().filter(|half| half.half_of == Some(load.name)).map(|half| half.name);
     let loads: Vec<_> = halves.chain([load.name]).collect();
     let of_load = |target: &&Target| loads.contains(&target.load);

@@ -1,5 +1,5 @@
 //! Memory use with a million objects. Compares one adapter, including its files on tmpfs, with one etcd member,
-//! including its database. The adapter runs alone or as one of three.
+//! including its database. The adapter is measured twice: as the only adapter of its journal, and as one of three.
 
 use std::io::Write;
 use std::path::Path;

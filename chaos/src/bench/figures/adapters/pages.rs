@@ -16,7 +16,8 @@ const FEW: u64 = 500;
 const CLIENTS: usize = 4;
 const OLD: Duration = Duration::from_secs(10);
 
-/// The cost of a page relative to a page from a small key range: (ratio of p50, ratio of server CPU time).
+/// For each repetition, the cost of a page out of `MANY` keys divided by the cost of a page out of `FEW` keys: (ratio
+/// of p50, ratio of server CPU time).
 type Ratios = Vec<(f64, f64)>;
 
 pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow::Result<()> {
@@ -60,8 +61,8 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
     Ok(())
 }
 
-/// The p50 latency of one kind of page, and the servers' CPU time per answer. The CPU time is averaged over all
-/// answers, but nearly all answers are pages of that kind.
+/// The p50 latency of one kind of page, and the servers' CPU time per answer. The CPU time is known only as an average
+/// over all answers of the load. That is close enough, because nearly all answers are pages of that kind.
 fn cost(outcome: &Outcome, kind: &str) -> anyhow::Result<(f64, f64)> {
     let page = outcome.kinds.iter().find(|(name, _)| *name == kind).context("no page was answered")?;
     Ok((page.1.p50_us as f64, outcome.server_cpu_us.context("the servers are known")?))

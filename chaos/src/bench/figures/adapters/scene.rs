@@ -106,7 +106,8 @@ impl Scene {
         }
     }
 
-    /// The processes of the first replica. An adapter has two, because it also has a supervisor.
+    /// The processes of the first replica: one for an etcd member, and two for an adapter (its supervisor and the
+    /// supervisor's child).
     pub fn first_replica(&self) -> Vec<u32> {
         match self {
             Scene::Adapters { adapters, .. } => adapters.first().map(Adapter::pids).unwrap_or_default(),
@@ -138,7 +139,7 @@ impl Scene {
 
     /// Writes `objects` objects of `value_bytes` bytes each.
     pub async fn fill(&self, objects: u64, value_bytes: usize) -> anyhow::Result<()> {
-        // Run a one-second read load, because a read load first writes all its keys.
+        // Every read load begins by writing all the keys that it will read. So a read load of one second does the job.
         self.load("objects", closed_loop(Profile::Get, 256, objects, value_bytes, 1)).await.map(drop)
     }
 
@@ -175,7 +176,7 @@ impl Scene {
         Ok(status.disk.context("the node's status has no disk usage")?.journal_bytes)
     }
 
-    /// Restarts the first adapter, so that it writes a checkpoint after this many bytes of entries.
+    /// Restarts the first adapter with a flag that makes it write a checkpoint after `tail_bytes` bytes of entries.
     pub async fn checkpoint_after(&mut self, tail_bytes: u64) -> anyhow::Result<()> {
         let Scene::Adapters { adapters, .. } = self else { bail!("etcd has no checkpoints") };
         let adapter = &mut adapters[0];

@@ -1,6 +1,6 @@
-//! Put throughput, measured with etcd's own `benchmark`, a Go program that etcd's users know. The program shares the
-//! cores with our servers, and needs more CPU time than the servers do. The result therefore understates our advantage
-//! over etcd.
+//! Put throughput, measured with etcd's own `benchmark`, a Go program that etcd's users know. The result understates
+//! our advantage over etcd, because the program itself limits the rate: it shares the cores with our servers, and needs
+//! more CPU time than they do.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,8 +15,8 @@ use local_cluster::etcd;
 pub const NAMES: [&str; 2] = ["tool_put_256_rate", "tool_put_1000_rate"];
 
 const CLIENTS: [usize; 2] = [256, 1000];
-/// Converts the configured duration into the number of puts that `benchmark` sends. The value is about the rate that
-/// adapters reach, so that a run lasts much longer than the program's startup.
+/// `benchmark` takes a number of puts instead of a duration, so the configured duration is multiplied by this rate. The
+/// value is about the rate that adapters reach, so that a run lasts much longer than the program's startup.
 const PUTS_PER_SECOND: u64 = 20_000;
 
 /// The puts per second of each repetition. The key is (number of adapters or 0 for etcd, number of clients).

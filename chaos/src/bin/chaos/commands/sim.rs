@@ -1,5 +1,5 @@
-//! `chaos sim`: simulates clusters by seed. With `--seed`, the simulation runs in this process. With `--seeds`, each
-//! seed runs in a child process.
+//! `chaos sim`: runs the simulation of a cluster, once for each seed. With `--seed`, the simulation runs in this
+//! process. With `--seeds`, each seed runs in a child process.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

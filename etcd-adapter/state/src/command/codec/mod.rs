@@ -7,7 +7,8 @@
 //! caller  = 128, user, revision of users and roles
 //! ```
 //!
-//! Numbers are varints (signed ones are zig-zag encoded). Strings and lists are prefixed with their length.
+//! `:n` marks a field of exactly n bytes, and `[report]` is present if `flags` is 1. Other numbers are varints (signed
+//! ones are zig-zag encoded). Strings and lists are prefixed with their length.
 //!
 //! Tags from 64 to 127 are notes: messages between adapters that do not change the state. A note begins with its
 //! length, so that an adapter can skip an unknown note. A later release may also append fields to a note, because an
@@ -15,7 +16,7 @@
 //!
 //! Commands of clients have a caller ([`Caller`]). Commands that an adapter proposes by itself have none.
 //!
-//! Decoding never panics, whatever the input, and every accepted entry encodes to the same bytes again.
+//! Decoding never panics, whatever the input, and if it succeeds, encoding the result gives the input bytes again.
 
 mod auth;
 mod commands;
@@ -31,8 +32,8 @@ pub(crate) use auth::{permission, put_permission};
 pub(crate) use commands::{alarm, alarm_byte};
 use commands::{command, put_command};
 
-/// Maximum depth of nested Txns. The proposer refuses deeper ones, and an entry that has them is malformed. The depth
-/// is limited because decoding and apply recurse, and a stack overflow cannot be caught.
+/// Maximum depth of nested Txns. An adapter refuses to propose a deeper Txn, and an entry that contains one is
+/// malformed. The depth is limited because decoding and apply recurse, and a stack overflow cannot be caught.
 pub const TXN_DEPTH_MAX: usize = 128;
 
 /// Maximum number of commands in one entry.

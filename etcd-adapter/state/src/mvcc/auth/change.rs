@@ -9,7 +9,7 @@ use super::{Auth, AuthRefusal, ROOT, Role, Token, User};
 use crate::command::{AuthCommand, Permission};
 use crate::mvcc::MetaKey;
 
-/// The changes of one command.
+/// The changes of one command. In the lists, `Some` adds or replaces an item, and `None` removes it.
 #[derive(Debug, Default)]
 pub struct Change {
     enabled: Option<bool>,
@@ -110,7 +110,8 @@ impl Auth {
                 Change::of_role(name, Some(Role::new(permissions)))
             }
             AuthCommand::Login { .. } if !self.enabled => return Err(AuthRefusal::NotEnabled),
-            // The password may have changed since the adapter verified it.
+            // The adapter verified the password at `revision`. Users or roles have changed since then, so the password
+            // may have changed too.
             AuthCommand::Login { revision, .. } if *revision != self.revision => return Err(AuthRefusal::OldRevision),
             AuthCommand::Login { user, token, now, until, .. } => {
                 let mut tokens: Vec<_> =
@@ -131,7 +132,7 @@ impl Auth {
     /// Applies a change. Adds the keys of the changed records to `dirty`.
     pub(in crate::mvcc) fn commit(&mut self, change: Change, dirty: &mut BTreeSet<MetaKey>) {
         let Change { enabled, users, roles, tokens } = change;
-        // As in etcd, enabling does not raise the revision.
+        // As in etcd, disabling authentication raises the auth revision, but enabling it does not.
         if !users.is_empty() || !roles.is_empty() || enabled == Some(false) {
             self.revision += 1;
         }

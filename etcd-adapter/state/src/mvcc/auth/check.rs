@@ -8,7 +8,8 @@ use crate::command::{Caller, Command, DeleteRange, Op, Put, Txn};
 use crate::mvcc::{Key, Refusal, State, alarms};
 
 impl Auth {
-    /// Checks that the client is authenticated.
+    /// Checks that the client is authenticated. A caller's revision is 0 if the client presented neither a token nor a
+    /// certificate.
     pub fn check_known(&self, caller: &Caller) -> Result<(), AuthRefusal> {
         if self.enabled && caller.revision == 0 { Err(AuthRefusal::UserEmpty) } else { Ok(()) }
     }
@@ -114,8 +115,9 @@ impl State {
         }
     }
 
-    /// Checks all operations of a Txn, in both branches and in nested Txns, because otherwise the choice of branch
-    /// could reveal something about keys that are hidden from the caller.
+    /// Checks all comparisons and operations of a Txn, including those of nested Txns. Both branches are checked,
+    /// whichever of them runs. Otherwise a refusal would show which branch was chosen, and that could reveal something
+    /// about keys that are hidden from the caller.
     pub fn check_txn(&self, caller: &Caller, txn: &Txn) -> Result<(), AuthRefusal> {
         txn.compare.iter().try_for_each(|one| self.auth.check_read(caller, &one.key, &one.range_end))?;
         txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
@@ -138,7 +140,8 @@ impl State {
         if delete.prev_kv { self.auth.check_read(caller, &delete.key, &delete.range_end) } else { Ok(()) }
     }
 
-    /// Checks that the caller may write all keys of a lease, because the keys are deleted with the lease.
+    /// Checks that the caller may write all keys of a lease, because a caller that revokes or renews a lease decides
+    /// when its keys are deleted.
     fn check_lease_writes(&self, caller: &Caller, id: i64) -> Result<(), AuthRefusal> {
         let keys = self.leases.get(&id).map(|lease| &lease.keys);
         keys.map_or(Ok(()), |keys| self.auth.check_lease(caller, keys, |role| &role.writable))

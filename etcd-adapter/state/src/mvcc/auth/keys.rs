@@ -60,7 +60,8 @@ fn is_further(end: &End, than: &End) -> bool {
     }
 }
 
-/// The furthest end of the ranges that contain this key.
+/// Among the ranges that contain this key, the end of the one that reaches furthest. `None` if no range contains the
+/// key; `Some(None)` if an endless range contains it.
 fn furthest<'a>(sets: &[&'a KeySet], key: &[u8]) -> Option<&'a End> {
     let ends = sets.iter().filter_map(|set| set.end_after(key));
     ends.reduce(|furthest, end| if is_further(end, furthest) { end } else { furthest })
@@ -80,8 +81,8 @@ pub fn cover(sets: &[&KeySet], key: &[u8], range_end: &[u8]) -> bool {
     }
 }
 
-/// Whether the sets together contain all these keys. Takes one step for each range of the sets, and not for each key,
-/// because a lease may have millions of keys.
+/// Whether the sets together contain all these keys. A lease may have millions of keys, so this function does not look
+/// at each one: once it finds a range that contains a key, it skips all other keys in that range.
 pub fn have_all(sets: &[&KeySet], keys: &BTreeSet<Key>) -> bool {
     let mut next = keys.first();
     while let Some(key) = next {

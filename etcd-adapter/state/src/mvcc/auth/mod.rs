@@ -48,8 +48,9 @@ impl User {
 pub struct Role {
     /// Sorted by key. Permissions with equal keys are in the order in which they were granted.
     permissions: Vec<Permission>,
-    /// The keys that the role may read, and the keys that it may write.
+    /// The keys that the role may read: those of all permissions except the write-only ones.
     readable: KeySet,
+    /// The keys that the role may write: those of all permissions except the read-only ones.
     writable: KeySet,
 }
 

@@ -88,7 +88,8 @@ fn nested(op: Op) -> Command {
 use Access::{Read, ReadWrite, Write};
 use AuthRefusal::PermissionDenied;
 
-/// CVE-2026-33343, and pull requests 21681 and 21685 of etcd: these operations passed the check inside a nested Txn.
+/// CVE-2026-33343, and pull requests 21681 and 21685 of etcd: etcd permitted these operations without the needed
+/// permissions if they were inside a nested Txn.
 #[test]
 fn a_nested_txn_needs_the_permissions_of_its_parts() {
     let state = state(&[(Write, ("k", ""))]);
@@ -308,8 +309,8 @@ fn users_roles_and_logins_outlive_the_process() {
     assert_eq!(check_as_alice(&restored, nested(read(("k", "l")))), Ok(()));
 }
 
-/// Every key of up to three of these letters. Range bounds have at most two letters, so each gap between two bounds
-/// contains one of the keys.
+/// Every key of one to three letters from `\0`, `a` and `b`. These keys stand in for all possible keys: the bounds of
+/// the test's ranges have at most two letters, so between any two bounds there is one of these keys.
 fn all_keys() -> Vec<Vec<u8>> {
     let longer = |keys: &[Vec<u8>]| -> Vec<Vec<u8>> {
         keys.iter().flat_map(|key| b"\0ab".iter().map(move |letter| [&key[..], &[*letter]].concat())).collect()

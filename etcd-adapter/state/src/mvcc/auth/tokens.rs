@@ -1,20 +1,21 @@
 //! Logins by name and password. Every adapter knows all logins, so a client may switch to another adapter at any time.
 //!
-//! The state machine has no clock, so all times come from entries, and thus from the adapters' clocks. A clock that is
-//! wrong by more than the TTL makes clients log in again. If an adapter's clock is far ahead, its logins would stay
-//! valid until the other clocks catch up. To prevent that, adapters refuse the token of such a login, and the next new
-//! login removes such logins from the state. See [`Token::is_from_the_future`].
+//! The state machine has no clock, so all times come from entries, and thus from the adapters' clocks. If a clock is
+//! wrong by more than the TTL of a token, clients have to log in again. A clock that is far ahead is also a risk: a
+//! login whose expiry time comes from that clock would stay valid on the other adapters until their clocks catch up.
+//! Such a login is called *from the future*. Adapters refuse its token, and the next new login removes it from the
+//! state. See [`Token::is_from_the_future`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of logins. Beyond this limit, the login that expires first is dropped, and its client logs in again.
 const TOKENS_MAX: usize = 100_000;
-/// Maximum number of expired logins that a new login removes. The limit is above one, so that expired logins do not
-/// accumulate.
+/// Maximum number of expired logins that a new login removes. The limit is above one, so that expired logins are
+/// removed faster than new logins are added.
 const REMOVED_MAX: usize = 100;
 /// A login counts as from the future if it expires more than this many milliseconds after a login that is made now. The
-/// value is far above the skew between synchronised clocks, and below the error of a clock that was set in the wrong
-/// time zone.
+/// value is far above the skew between synchronised clocks, so that ordinary logins never count. It is below the error
+/// of a clock that was set in the wrong time zone, so that logins from such a clock do count.
 const AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Fault injection: a disk in memory for the crash tests and the simulator. It loses and tears writes, flips bits,
 //! fills up and returns errors, always in the same way for the same seed. It implements the same traits as the real
-//! disk, so the code above it is the code that runs in production.
+//! disk, so tests run the same storage code on it that runs in production.
 //!
 //! A [`FaultDisk`] is the hardware; [`FaultDisk::mount`] returns the file system as one process sees it. A process ends
 //! by [`FaultDisk::kill`] (the page cache survives) or by [`FaultDisk::crash`] (a power cut: any part of the unsynced
@@ -9,7 +9,7 @@
 //!
 //! The disk gives the guarantees of a journaled file system on a device that honours syncs: synced data survives, bytes
 //! next to a torn write keep their value, and a rename is atomic. It guarantees nothing more: unsynced sectors reach
-//! the device in any order, and so do unsynced directory changes that do not depend on each other.
+//! the device in any order. So do unsynced changes of a directory, unless they concern the same name.
 
 mod names;
 mod pages;
@@ -88,9 +88,9 @@ pub struct Loss {
     kept: f64,
     /// Probability that a lost sector is torn instead of keeping its old content.
     torn: f64,
-    /// The device wrote in order: after the first lost item nothing is kept.
+    /// If true, the device wrote in order: once a sector, length or change of a name is lost, all later ones are too.
     ordered: bool,
-    /// With `ordered`: an item was lost already.
+    /// Set at the first loss if `ordered` is true. From then on, nothing is kept.
     ended: bool,
 }
 
@@ -216,8 +216,8 @@ impl FaultDisk {
     /// Cuts the power, with a given loss.
     pub fn crash_with(&self, mut loss: Loss, rng: &mut dyn RngCore) {
         let mut state = self.state.lock();
-        // Iterate in the order in which the files were created, because `Loss::ordered` loses everything after the
-        // first lost item.
+        // With `Loss::ordered`, everything after the first loss is lost too, so the order of this loop matters. `files`
+        // is sorted by file number, which is the order in which the files were created.
         for inode in state.files.values_mut() {
             inode.pages.crash(&mut loss, rng);
         }
@@ -272,7 +272,7 @@ impl FaultDisk {
         self.state.lock().capacity_bytes = bytes;
     }
 
-    /// Bytes used by files, including files without a name.
+    /// Bytes used by files. An unlinked file still counts while it is open, or while a crash could restore its name.
     pub fn used_bytes(&self) -> u64 {
         self.state.lock().used_bytes()
     }
@@ -470,7 +470,8 @@ impl Fs for Mount {
                 state.dirs.retain(|path, it| !it.removed || path.parent() != Some(dir));
                 state.forget_files();
             }
-            // If the directory could not even be opened, its state is unchanged.
+            // In these two cases the sync never ran, so the changes stay unsynced. `EMFILE` (too many open files) means
+            // that the directory could not even be opened.
             Outcome::Stopped | Outcome::Failed(libc::EMFILE) => {}
             Outcome::Failed(_) => names.fail_sync(),
         }
@@ -632,7 +633,7 @@ impl State {
         found.ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Splits a path. Returns the names in its parent directory, and its file name.
+    /// Returns the table of names of the directory that contains `path`, and the file name of `path`.
     fn place(&mut self, path: &Path) -> io::Result<(&mut Names, OsString)> {
         let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(ErrorKind::InvalidInput.into());

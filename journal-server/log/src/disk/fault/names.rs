@@ -16,8 +16,8 @@ pub(super) struct Names {
     live: BTreeMap<OsString, FileNumber>,
     durable: BTreeMap<OsString, FileNumber>,
     pending: Vec<Change>,
-    /// A sync of the directory failed. The directory's unsynced changes disappear when the process ends, because the
-    /// file system must then be mounted again.
+    /// True if a sync of the directory has failed. After such a failure, a real file system must be mounted again,
+    /// which discards what was not synced. So `kill` then drops the directory's unsynced changes.
     failed: bool,
 }
 
@@ -55,7 +55,7 @@ impl Names {
         }
     }
 
-    /// Fails a sync: the changes that it should have made durable never will be.
+    /// Simulates a failed sync. The pending changes stay visible to the process, but no later sync makes them durable.
     pub(super) fn fail_sync(&mut self) {
         self.pending.clear();
         self.failed = true;

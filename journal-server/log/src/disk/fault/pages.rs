@@ -1,8 +1,8 @@
 //! The bytes of one file on the simulated disk: the content of the device, the page cache over it, and the dirty
 //! sectors that are not written yet. File names and processes are handled elsewhere.
 //!
-//! A sector (512 bytes) is the unit that the device writes or loses. Bytes that no unsynced write touched always keep
-//! their value, because a write never harms the other bytes of a sector.
+//! A sector (512 bytes) is the unit that the device writes or loses. A power cut can change only the bytes that an
+//! unsynced write touched. All other bytes keep their value, even those in the same sector.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,11 +37,13 @@ struct Cached {
     block: Block,
     /// Dirty sectors, one bit each.
     dirty: u8,
-    /// Sectors that a failed sync dropped: cached and clean, but not on the device.
+    /// Sectors that a failed sync dropped, one bit each. To drop a sector is to mark it clean without writing it, so
+    /// its new content is only in the cache.
     stale: u8,
     /// For each sector, the byte range that unsynced writes touched.
     touched: [(u16, u16); SECTORS],
-    /// Earlier contents of sectors that were overwritten while dirty. The kernel may already have written them back.
+    /// Earlier contents of sectors that were overwritten while dirty. A power cut may leave one of these on the device,
+    /// because the kernel may write a dirty sector back at any time.
     older: Vec<(usize, [u8; SECTOR])>,
 }
 
@@ -73,8 +75,8 @@ impl Pages {
         Ok(())
     }
 
-    /// Returns how many bytes of a write succeed. A page that the write covers completely becomes readable again. The
-    /// write ends at an unreadable page that it covers only in part.
+    /// Returns how many bytes of a write succeed, given the unreadable pages in its range. If the write covers such a
+    /// page completely, the page becomes readable again. If it covers only a part, the write stops before that page.
     pub(super) fn accept(&mut self, offset: u64, len: u64) -> u64 {
         let end = offset + len;
         while let Some(page) = self.unreadable.range(pages_of(offset, end)).next().copied() {
@@ -131,8 +133,8 @@ impl Pages {
         cache.retain(|_, it| it.stale != 0);
     }
 
-    /// Evicts clean pages from the cache. If a failed sync dropped a sector, reading that sector now returns the old
-    /// content of the device.
+    /// Evicts clean pages from the cache. If a failed sync marked a sector clean without writing it, reading that
+    /// sector now returns the old content of the device.
     pub(super) fn drop_cache(&mut self) {
         self.cache.retain(|_, it| it.dirty != 0);
     }
@@ -198,7 +200,8 @@ impl Pages {
         self.device.get(page).unwrap_or(&None)
     }
 
-    /// Clears the bytes beyond the end of a file, because they must read as zeros when the file grows again.
+    /// Clears the device's bytes from `len`, the end of the file, onwards, because they must read as zeros when the
+    /// file grows again.
     fn forget_beyond(&mut self, len: u64) {
         self.device.truncate(len.div_ceil(PAGE) as usize);
         let within = (len % PAGE) as usize;
@@ -213,7 +216,8 @@ impl Pages {
 
 impl Cached {
     fn write(&mut self, bytes: &[u8], within: Range<usize>) {
-        // Now the whole page is dirty, including the sectors that an earlier failed sync dropped.
+        // The kernel writes whole pages. So once this write dirties the page, the sectors that an earlier failed sync
+        // left unwritten (`stale`) are dirty again too.
         self.dirty |= self.stale;
         self.stale = 0;
         for sector in within.start / SECTOR..within.end.div_ceil(SECTOR) {
@@ -235,7 +239,7 @@ impl Cached {
         }
     }
 
-    /// The content of a dirty sector after a power cut, if it differs from the old content of the device.
+    /// Draws the content of a dirty sector after a power cut. `None` if the device keeps its `old` content.
     fn after_crash(
         &self,
         sector: usize,

@@ -97,8 +97,8 @@ impl Replay {
         let header = &entries.header;
         let first = header.first();
         if !self.registers.outline.accepts(first) {
-            // The caller has already checked the position, so the only possible cause is a term that decreased. That is
-            // a bug in the program that wrote the log.
+            // The entry does not continue the log. The caller has already checked its position, so its term must be
+            // lower than the previous entry's. That is a bug in the program that wrote the log.
             tracing::error!(journal = self.ids.group, at = %first, "an entry's term is below its predecessor's");
         }
         let last = tail.places.places.last();

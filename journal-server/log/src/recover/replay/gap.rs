@@ -43,7 +43,8 @@ impl Replay {
         }
         let opens = at == DATA_START && self.report.segments == 1;
         match header.as_ref().map(|header| header.kind) {
-            // A bad payload is harmless in a Vote, Mark or Seal frame, because the header has all that replay needs.
+            // Replay needs only the header of a Seal frame, so a bad payload is harmless. The same holds for Vote and
+            // Mark frames, which the last `Some` arm handles.
             Some(FrameKind::Seal) => {
                 (tail.sealed, tail.has_seal) = (true, true);
                 return;
@@ -110,7 +111,8 @@ impl Replay {
         self.findings.push(Finding::Versions { segment, offset });
     }
 
-    /// Compares the state in a readable header with the state replayed from the earlier frames.
+    /// Compares the state in a readable header with the state replayed from the earlier frames. A difference means that
+    /// frames were lost, so this records what they held: versions, a purge mark, a truncation or entries.
     pub(super) fn compare_with_header(&mut self, tail: &mut Tail, header: &FrameHeader) -> Result<(), Error> {
         if header.versions != tail.versions {
             self.lose_versions(tail.number, header.offset);
@@ -123,7 +125,8 @@ impl Replay {
         {
             self.learn_purge(tail, mark, header);
         }
-        // Leave out the hints, because they may refer to entries after the gap.
+        // If the gap held entries, a repair later writes `header_state` into the frames that replace the gap. Leave out
+        // the hints, because they may refer to entries that come after those frames.
         let hints = Hints::default();
         let header_state = HeaderState { purged: self.registers.outline.purged(), hints, ..HeaderState::of(header) };
         self.account_for_gap(tail, After { last: header.last, chain: header.chain, header_state })
@@ -145,7 +148,8 @@ impl Replay {
         }
     }
 
-    /// Accounts for everything that was lost since the last readable frame.
+    /// Brings the replayed state up to `after`. If entries were lost since the last readable frame, records a hole for
+    /// them.
     pub(super) fn account_for_gap(&mut self, tail: &mut Tail, after: After) -> Result<(), Error> {
         let outline = &self.registers.outline;
         let same = after.last == outline.last() && after.chain == self.registers.chain;
@@ -217,8 +221,8 @@ impl Replay {
                     end: tail.offset,
                 };
                 self.cut(tail, first, before);
-                // The terms of these positions are a guess. That is safe, because the log does not run until the hole
-                // is repaired.
+                // The lost entries may have several terms, but only the last one's term is known. Assume that term for
+                // all of them. The guess is safe, because the log does not run until the hole is repaired.
                 self.registers.outline.push(LogId::new(upto.term, first), upto.position - first + 1);
                 self.open_holes.push(OpenHole::frames(hole, gap.start, after.header_state));
             }

@@ -1,13 +1,14 @@
 //! Crash recovery: replays the frames of all segments into the state of the log (`Registers`) and the index, and finds
-//! the holes, where frames that were synced cannot be read any more.
+//! the holes. A hole is a range of positions whose entries were synced, but cannot be read any more.
 //!
 //! The frames around a hole describe it. Every frame header records the state before its frame: the last id, the chain,
 //! the vote, the purge mark, and how many truncations and versions its segment had. So the first readable header after
 //! a gap (a run of unreadable frames) shows everything that the gap changed, except the entries and the versions in it.
 //! A gap that held neither entries nor versions is harmless: replay skips it, and reports no hole.
 //!
-//! Lost versions can be computed again by applying entries, as long as the version at the purge mark survives. Replay
-//! drops the first lost version, all later versions, and the applied hint.
+//! Lost versions can be computed again by applying entries, as long as the version at the purge mark survives. So when
+//! a version is lost, replay also drops all later versions and the applied hint. The node then applies the entries
+//! again, from the last version that is left.
 
 mod apply;
 mod gap;
@@ -52,7 +53,7 @@ pub enum Finding {
     UnreadableRange { segment: u64, offset: u64, end: u64 },
     /// Unreadable entries that were trimmed.
     Trimmed { segment: u64, offset: u64, first: u64, last: u64 },
-    /// One of two copies cannot be read.
+    /// A frame is stored twice, and one of its copies cannot be read.
     Copy { segment: u64, offset: u64 },
     /// The footer cannot be read; the segment is read frame by frame instead.
     Footer { segment: u64 },
@@ -60,7 +61,8 @@ pub enum Finding {
     Versions { segment: u64, offset: u64 },
 }
 
-/// The last segment, up to the end of its good frames.
+/// Replay's progress in the newest segment that it has read. After the last segment, this tells the writer where to
+/// continue.
 pub(crate) struct Tail {
     pub number: u64,
     pub file: Arc<dyn File>,
@@ -131,12 +133,12 @@ impl Replay {
         }
     }
 
-    /// Reads every frame and changes nothing on disk.
+    /// Creates a replay that reads every frame and changes nothing on disk.
     pub(crate) fn for_verification(ids: Ids) -> Self {
         Replay { clears_torn_bytes: false, reads_all: true, ..Replay::new(ids, 64 << 10) }
     }
 
-    /// Reads single segments while the log is in use.
+    /// Creates a replay for reading a single segment while the log is in use. It changes nothing on disk.
     pub(crate) fn for_inspection(ids: Ids, index_step_bytes: u64) -> Self {
         Replay { clears_torn_bytes: false, ..Replay::new(ids, index_step_bytes) }
     }
@@ -151,8 +153,9 @@ impl Replay {
         self.by_frames(begun, end)
     }
 
-    /// Reads one segment. A footer lacks the versions and the chain at the purge mark. So the footer suffices only if
-    /// the next segment opens with a State frame, which holds both. Otherwise the segment is read frame by frame.
+    /// Replays one segment. If possible, this skips the frames and uses the segment's footer, which summarizes them. A
+    /// footer lacks two things: the versions, and the chain at the purge mark. So the footer suffices only if the next
+    /// segment opens with a State frame, which holds both. Otherwise the segment is read frame by frame.
     pub(crate) fn segment(&mut self, begun: &BegunSegment, next: Option<&BegunSegment>) -> Result<(), Error> {
         self.open_oldest(begun);
         if let Some(next) = next
@@ -190,7 +193,7 @@ impl Replay {
     }
 
     /// Finishes the replay; call it once, after the last segment. Drops the holes below the purge mark. Also drops
-    /// hints and versions whose exact id is not in the log. Such a hint or version is never moved back to the last id.
+    /// hints and versions whose exact id is not in the log. It never substitutes the log's last id for such an id.
     pub(crate) fn settle(&mut self, dir: &std::path::Path) -> Result<(), Error> {
         let outline = &self.registers.outline;
         if !outline.is_complete() {
@@ -229,7 +232,7 @@ impl Replay {
             None => None,
         };
         if base.is_some_and(|base| intact <= base) {
-            // The lost versions lie below the purge mark, where no reader can ask for them.
+            // The lost versions are older than the version in force at the purge mark (`base`), so nothing needs them.
             return;
         }
         let first_after_base = base.map_or(0, |base| base + 1);
@@ -253,12 +256,13 @@ impl Replay {
         if seal.offset > next.previous_end {
             return Ok(false);
         }
-        // A truncation may shorten a hole. Only the Truncate frame has the id and the chain checksum at the new end of
-        // the hole, and the hole cannot be repaired without them.
+        // A truncation in this segment may shorten a hole in an earlier one. Repairing that hole then needs the id and
+        // the chain checksum at its new end. The Truncate frame has them but the footer does not, so read the frames.
         if seal.truncations > 0 && !self.open_holes.is_empty() {
             return Ok(false);
         }
-        // If this is the oldest segment, its first frame states where the log begins.
+        // Read the State frame that opens this segment, too. In the oldest segment, that frame is needed to learn where
+        // the log begins.
         let Some((state, versions)) = self.first_state(begun)? else { return Ok(false) };
         if state.last != self.registers.outline.last() || state.chain != self.registers.chain {
             return Ok(false);
@@ -266,8 +270,8 @@ impl Replay {
         self.state(&state, versions);
         let outline = &mut self.registers.outline;
         if seal.truncations > 0 {
-            // The code below adds the entries that were appended after the truncation. It takes their ids from the
-            // footer's term starts, or from the footer's last id.
+            // Remove all positions that a truncation in this segment reached. The code below adds back the entries that
+            // were appended afterwards. It takes their ids from the footer's term starts, or from the footer's last id.
             outline.cut_after(seal.truncated_low, None);
             self.index.cut(seal.truncated_low);
         }
@@ -363,16 +367,18 @@ impl Replay {
             }
             let (mut verdict, next) =
                 self.classify_at(&mut window, begun, at, incarnation, known_end).map_err(reading)?;
-            // An incomplete outline means that segments with entries above the replayed purge mark were deleted. A
-            // segment is deleted only after a purge mark that covers it is synced. So a synced frame with a newer mark
-            // must lie after this frame, and therefore this frame was synced too.
+            // There is one more proof of a sync. If the outline is incomplete, segments were deleted that held entries
+            // above the purge mark replayed so far. A segment is deleted only after a purge mark that covers it is
+            // synced. Replay has not seen that newer mark yet, so the mark is in this frame or a later one. Either way
+            // this frame was synced.
             if !self.registers.outline.is_complete() {
                 verdict = BadFrame::Damaged;
             }
             if verdict == BadFrame::Torn {
-                // If a torn frame follows a gap, its header may still be readable. That header holds the vote, and
-                // shows what the gap changed. It is the only copy of this state, so it must stay on disk until the
-                // state is written again. The log therefore continues in a new segment.
+                // If the torn frame follows a gap (synced frames that cannot be read), its header may still be
+                // readable. That header is then the only record of the vote and of what the gap changed. It must stay
+                // on disk until this state is written again. So mark the segment as sealed: the writer then continues
+                // in a new segment, and does not overwrite the header.
                 if self.gap.is_some()
                     && let Some(header) =
                         header_at(&mut window, &self.ids, begun.number, at, incarnation).map_err(reading)?
@@ -405,8 +411,9 @@ impl Replay {
                 }
             }
         }
-        // The unreadable last frame may have been a vote. The header after it (a Seal, or a leftover of a torn write
-        // batch) repeats the vote. Read the vote from that header, in case the next segment has nothing but its header.
+        // If the segment ends with a gap, the lost frames may have included a vote. The frame header after the gap
+        // repeats that vote; it belongs to the Seal, or to a leftover of a torn write batch. Take the vote from there,
+        // because the next segment may have no frame yet that repeats it.
         if self.gap.is_some()
             && known_end == Some(tail.offset)
             && let Some(header) =
@@ -424,7 +431,8 @@ impl Replay {
             self.check_continues(tail, entries.header.first())?;
         }
         if frame.header().kind != FrameKind::State {
-            // A repaired segment may begin without a State frame, because repair does not restore a lost one.
+            // If the oldest segment does not begin with a State frame, that frame was lost. This happens in a repaired
+            // segment, because a repair leaves out an unreadable State frame.
             self.lose_first_state(self.report.segments == 1 && tail.offset == DATA_START);
         }
         let incarnation = frame.header().incarnation;
@@ -470,9 +478,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Refuses entries that begin at or below the last position, because only a Truncate frame may remove entries. The
-    /// Entries frame has valid checksums, so the cause is a bug in the program that wrote it, and not damage. Such a
-    /// log cannot be trusted.
+    /// Refuses an Entries frame that begins at or below the log's last position. Such a frame would overwrite entries,
+    /// but only a Truncate frame may remove entries. The Entries frame has valid checksums, so the cause is a bug in
+    /// the program that wrote it, and not damage. Such a log cannot be trusted.
     fn check_continues(&self, tail: &Tail, first: LogId) -> Result<(), Error> {
         let last = self.registers.outline.last();
         if first.position >= next_position(last) {
@@ -510,7 +518,8 @@ impl Replay {
             next.get_or_insert(header.offset);
             synced_offsets.push(header.synced_upto);
             from = header.offset + 8;
-            // Stop at the first proof that the frame was synced. A known end of the frames is such a proof.
+            // Stop at the first proof that the frame was synced. If `known_end` is set, no proof from a header is
+            // needed, because all frames before that end were synced.
             if header.synced_upto > at || known_end.is_some() {
                 break;
             }
@@ -571,10 +580,10 @@ impl Replay {
     }
 }
 
-/// Returns the unreadable blocks after the end of the log. The caller may clear them only if the bytes at `end`, where
-/// the next frame header would be, are readable and all zeros. Frames are written in order, so nothing after those
-/// zeros was ever acknowledged. In any other case this returns an error, because the blocks may hold synced frames that
-/// a failing device cannot read.
+/// Returns the unreadable blocks after `end`, the end of the log, so that the caller can zero them. Zeroing is safe
+/// only if the bytes at `end`, where the next frame header would be, are readable and all zeros. Frames are written in
+/// order, so nothing after those zeros was ever acknowledged. If there are unreadable blocks and zeroing is not safe,
+/// returns an error, because the blocks may hold synced frames that a failing device cannot read.
 fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> {
     let unreadable: Vec<u64> = window.unreadable_from(end).collect();
     let header = window.get(end, FRAME_HEADER_BYTES as u64)?;

@@ -16,8 +16,8 @@ pub fn seconds_of_all(pids: &[u32]) -> f64 {
 /// The unit of CPU times in /proc, on all architectures that this program supports.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The sum of utime and stime, the 14th and 15th field of `/proc/PID/stat`. Parsing starts after the process name,
-/// because the name may contain any character.
+/// The sum of utime and stime, the 14th and 15th field of `/proc/PID/stat`. The second field is the process name in
+/// parentheses, which may itself contain spaces and `)`. So fields are counted from the last `)`.
 fn ticks_of(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_ascii_whitespace().skip(11);

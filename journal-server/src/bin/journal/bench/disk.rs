@@ -10,7 +10,7 @@ use anyhow::Context;
 
 use super::report::{Latencies, Latency};
 
-/// File size per stream.
+/// The size of the file of each stream. A stream is one thread that writes and syncs in a loop.
 const FILE_BYTES: u64 = 16 << 20;
 pub const WRITE_BYTES: usize = 4096;
 

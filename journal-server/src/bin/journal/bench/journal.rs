@@ -10,7 +10,7 @@ use proto::JournalId;
 use super::lag::Lag;
 use super::load::{FailedCall, Target};
 
-/// Append streams to the leader of one journal.
+/// A set of append streams, all of which go to the leader of one journal.
 pub struct Streams {
     journals: Vec<RemoteJournal>,
     value: Bytes,

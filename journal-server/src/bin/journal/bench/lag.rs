@@ -41,7 +41,8 @@ impl Lag {
         pairs.latencies.take().unwrap_or_else(Latencies::new).over(window)
     }
 
-    /// An entry that is read before its acknowledgement counts as zero lag.
+    /// Notes one event for the position: its acknowledgement if `answer` is true, otherwise its arrival at the reader.
+    /// Once both are known, records the lag. An entry that arrives before its acknowledgement has zero lag.
     fn pair(&self, position: Position, at: Instant, answer: bool) {
         let mut pairs = self.0.lock();
         let Some((other, other_is_answer)) = pairs.unmatched.remove(&position) else {
@@ -89,7 +90,8 @@ impl Reader {
                 Ok(())
             })
         });
-        // If the thread fails before it is ready, `stop` returns the error.
+        // `recv` fails if the thread ended before it was ready. Ignore that here, because `Reader::stop` returns the
+        // thread's error.
         let _ = is_ready.recv();
         Ok(Reader { stop, thread: Some(thread) })
     }

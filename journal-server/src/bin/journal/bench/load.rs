@@ -42,16 +42,18 @@ pub struct Plan {
     pub server_pids: Vec<u32>,
 }
 
-/// How long to wait for answers after the end. Entries without an answer by then count as unknown.
+/// How long to wait for outstanding answers after the measurement has ended. Entries without an answer by then count as
+/// unknown.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on entries in flight in an open loop. Above the limit, entries wait in the generator, and their latency still
 /// counts from when they were due.
 const IN_FLIGHT_MAX: usize = 100_000;
 /// The shortest sleep of the pacer, the thread that announces which entries are due. Entries that become due meanwhile
-/// are sent together, and their latency counts from when they were due. Waking up for each of tens of thousands of
-/// entries per second would take a good part of a core from the system under test.
+/// are sent together, and their latency counts from when they were due. Without this minimum, the pacer would wake up
+/// once per entry, tens of thousands of times a second, and take much of a core from the system under test.
 const PACER_SLEEP_MIN: Duration = Duration::from_micros(200);
-/// How long an appender waits after a failure, because a target can refuse quickly and the loop would spin.
+/// How long an appender waits after a failure, because its loop would otherwise spin while the target refuses every
+/// call at once.
 const AFTER_FAILURE: Duration = Duration::from_millis(5);
 
 /// Closed loop: `appenders` tasks, each of which waits for its answer before it sends the next entry.
@@ -91,8 +93,8 @@ pub async fn closed<T: Target>(target: Arc<T>, appenders: usize, plan: &Plan) ->
 /// coordinated omission).
 pub async fn open<T: Target>(target: Arc<T>, rate: u64, plan: &Plan) -> Load {
     let counters = Arc::new(Counters::default());
-    // The pacer sends the numbers of due entries. A short queue suffices, because their latency counts from
-    // the due time anyway.
+    // The pacer thread sends the numbers of due entries through this queue. A full queue delays the pacer, but does not
+    // hide the delay, because latency counts from the due time. So a short queue suffices.
     let (due, mut due_numbers) = mpsc::channel::<Range<u64>>(64);
     let pace = Pace { begun: Instant::now(), every: Duration::from_nanos(1_000_000_000 / rate.max(1)) };
     let pacer = {
@@ -205,7 +207,8 @@ impl Counters {
         self.first_failure.lock().get_or_insert(failed.why);
     }
 
-    /// Waits for the warm-up and the measurement. Entries answered later are not counted.
+    /// Sleeps through the warm-up, counts outcomes for the planned duration, and then tells the load to stop. Entries
+    /// answered later are not counted.
     async fn watch(&self, plan: &Plan) -> Window {
         tokio::time::sleep(plan.times.warm_up).await;
         *self.latencies.lock() = Some(Latencies::new());
@@ -305,8 +308,8 @@ mod tests {
         let stall = Duration::from_millis(300);
         let target = Stalls { from: Instant::now(), stall };
         let load = open(Arc::new(target), 1_000, &plan(0, 600)).await;
-        // Half of the entries were due during the stall. The earliest of them waited for almost all of it, and the
-        // median entry hardly waited.
+        // Half of the entries were due during the stall. The earliest of these waited for almost the whole stall, so
+        // p99 is high. The other half did not wait, so the median is low.
         assert!(load.latency.p99_us > 250_000.0, "{load:?}");
         assert!(load.latency.p50_us < 200_000.0, "{load:?}");
     }

@@ -151,7 +151,7 @@ async fn drive_journal(
          allow it with --delete-entries",
         args.journal
     );
-    // Each cluster handle has its own connections, and each stream needs one.
+    // Create one cluster handle per append stream. Handles share no connections, so each stream gets its own.
     let clusters = (0..args.streams.max(1)).map(|_| connection.cluster()).collect::<Result<Vec<_>, _>>()?;
     let for_trims = clusters[0].journal_with_id(journal.id);
     let server_pids = match &args.server_pids[..] {
@@ -222,7 +222,7 @@ async fn trim(journal: &impl Journal) {
     }
 }
 
-/// Pseudo-random bytes, so that compression on the way would not help.
+/// A payload of pseudo-random bytes, so that compression in the network or the disk cannot improve the results.
 fn value(size: u64) -> anyhow::Result<Bytes> {
     let size = usize::try_from(size).context("--sizes")?;
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;

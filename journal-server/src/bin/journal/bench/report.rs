@@ -60,9 +60,9 @@ pub struct Load {
     pub latency: Latency,
     pub rejected: u64,
     pub unknown: u64,
-    /// CPU microseconds per answer: of this process, and (next field) of the servers. The servers' value is `None` if
-    /// their processes are unknown.
+    /// CPU microseconds that this process used per answer.
     pub client_cpu_us: f64,
+    /// CPU microseconds that the servers used per answer. `None` if their processes are unknown.
     pub server_cpu_us: Option<f64>,
     /// Time between acknowledgement and arrival at a tail reader, if the load had such a reader.
     pub tail_lag: Option<Latency>,

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{ToSocketAddrs, UdpSocket};
 
-/// The ids of the processes that listen at these addresses. The error is the first address for which no process is
-/// visible.
+/// The ids of the processes that listen at these addresses. If no listening process is visible for an address, returns
+/// the first such address as the error.
 pub fn at(addresses: impl IntoIterator<Item = String>) -> Result<Vec<u32>, String> {
     let listeners = listeners();
     let mut pids = BTreeSet::new();
