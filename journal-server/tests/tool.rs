@@ -151,6 +151,16 @@ fn verify_finds_damage_in_all_segments() {
 }
 
 #[test]
+fn verify_does_not_succeed_because_its_output_is_closed() {
+    let data = data(60);
+    data.flip_entry(5);
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let status = Command::new(env!("CARGO_BIN_EXE_journal")).arg("verify").arg(data.path()).stdout(writer).status();
+    assert_eq!(status.unwrap().code(), Some(1));
+}
+
+#[test]
 fn damage_below_the_trim_position_is_only_a_note() {
     let data = data(60);
     data.open(|log| log.purge(LogId::new(1, 10)));

@@ -33,10 +33,11 @@ pub struct Damage(pub String);
 #[error("{0}")]
 pub struct Usage(pub String);
 
-/// Prints the error, if there is one, and returns the exit code. `hint` is printed too if no node answered.
-pub fn code(done: anyhow::Result<()>, hint: Option<&str>) -> ExitCode {
+/// Prints the error, if there is one, and returns the exit code. `hint` is printed too if no node answered. `is_check`
+/// means that exit code 0 reports a clean result, which a command that ended early must not claim.
+pub fn code(done: anyhow::Result<()>, hint: Option<&str>, is_check: bool) -> ExitCode {
     let Err(error) = done else { return ExitCode::SUCCESS };
-    if is_closed_pipe(&error) {
+    if is_closed_pipe(&error) && !is_check {
         // The reader of our output (`head`, for example) has stopped reading, which is not a failure.
         return ExitCode::SUCCESS;
     }

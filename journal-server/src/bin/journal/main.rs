@@ -103,6 +103,7 @@ fn main() -> ExitCode {
     // a failure here: if the limit turns out to be too low, opening a segment reports the error.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
     let hint = cli.connection.hint();
+    let is_check = matches!(cli.command, Command::Verify(_) | Command::Status(status::Args { check: true, .. }));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let done = match runtime {
         Ok(runtime) => {
@@ -113,7 +114,7 @@ fn main() -> ExitCode {
         }
         Err(error) => Err(error.into()),
     };
-    exit::code(done, hint)
+    exit::code(done, hint, is_check)
 }
 
 async fn run(cli: Cli) -> anyhow::Result<()> {

@@ -25,7 +25,7 @@ pub struct Args {
     json: bool,
     /// Exit with code 1 if anything needs attention
     #[arg(long)]
-    check: bool,
+    pub check: bool,
 }
 
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
