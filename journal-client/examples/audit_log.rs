@@ -71,6 +71,7 @@ async fn follow(journal: &RemoteJournal, saved: &Path) -> anyhow::Result<()> {
         Ok(text) => Position(text.trim().parse().context("the saved position is not a number")?),
         Err(_) => journal.describe().await?.start,
     };
+    // The ids are not saved with the position, so a duplicate that follows a restart of this reader is printed again.
     let mut recent: VecDeque<String> = VecDeque::new();
     loop {
         let mut tail = journal.tail(from).await?;

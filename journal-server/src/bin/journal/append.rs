@@ -217,9 +217,10 @@ impl Sender {
             Err(error @ AppendError::Unknown(_)) => Some(error.clone()),
             _ => None,
         });
-        let overtaken = rest.iter().any(Result::is_ok).then(|| {
-            AppendError::Unknown("it was rejected, but later entries were appended; the rest was not sent again".into())
-        });
+        let overtaken = rest
+            .iter()
+            .any(Result::is_ok)
+            .then(|| AppendError::Unknown("it was rejected, but later entries were appended".into()));
         let first = rest.first().and_then(|answer| answer.clone().err());
         Ok((positions, unknown.or(overtaken).or(first)))
     }
