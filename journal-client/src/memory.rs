@@ -116,6 +116,8 @@ impl MemoryJournal {
 
     fn close(&self, why: Refusal) {
         self.shared.state.lock().closed = Some(why);
+        // Wake the readers, because they must fail if the journal was deleted.
+        self.shared.tail.send_modify(|_| {});
     }
 
     /// Begins a new term as a new leader does: with a position that holds no entry.
@@ -249,10 +251,7 @@ impl Journal for MemoryJournal {
                         let next = run.to;
                         return Some((Ok(run), Some((tail, shared, next))));
                     }
-                    Ok(None) => {
-                        let moved = tail.wait_for(|tail| *tail > from).await;
-                        moved.expect("`shared` keeps the sender alive");
-                    }
+                    Ok(None) => tail.changed().await.expect("`shared` keeps the sender alive"),
                 }
             }
         });
@@ -404,6 +403,18 @@ mod tests {
     async fn the_memory_journal_passes_the_suite() {
         let count = conformance::run_all(|| async { Arc::new(MemoryJournal::new("memory")) as Arc<dyn Journal> }).await;
         println!("{count} clauses");
+    }
+
+    #[tokio::test]
+    async fn a_waiting_reader_of_a_replaced_checkpoint_fails() {
+        use futures::FutureExt;
+
+        let journal = MemoryJournal::new("memory");
+        let first = journal.begin_checkpoint(None, 100).await.unwrap();
+        let mut pieces = journal.checkpoint(first).tail(Position(1)).await.unwrap();
+        assert!(pieces.next().now_or_never().is_none());
+        journal.begin_checkpoint(Some(first), 100).await.unwrap();
+        assert!(matches!(pieces.next().now_or_never(), Some(Some(Err(_)))));
     }
 
     async fn everything(journal: &MemoryJournal) -> Vec<Vec<u8>> {
