@@ -119,7 +119,8 @@ pub fn address(text: &str) -> Result<String, String> {
     let bracketed = host.starts_with('[') && host.ends_with(']');
     let plain = !host.contains([':', '[', ']', '/', ' ', '=']);
     match port.parse::<u16>() {
-        Ok(_) if !host.is_empty() && (bracketed || plain) => Ok(text.into()),
+        // DNS allows 253 characters in a name.
+        Ok(_) if (1..=253).contains(&host.len()) && (bracketed || plain) => Ok(text.into()),
         Ok(_) | Err(_) => Err(advice()),
     }
 }
@@ -187,6 +188,7 @@ mod tests {
         for bad in ["", ":1", "h", "h:", "h:65536", "::1:7400", "a=b:1", "http://h:1"] {
             assert!(address(bad).is_err(), "{bad} was taken for an address");
         }
+        assert!(address(&format!("{}:1", "h".repeat(254))).is_err());
     }
 
     #[test]

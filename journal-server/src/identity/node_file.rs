@@ -280,8 +280,8 @@ fn encode_members(members: &[Member], out: &mut Vec<u8>) {
     }
 }
 
-/// Encodes a text, cut to 1024 bytes. Names and addresses are validated against much lower limits on input. Cutting a
-/// longer text is better than refusing it, because only people read the text.
+/// Encodes a text, cut to 1024 bytes. Names and addresses are never cut, because the flags that set them have much
+/// lower limits.
 fn encode_text(text: &str, out: &mut Vec<u8>) {
     let mut end = text.len().min(1024);
     while !text.is_char_boundary(end) {
