@@ -56,7 +56,6 @@ impl Forming {
             name: self.0.name.clone(),
             address: self.0.address.clone(),
             cluster_id: cluster.map(|id| id.to_string()).unwrap_or_default(),
-            formed: cluster.is_some(),
             list_hash: self.list_hash(),
         }
     }
