@@ -48,7 +48,7 @@ impl ServedPosition {
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
         let last =
             ServedPosition { file, writer, journal, position: left.map_or(Position::NONE, |(_, position)| position) };
-        last.write()?;
+        last.write(last.position)?;
         Ok(last)
     }
 
@@ -57,16 +57,17 @@ impl ServedPosition {
     /// their positions until it has caught up.
     pub fn advance(&mut self, position: Position) -> io::Result<()> {
         if position > self.position {
+            // Write first, so that the next call writes again if this write fails.
+            self.write(position)?;
             self.position = position;
-            self.write()?;
         }
         Ok(())
     }
 
     /// Writes the record with a single call. The record lies within one page of the file, so no reader sees it half
     /// written.
-    fn write(&self) -> io::Result<()> {
-        let record = [self.journal.to_le_bytes(), self.position.0.to_le_bytes()].concat();
+    fn write(&self, position: Position) -> io::Result<()> {
+        let record = [self.journal.to_le_bytes(), position.0.to_le_bytes()].concat();
         self.file.write_all_at(&record, self.writer.place())
     }
 }
@@ -91,6 +92,15 @@ pub fn read(dir: &Path) -> Option<(u64, Position)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_position_that_was_not_written_is_not_taken_for_recorded() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut served = ServedPosition::open(dir.path(), 7, Writer::Adapter).unwrap();
+        served.file = File::open(dir.path().join(FILE)).unwrap();
+        assert!(served.advance(Position(500)).is_err(), "the file is read-only");
+        assert!(served.advance(Position(500)).is_err());
+    }
 
     #[test]
     fn the_served_position_is_durable_and_never_falls() {
