@@ -222,7 +222,11 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
         position = io.read_u64() => Position(position?),
     };
     let named = async {
-        let mut name = vec![0; usize::from(io.read_u16().await?).min(NAME_BYTES_MAX)];
+        let length = usize::from(io.read_u16().await?);
+        if length > NAME_BYTES_MAX {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the client's name is too long"));
+        }
+        let mut name = vec![0; length];
         io.read_exact(&mut name).await?;
         Ok::<_, io::Error>(String::from_utf8(name).ok().filter(|name| !name.is_empty()))
     };
