@@ -3,7 +3,7 @@
 //! One adapter writes an entry, and all adapters read it for as long as the journal holds it. The readers may be of
 //! other releases than the writer. So the entry itself holds everything that decides its effect, and no command line
 //! flag influences how it is applied. Each reader checks the bytes: malformed input must never cause a panic, nor an
-//! allocation larger than the input.
+//! allocation out of proportion to the input.
 
 mod auth;
 mod codec;

@@ -108,9 +108,9 @@ pub struct Application<'a> {
     changes: Vec<Row>,
     /// How many of `changes` are applied so far.
     made: usize,
-    /// The last lease that this entry ended. It is kept here so that it is freed in [`Application::finish`], which runs
-    /// without the lock of the state. Freeing may take long, because a lease may have very many keys.
-    ended: Option<Lease>,
+    /// The leases that this entry ended. They are kept here so that they are freed in [`Application::finish`], which
+    /// runs without the lock of the state. Freeing may take long, because a lease may have very many keys.
+    ended: Vec<Lease>,
 }
 
 enum Stage {
@@ -146,7 +146,7 @@ impl<'a> Application<'a> {
             hash: 0,
         };
         let (stage, changes) = (Stage::Undecided, Vec::new());
-        Application { body, applied, begun: false, next: 0, stage, changes, made: 0, ended: None }
+        Application { body, applied, begun: false, next: 0, stage, changes, made: 0, ended: Vec::new() }
     }
 
     /// Continues until the entry is done, the next decision may visit many keys, or `keys_max` keys are changed.
@@ -241,7 +241,7 @@ impl<'a> Application<'a> {
                 if let Some(lease) = state.leases.remove(&id) {
                     state.sums.leases = state.sums.leases.wrapping_sub(hash::of_lease(id, &lease));
                     applied.dirty.insert(MetaKey::Lease(id));
-                    self.ended = Some(lease);
+                    self.ended.push(lease);
                 }
                 self.changes = changes;
             }
