@@ -324,7 +324,7 @@ impl Decoder {
                     }
                 }
                 if self.rows > 0 && at <= self.last {
-                    return Err(Malformed::Unknown("order of rows"));
+                    return Err(Malformed::Order);
                 }
                 self.rows += 1;
                 self.last = at;

@@ -226,9 +226,9 @@ impl Leader {
         }
     }
 
-    /// Asks all nodes in parallel who the leader is, and returns the first leader named that is not marked as failed. If
-    /// the nodes name only failed or outdated leaders, it returns the one with the highest term. It stops waiting for
-    /// further replies once a majority has named the same leader.
+    /// Asks all nodes in parallel who the leader is, and returns the first leader named that is not marked as failed.
+    /// If the nodes name only failed or outdated leaders, it returns the one with the highest term. It stops waiting
+    /// for further replies once a majority has named the same leader.
     async fn search(&self) -> Result<String, Error> {
         let addresses = self.nodes.addresses();
         let majority = addresses.len() / 2 + 1;

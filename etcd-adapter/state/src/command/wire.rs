@@ -16,6 +16,8 @@ pub enum Malformed {
     Text,
     #[error("an unknown {0}")]
     Unknown(&'static str),
+    #[error("a row is out of order")]
+    Order,
     #[error("it is nested too deeply")]
     Deep,
     #[error("{0} bytes are left over")]

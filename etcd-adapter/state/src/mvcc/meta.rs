@@ -137,7 +137,7 @@ pub enum Unusable {
     Record(#[from] Malformed),
     #[error("the record with the applied position and the revision is missing")]
     NoScalars,
-    #[error("its rows and records do not belong together: its hash is {found:032x} and should be {expected:032x}")]
+    #[error("the stored data has the hash {found:032x}, but {expected:032x} was expected")]
     Hash { found: u128, expected: u128 },
     #[error("the row {0} is out of order, or above the state's revision")]
     Row(super::types::At),

@@ -19,17 +19,17 @@ const FIRST_FRAME: usize = 8192;
 /// Counts of the outcomes.
 #[derive(Debug, Default)]
 struct Outcomes {
-    /// Nothing that matters changed: padding, removed entries, or one of two copies.
+    /// The log reads back unchanged, because the flip hit padding, removed entries, or data that is stored twice.
     harmless: u64,
-    /// Nothing proved that the flipped frame was synced, so it was cut and counted.
+    /// Nothing proved that the flipped frame was synced, so recovery cut it and reported it as torn.
     cut: u64,
-    /// The log waited for its peers, and was repaired with the original entries.
+    /// Recovery found the damage, and it was repaired with the original entries.
     repaired_at_start: u64,
-    /// The log waited for its peers, and no offered entries repaired it.
+    /// Recovery found the damage, and the original entries could not repair it.
     not_repaired_at_start: u64,
     /// A reader found the damage, and it was repaired with the original entries.
     repaired: u64,
-    /// A reader found the damage, and no offered entries repaired it.
+    /// A reader found the damage, and the original entries could not repair it.
     not_repaired: u64,
 }
 

@@ -75,11 +75,11 @@ async fn drive(
 }
 
 fn figure(adapters: usize, which: usize, values: Vec<f64>) -> Figure {
-    let of = ["its own", "another"][which];
+    let of = ["the listed", "another"][which];
     Figure {
         name: name(adapters, NAMES[which]).into(),
         what: format!(
-            "{}, a consistent list through kube-apiserver right after a write of {of} kind, p99",
+            "{}, a consistent list through kube-apiserver right after a write to {of} resource kind, p99",
             side(adapters)
         )
         .into(),

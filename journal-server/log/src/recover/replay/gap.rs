@@ -43,8 +43,7 @@ impl Replay {
         }
         let opens = at == DATA_START && self.report.segments == 1;
         match header.as_ref().map(|header| header.kind) {
-            // Replay needs only the header of a Seal frame, so a bad payload is harmless. The same holds for Vote and
-            // Mark frames, which the last `Some` arm handles.
+            // Replay needs only the header of a Seal frame, so a bad payload is harmless.
             Some(FrameKind::Seal) => {
                 (tail.sealed, tail.has_seal) = (true, true);
                 return;
@@ -69,6 +68,7 @@ impl Replay {
                 self.note_unreadable_range(begun.number, at, tail.offset);
                 return;
             }
+            // Vote, Truncate, Purge and Mark frames: replay needs only their headers, so just note the unreadable bytes.
             Some(kind) if kind != FrameKind::Entries => {
                 self.note_unreadable_range(begun.number, at, tail.offset);
                 return;
