@@ -70,7 +70,7 @@ impl Checkpoint {
 impl Registered {
     fn from_wire(registered: wire::RegisteredCheckpoint) -> Result<Registered, Error> {
         let hash = <[u8; 16]>::try_from(&registered.hash[..])
-            .map_err(|_| Error::Protocol(format!("a content hash of {} bytes", registered.hash.len())))?;
+            .map_err(|_| Error::Protocol(format!("a content hash has {} bytes, not 16", registered.hash.len())))?;
         Ok(Registered {
             position: Position(registered.position),
             end: Position(registered.end),

@@ -114,7 +114,7 @@ pub enum Error {
     Protocol(String),
     /// The journal is shorter than it was. It has lost entries, so nothing that was read from the journal can be
     /// trusted.
-    #[error("the journal ends at {tail}, but reached {seen} before")]
+    #[error("the journal has lost entries: it ends at position {tail}, but earlier it reached {seen}")]
     Shorter { tail: Position, seen: Position },
 }
 
@@ -122,10 +122,10 @@ pub enum Error {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TailError {
     /// The entries asked for are trimmed. Reading can continue at `start`.
-    #[error("the journal begins at {start} now")]
+    #[error("the requested entries were trimmed: the journal begins at {start} now")]
     Gap { start: Position },
     /// A run did not begin where the last one ended, or a checksum was wrong. The client never skips such a run.
-    #[error("the tail is broken at {at}: {why}")]
+    #[error("invalid data received at position {at}: {why}")]
     Broken { at: Position, why: String },
     #[error(transparent)]
     Failed(#[from] Error),

@@ -57,7 +57,7 @@ pub enum TlsError {
     Empty { path: PathBuf, what: &'static str },
     #[error("{cert} and {key} do not belong together: {why}")]
     Mismatch { cert: PathBuf, key: PathBuf, why: String },
-    #[error("{ca} cannot be trusted: {why}")]
+    #[error("{ca} cannot be used to verify certificates: {why}")]
     Authority { ca: PathBuf, why: String },
     #[error(
         "{cert} is a certificate of version 1, which has no subject alternative names: create a version 3 \

@@ -213,7 +213,7 @@ const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(200);
 
 /// Connects to the first address that accepts.
 async fn connect_to_any(address: &str, resolved: &[SocketAddr]) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address} has no address"));
+    let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address} resolves to no IP address"));
     let mut resolved = resolved.iter().copied();
     let mut trying = FuturesUnordered::new();
     loop {

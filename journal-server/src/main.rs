@@ -82,7 +82,7 @@ fn raise_open_file_limit() {
     match rlimit::increase_nofile_limit(u64::MAX) {
         Ok(files) if files >= FILES_MIN => {}
         Ok(files) => tracing::warn!(
-            "no more than {files} files may be open here, one for each 64 MiB of journals: raise LimitNOFILE"
+            "no more than {files} files may be open, and each segment and connection needs one: raise LimitNOFILE"
         ),
         Err(error) => tracing::warn!("the limit of open files cannot be raised: {error}"),
     }

@@ -272,7 +272,7 @@ impl Server {
             self.tasks.wait().await;
         };
         if tokio::time::timeout(self.drain, orderly).await.is_err() {
-            tracing::warn!("the stop took longer than {:?}: leaving the rest", self.drain);
+            tracing::warn!("the stop took longer than {:?}: cutting the remaining connections", self.drain);
             self.stop.cancel();
         }
         match self.fatal_error.failure() {

@@ -451,7 +451,7 @@ fn problems_of(node: &Node) -> Vec<String> {
         _ => "",
     };
     let damaged = node.disk.as_ref().map_or(0, |disk| disk.segments_damaged);
-    let damaged = (damaged > 0).then(|| format!("{}: {}: {damaged} segments", Trouble::DAMAGED, node.name));
+    let damaged = (damaged > 0).then(|| format!("{}: {}: {damaged} damaged segments", Trouble::DAMAGED, node.name));
     let troubles = node.troubles.iter().map(|trouble| match trouble.split_once(": ") {
         Some((trouble, why)) => format!("{trouble}: {}{state}: {why}", node.name),
         None => format!("{trouble}: {}{state}", node.name),

@@ -64,7 +64,7 @@ impl ClusterLayout {
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
         let layout: ClusterLayout =
-            serde_json::from_str(&text).with_context(|| format!("{} is not readable", path.display()))?;
+            serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))?;
         if layout.version != 1 {
             bail!("{} has version {}, expected 1", path.display(), layout.version);
         }

@@ -156,7 +156,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         _ = interrupt.recv() => return Ok(()),
         killed = stopping => killed,
     };
-    ensure!(killed.is_empty(), "killed after the stop timeout: {}", killed.join(", "));
+    ensure!(killed.is_empty(), "these processes did not stop in time and were killed: {}", killed.join(", "));
     eprintln!("stopped; the data is in {}", cluster.dir().display());
     Ok(())
 }

@@ -87,7 +87,7 @@ impl Copier {
                 Some(due) => timeout_at(due, runs.next()).await,
             };
             if let Ok(run) = next {
-                let run = run.context("the journal's tail ended")??;
+                let run = run.context("the stream of the journal's entries ended early")??;
                 if run.from == run.to {
                     continue;
                 }
@@ -156,7 +156,7 @@ impl Copier {
         let mut runs = pieces.tail(Position::NONE.next()).await?;
         let (mut part, mut part_bytes, mut next) = (Vec::new(), 0, Position::NONE);
         while next < it.end {
-            let run = runs.next().await.context("the checkpoint's tail ended")??;
+            let run = runs.next().await.context("the stream of the checkpoint's pieces ended early")??;
             next = run.to;
             part_bytes += bytes_of(&run);
             part.push(run);

@@ -312,7 +312,7 @@ async fn choose(archive: &Archive, name: Option<&str>) -> anyhow::Result<(Timeli
             chosen = Some((timeline, contents));
         }
     }
-    chosen.context("the archive has no such timeline: see `etcd-archive list`")
+    chosen.context("the archive is empty, or lacks the requested timeline: see `etcd-archive list`")
 }
 
 /// A journal that ends at a moment.

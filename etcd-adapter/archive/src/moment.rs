@@ -135,7 +135,7 @@ impl Search {
         let (time_ms, end) = match moment {
             Moment::Newest => (None, end),
             Moment::Position(position) => {
-                ensure!(position <= end, "the entries end at {end}");
+                ensure!(position <= end, "the requested position is too high: the entries end at position {end}");
                 (None, position)
             }
             Moment::Time(time_ms) => (Some(time_ms), end),
@@ -198,7 +198,7 @@ pub async fn end_in_journal(journal: &dyn Journal, moment: Moment) -> anyhow::Re
     };
     let mut runs = journal.tail(next).await?;
     while next < search.end {
-        let run = runs.next().await.context("the journal's tail ended")??;
+        let run = runs.next().await.context("the stream of the journal's entries ended early")??;
         search.add_all(&run);
         next = run.to;
     }

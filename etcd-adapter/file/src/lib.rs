@@ -45,8 +45,8 @@ pub enum Unreadable {
     Newer(String),
     /// The log has requests whose effect depends on the permissions at the time etcd applied them.
     #[error(
-        "its log has requests that only etcd can apply, because authentication is enabled, or users or roles changed \
-         last: start that etcd again, and import a snapshot of it"
+        "its log has requests that only etcd can apply, because authentication is enabled, or because they change \
+         users or roles: start that etcd again, and import a snapshot of it"
     )]
     AuthInLog,
     #[error("the directory has no write-ahead log of etcd")]
@@ -57,6 +57,8 @@ pub enum Unreadable {
     Gap { from: u64, to: u64 },
     #[error("the log has a request of kind {0}, which this program does not know: upgrade this program")]
     UnknownRequest(u64),
+    #[error("the log has a request with fields that this program does not know: upgrade this program")]
+    UnknownFields,
 }
 
 /// Decodes a message. Returns `None` if the message is malformed or has unknown fields. Decoding drops unknown fields,

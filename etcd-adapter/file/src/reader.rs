@@ -106,7 +106,7 @@ impl<F: Read + Seek> Reader<F> {
             bytes += item.value.len();
             let (at, is_tombstone) = place(&item.key).ok_or(Unreadable::Malformed("revision"))?;
             if at <= self.last || at.main > self.imported.revision {
-                return Err(Unreadable::Malformed("order of revisions"));
+                return Err(Unreadable::Malformed("history (a revision is out of order)"));
             }
             self.last = at;
             if item.value.is_empty() && at.main <= self.imported.compact_revision {
@@ -114,7 +114,7 @@ impl<F: Read + Seek> Reader<F> {
                 // changes no key.
                 continue;
             }
-            rows.push(row(at, is_tombstone, item.value).ok_or(Unreadable::Malformed("version"))?);
+            rows.push(row(at, is_tombstone, item.value).ok_or(Unreadable::Malformed("version of a key"))?);
         }
         Ok(rows)
     }

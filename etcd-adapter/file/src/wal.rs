@@ -360,7 +360,7 @@ pub(crate) fn command(request: Bytes) -> Result<Option<Command>, Unreadable> {
 }
 
 fn request_of<M: Message + Default>(body: Bytes) -> Result<M, Unreadable> {
-    decode_lossless(body).ok_or(Unreadable::Malformed("request in its log (or a request with unknown fields)"))
+    decode_lossless(body).ok_or(Unreadable::UnknownFields)
 }
 
 fn alarm(request: AlarmRequest) -> Option<Command> {
@@ -472,7 +472,7 @@ mod tests {
         let of = |bytes: &'static [u8]| command(Bytes::from_static(bytes));
         assert!(matches!(of(&[12 << 3 | 2, 0]), Err(Unreadable::UnknownRequest(12))));
         // A put with a field 15.
-        assert!(matches!(of(&[4 << 3 | 2, 2, 15 << 3, 1]), Err(Unreadable::Malformed(_))));
+        assert!(matches!(of(&[4 << 3 | 2, 2, 15 << 3, 1]), Err(Unreadable::UnknownFields)));
         assert!(matches!(of(&[11 << 3 | 2, 0]), Ok(None)));
     }
 }

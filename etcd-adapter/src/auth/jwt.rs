@@ -103,7 +103,7 @@ impl Jwt {
         let signer = private.choose_scheme(&[scheme]).ok_or_else(|| unfit(&format!("not a key for {method}")))?;
         let public = bare_key(&private.public_key().ok_or_else(|| unfit(&"it has no public key"))?)?;
         if public_key.is_some_and(|configured| configured != public) {
-            return Err("pub-key and priv-key do not belong together".into());
+            return Err("pub-key is not the public key of priv-key".into());
         }
         Ok(Jwt { method, key: Key::Pair { scheme, public, signer: Some(signer) }, ttl })
     }
@@ -301,7 +301,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (one, other) = (options("ES256", &dir), options("ES384", &dir));
         let error_of = |options: Options| Jwt::load(options).unwrap_err();
-        assert!(error_of(Options { public_key: other.public_key, ..one }).contains("do not belong together"));
+        assert!(error_of(Options { public_key: other.public_key, ..one }).contains("is not the public key of"));
         assert!(error_of(Options { method: "RS256".into(), ..options("ES256", &dir) }).contains("not a key for RS256"));
         assert!(error_of(Options { method: "ES512".into(), ..options("ES256", &dir) }).contains("sign-method"));
         assert!(error_of(Options { method: "ES256".into(), ..Options::default() }).contains("priv-key"));

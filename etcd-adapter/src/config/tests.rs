@@ -263,7 +263,7 @@ fn srv_5_etcds_sample_file_is_accepted_with_a_journal_beside_it() {
     std::fs::write(file.path(), text.replace("allowed-hostname:", "allowed-hostname: h")).unwrap();
     let text = problems(&[&path, "--ephemeral"]);
     assert!(
-        ["client", "peer"].iter().all(|whose| text.contains(&format!("{whose}-cert-allowed-cn: drop it"))),
+        ["client", "peer"].iter().all(|whose| text.contains(&format!("{whose}-cert-allowed-cn: cannot be"))),
         "{text}"
     );
 }

@@ -83,7 +83,7 @@ fn build_names(
     let names = g.list(names_flag, name);
     let common_names = g.list(common_names_flag, |text| Ok(text.to_owned()));
     if !names.is_empty() && !common_names.is_empty() {
-        g.problems.push(format!("{common_names_flag}: drop it, or drop {names_flag}"));
+        g.problems.push(format!("{common_names_flag}: cannot be combined with {names_flag}: drop one of the two"));
     }
     (names, common_names)
 }

@@ -125,7 +125,7 @@ impl HealthSource for Health {
                 let (trouble, why) = match timeout(Duration::from_secs(2), shared.reads.confirm()).await {
                     Ok(Ok(())) => return Ok(()),
                     Ok(Err(Unconfirmed::FailedOver)) => (Trouble::FAILED_OVER, "another adapter serves the clients"),
-                    Ok(Err(Unconfirmed::Stopped)) => (Trouble::STOPPING, "this adapter stops"),
+                    Ok(Err(Unconfirmed::Stopped)) => (Trouble::STOPPING, "this adapter is stopping"),
                     Ok(Err(Unconfirmed::TooMany)) => (Trouble::NO_JOURNAL, "too many reads wait for the journal"),
                     Ok(Err(Unconfirmed::Timeout)) | Err(_) => {
                         if shared.reads.last_answer().is_some_and(|answer| answer.at > began) {

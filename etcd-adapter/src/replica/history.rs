@@ -47,7 +47,7 @@ impl Dispute {
 impl fmt::Display for Dispute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Dispute { agreed, differs, .. } = self;
-        write!(f, "the replayed state differs from what adapters had, since an entry between {agreed} and {differs}")
+        write!(f, "the replayed state differs from what adapters reported, starting between {agreed} and {differs}")
     }
 }
 

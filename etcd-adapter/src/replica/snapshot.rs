@@ -37,7 +37,7 @@ pub const PIECE_BYTES: usize = 1 << 20;
 pub enum Closed {
     #[error("the snapshot was closed, because the store runs short of space")]
     Revoked,
-    #[error("the adapter stops")]
+    #[error("the adapter is stopping")]
     Stopped,
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -364,7 +364,7 @@ impl Supervisor {
         match self.reread() {
             Ok(()) => true,
             Err(error) => {
-                tracing::error!(trouble = %Trouble::RELOAD_FAILED, "the adapter is not started anew: {error:#}");
+                tracing::error!(trouble = %Trouble::RELOAD_FAILED, "cannot reload the adapter: {error:#}");
                 false
             }
         }

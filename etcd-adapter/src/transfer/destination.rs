@@ -43,8 +43,8 @@ impl Destination {
     fn exists(&self) -> String {
         let name = &self.name;
         format!(
-            "the journal `{name}` exists already: choose another name with --journal, or, if a command that was killed \
-             has left it, `journal delete {name}`"
+            "the journal `{name}` exists already: choose another name with --journal, or, if an interrupted import or \
+             restore left it behind, run `journal delete {name}`"
         )
     }
 
@@ -67,7 +67,7 @@ impl Destination {
             return Err(match admin.delete(name).await {
                 Ok(()) => error.context(format!("the journal `{name}` could not be filled, and is deleted again")),
                 Err(why) => error.context(format!(
-                    "the journal `{name}` is incomplete, and cannot be deleted ({why}): `journal delete {name}`"
+                    "the journal `{name}` is incomplete, and cannot be deleted ({why}): run `journal delete {name}`"
                 )),
             });
         }

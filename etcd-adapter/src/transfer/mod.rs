@@ -130,7 +130,7 @@ impl Content {
             let refusal = applied.replies.iter().find_map(|reply| reply.result.as_ref().err().filter(differs));
             ensure!(
                 applied.outcome == Outcome::Taken && refusal.is_none(),
-                "a request in the log is refused here, and etcd has applied it ({refusal:?}): start that etcd again, \
+                "etcd applied a request in its WAL that this program refuses ({refusal:?}): start that etcd again, \
                  and import a snapshot of it"
             );
             done.add(&applied.changes, progress);

@@ -212,7 +212,7 @@ async fn a_disputed_checkpoint_is_not_registered() {
     let two = Simulated::start(&journal, "two", Arc::default()).await;
     two.put("k", 30_000).await;
     let failed = one.adapter.failed().await;
-    assert!(failed.to_string().contains("other adapters have another state at "), "{failed}");
+    assert!(failed.to_string().contains("differs from that of other adapters"), "{failed}");
     assert!(two.adapter.apply_status().lock().disagrees.is_some());
     sleep(Duration::from_secs(20)).await;
     assert!(registered(&journal).await.is_empty());

@@ -62,7 +62,7 @@ impl Replica {
     async fn failed(&mut self) -> anyhow::Error {
         let failed = tokio::time::timeout(Duration::from_secs(10), self.adapter.failed()).await;
         let error = failed.expect("the divergence must be detected");
-        assert!(error.to_string().contains("other adapters have another state at "), "{error}");
+        assert!(error.to_string().contains("differs from that of other adapters"), "{error}");
         error
     }
 

@@ -301,7 +301,7 @@ async fn if_two_adapters_disagree_the_older_one_rebuilds() {
     KvClient::new(channel).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
     report_false_hash(&journal, "liar").await;
     let ended = tokio::time::timeout(Duration::from_secs(5), one.failed()).await.unwrap();
-    assert!(ended.to_string().contains("another state"), "{ended}");
+    assert!(ended.to_string().contains("differs from that of other adapters"), "{ended}");
 }
 
 #[tokio::test]

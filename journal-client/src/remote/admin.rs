@@ -269,7 +269,7 @@ impl Admin {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
         remaining_of(change.position, &answers)
-            .ok_or_else(|| Error::Unavailable("no node answers that has applied the change".into()))
+            .ok_or_else(|| Error::Unavailable("no current member that has applied the change was reached".into()))
     }
 
     /// Moves the leadership of one journal, or of the catalogue, to the given node or to the healthiest one.
@@ -401,7 +401,7 @@ fn remaining_of(position: u64, answers: &[&NodeStatus]) -> Option<Option<String>
 }
 
 pub(crate) fn journal_info(journal: Option<wire::JournalInfo>) -> Result<JournalInfo, Error> {
-    let journal = journal.ok_or_else(|| Error::Protocol("a reply without a journal".into()))?;
+    let journal = journal.ok_or_else(|| Error::Protocol("the reply describes no journal".into()))?;
     let policy = match journal.policy() {
         wire::TrimPolicy::Free => TrimPolicy::Free,
         wire::TrimPolicy::Checkpointed => TrimPolicy::Checkpointed,

@@ -232,7 +232,7 @@ fn description(reply: wire::DescribeReply) -> Result<Description, Error> {
     let journal = journal_info(reply.journal)?;
     if reply.start > reply.tail {
         let (start, tail) = (reply.start, reply.tail);
-        return Err(Error::Protocol(format!("a journal whose start {start} is above its tail {tail}")));
+        return Err(Error::Protocol(format!("the journal's start {start} is above its tail {tail}")));
     }
     Ok(Description {
         id: journal.id,

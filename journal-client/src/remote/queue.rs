@@ -292,7 +292,7 @@ impl Queue {
         let count = last.checked_sub(first).and_then(|n| n.checked_add(1));
         let mut state = self.state.lock();
         if first <= state.last_position.0 {
-            return Err(format!("position {first} answered after {}", state.last_position));
+            return Err(format!("position {first} was acknowledged after position {}", state.last_position));
         }
         let entries = state.answered(count)?;
         state.last_position = Position(last);

@@ -48,28 +48,28 @@ impl RunReader {
     pub fn take(&mut self, run: wire::TailRun) -> Result<Run, TailError> {
         let broken = |at: u64, why: String| Err(TailError::Broken { at: Position(at), why });
         if run.from != self.next.0 {
-            return broken(self.next.0, format!("the next run begins at {}", run.from));
+            return broken(self.next.0, format!("the node sent a run that begins at {} instead", run.from));
         }
         if run.to < run.from {
-            return broken(run.from, format!("a run ends at {1} and begins at {0}", run.from, run.to));
+            return broken(run.from, format!("a run ends at {1}, before its start at {0}", run.from, run.to));
         }
         let writers: Vec<Arc<str>> = run.writers.into_iter().map(Into::into).collect();
         let mut lowest = run.from;
         let mut entries = Vec::with_capacity(run.entries.len());
         for entry in run.entries {
             if entry.position < lowest || entry.position >= run.to {
-                return broken(entry.position, format!("an entry outside [{lowest}, {})", run.to));
+                return broken(entry.position, format!("the entry is outside the range [{lowest}, {})", run.to));
             }
             let crc = crc32fast::hash(&entry.payload);
             if crc != entry.crc {
-                let why = format!("checksum {crc:08x}, expected {:08x}", entry.crc);
+                let why = format!("the entry has the checksum {crc:08x}, but {:08x} was expected", entry.crc);
                 return broken(entry.position, why);
             }
             let writer = match entry.writer.checked_sub(1) {
                 None => Arc::default(),
                 Some(index) => match writers.get(index as usize) {
                     Some(writer) => writer.clone(),
-                    None => return broken(entry.position, format!("writer {} of {}", entry.writer, writers.len())),
+                    None => return broken(entry.position, format!("bad writer {} of {}", entry.writer, writers.len())),
                 },
             };
             lowest = entry.position + 1;

@@ -55,7 +55,7 @@ pub(super) async fn open(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<App
         let mut replies = client.append(requests).await.map_err(status)?.into_inner();
         match replies.message().await.map_err(status)? {
             Some(wire::AppendReply { term, outcome: Some(Outcome::Opened(opened)) }) => Ok((replies, term, opened)),
-            Some(_) => Err(Error::Protocol("an append stream that did not begin with `opened`".into())),
+            Some(_) => Err(Error::Protocol("the append stream did not begin with `opened`".into())),
             None => Err(Error::Unavailable("the append stream ended before it was opened".into())),
         }
     };
@@ -176,7 +176,7 @@ impl AppendStream {
                 self.leader.metrics.unknown.increment(count);
                 Ok(())
             }
-            Some(Outcome::Opened(_)) => Err("opened twice".into()),
+            Some(Outcome::Opened(_)) => Err("the append stream was opened twice".into()),
             None => Err("an answer without an outcome".into()),
         }
     }

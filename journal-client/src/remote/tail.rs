@@ -343,7 +343,7 @@ impl Source {
                 Event::End(TailError::Gap { start: Position(gap.start) })
             }
             Some(Kind::Gap(gap)) => Event::End(TailError::Failed(Error::Protocol(format!(
-                "a gap that ends at {1}, not above {0}",
+                "the node reports position {0} as trimmed, but says that the journal begins at {1}",
                 reader.next, gap.start
             )))),
             Some(Kind::Behind(behind)) => Event::Lost(format!("the node has no entries below {}", behind.holds_from)),

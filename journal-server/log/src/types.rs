@@ -366,7 +366,7 @@ pub enum Error {
     #[error("damaged: {hole}")]
     Damaged { hole: Box<Hole> },
     /// The position was purged; `first` is the lowest one that may be asked for.
-    #[error("purged below {first}")]
+    #[error("the entries below position {first} were purged from this node's log")]
     Purged { first: u64 },
     /// A repair does not fit the log, for example because a peer offered other entries. Nothing was changed.
     #[error("refused: {why}")]

@@ -106,7 +106,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         let invalid = |why: &str| Refusal::new(Reason::Invalid, why);
         let wire::RegisteredCheckpoint { position, end, bytes, hash, .. } =
             checkpoint.ok_or_else(|| invalid("the metadata of the checkpoint is missing"))?;
-        let hash = <[u8; 16]>::try_from(&hash[..]).map_err(|_| invalid("a content hash has 16 bytes"))?;
+        let hash = <[u8; 16]>::try_from(&hash[..]).map_err(|_| invalid("the content hash is not 16 bytes long"))?;
         let registered = Registered { position, end, bytes, hash, time_ms: 0 };
         groups.finish_checkpoint(journal_id, checkpoint_id, registered).await.map_err(status_of)?;
         Ok(Response::new(wire::FinishCheckpointReply {}))

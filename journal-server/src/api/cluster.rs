@@ -91,7 +91,7 @@ impl cluster_server::Cluster for ClusterService {
                 let message = format!("recorded at position {id}; every journal applies the change automatically");
                 Ok(Response::new(wire::ChangeMembersReply { node_id, message, position: id }))
             }
-            other => Err(status_of(CommandError::Unknown(format!("the change answered {other:?}")))),
+            other => Err(status_of(CommandError::Unknown(format!("unexpected result of the change: {other:?}")))),
         }
     }
 
@@ -195,7 +195,7 @@ impl ClusterService {
             return Ok(());
         }
         let silent = silent.join(", ");
-        let why = format!("without it there is no majority that answers: bring {silent} back first, or replace it");
+        let why = format!("too few voters would answer after this removal: first bring back or replace {silent}");
         Err(Refusal::new(Reason::Invalid, why))
     }
 
@@ -238,7 +238,7 @@ impl ClusterService {
             }
             Change::SetAddress(set) => {
                 let record = context.groups.with_catalogue(|c| c.members.get(&set.node_id).cloned());
-                let name = record.ok_or_else(|| invalid("that node is no member"))?.member.name;
+                let name = record.ok_or_else(|| invalid("that node is not a member"))?.member.name;
                 MemberChange::SetAddress { node: set.node_id, member: Member { name, address: set.address } }
             }
         })
@@ -264,7 +264,7 @@ fn describe(change: &crate::state::PendingChange) -> String {
         MemberChange::Replace { old, member, .. } => format!("replacing {} by {member}", NodeId(*old)),
         MemberChange::SetAddress { member, .. } => format!("moving a member to {member}"),
     };
-    format!("{what} (asked for at {}; {} groups to go)", change.id, change.groups.len())
+    format!("{what} (asked for at position {}; {} groups to go)", change.id, change.groups.len())
 }
 
 fn group_status(group: &Arc<Group>) -> wire::GroupStatus {

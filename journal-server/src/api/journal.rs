@@ -33,10 +33,10 @@ impl journal_server::Journal for JournalService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (_, extensions, mut requests) = request.into_parts();
         let first = requests.message().await?;
-        let first = first.ok_or_else(|| Status::invalid_argument("an append stream opens with a journal's id"))?;
+        let first = first.ok_or_else(|| Status::invalid_argument("the append stream ended before any message"))?;
         let id = first.journal_id;
         if id == JournalId::SYSTEM.0 {
-            let message = "the catalogue takes no entries; the first message names a journal by its id";
+            let message = "the first message must give a journal's id; 0 is the catalogue, which takes no entries";
             return Err(Refusal::new(Reason::Invalid, message).into());
         }
         let (group, permission) = self.0.open()?.group_for_stream(&extensions, Action::Append, id)?;
@@ -118,8 +118,8 @@ fn why_not_trimmable(record: &JournalRecord) -> Option<&'static str> {
         TrimPolicy::Free => None,
         TrimPolicy::Checkpointed if record.checkpoint.is_some() => Some("a checkpoint is never trimmed, only replaced"),
         TrimPolicy::Checkpointed => Some(
-            "this journal is trimmed by itself, up to the older of its two newest checkpoints, once all voters that \
-             answer hold that one",
+            "this journal is trimmed automatically, up to the older of its two newest checkpoints, once all voters \
+             that answer hold that one",
         ),
     }
 }

@@ -427,7 +427,7 @@ fn check_times(disk: &SlowDisk, raft: &Raft, reload: Duration, problems: &mut Ve
     }
     if raft.election_max < raft.election_min + TICK {
         let tick = TICK.as_millis();
-        problems.push(format!("election-max: it must be {tick}ms above election-min, or split votes repeat for ever"));
+        problems.push(format!("election-max: it must be at least {tick}ms above election-min, or split votes repeat"));
     }
     if reload.is_zero() {
         problems.push("reload-interval: 0 would cause a busy loop: write 1s or more".into());
@@ -547,7 +547,7 @@ mod tests {
             (&["--disk-slow", "50ms"], "disk-degraded < disk-slow < disk-failed"),
             (&["--heartbeat", "150ms"], "heartbeat: it must be a multiple of 200ms"),
             (&["--heartbeat", "400ms"], "election-min: it must be at least twice heartbeat"),
-            (&["--election-max", "600ms"], "election-max: it must be 200ms above election-min"),
+            (&["--election-max", "600ms"], "election-max: it must be at least 200ms above election-min"),
             (&["--heartbeat", "200500us"], "heartbeat: it must be a multiple of 200ms"),
             (&["--reload-interval", "0s"], "reload-interval: 0 would cause a busy loop"),
             (&["--heartbeat", "fast"], "heartbeat: `fast` (flag --heartbeat): write 100ms"),

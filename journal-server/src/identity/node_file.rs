@@ -115,7 +115,7 @@ impl NodeFile {
         let bytes = read(fs, path)?;
         let file = NodeFile::decode(&bytes)?;
         if file.encode() != bytes {
-            tracing::warn!(path = %path.display(), "node file damaged, restoring it from its whole copy");
+            tracing::warn!(path = %path.display(), "node file damaged, restoring it from its intact copy");
             file.store(fs, path)?;
         }
         Ok(file)
@@ -232,7 +232,7 @@ impl NodeFile {
         if body.0.is_empty() {
             Ok(NodeFile { node_id, cluster, groups })
         } else {
-            Err(NodeFileError::Damaged("something follows its end"))
+            Err(NodeFileError::Damaged("it has extra bytes at its end"))
         }
     }
 }

@@ -57,7 +57,10 @@ impl Intake {
             Intake::Entries { .. } if entry.urgent => admission.admit_urgent(bytes),
             Intake::Entries { .. } => {
                 admission.admit(false, bytes)?;
-                Err(Refusal::new(Reason::Quota, "the journal's quota of disk space is used up: trim it"))
+                Err(Refusal::new(
+                    Reason::Quota,
+                    "the journal's quota of disk space is used up: trim the journal or raise its quota",
+                ))
             }
             Intake::Pieces { bytes_max } => {
                 if written_bytes() >= bytes_max.saturating_add(bytes_max / 64).saturating_add(LOG_OVERHEAD_BYTES) {

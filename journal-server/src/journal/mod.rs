@@ -327,7 +327,7 @@ impl Group {
         }
         match self.command(&Command::Trim { before }).await? {
             Outcome::Trimmed { start } => Ok(start),
-            other => Err(CommandError::Unknown(format!("a trim answered {other:?}"))),
+            other => Err(CommandError::Unknown(format!("unexpected result of the trim: {other:?}"))),
         }
     }
 

@@ -42,7 +42,7 @@ impl Candidates {
         let able = self.voters.iter().copied().filter(|node| is_healthy(*node) && self.holds_enough(*node));
         match able.max_by_key(|node| self.matched.get(node)) {
             Some(node) => Ok(node),
-            None => refuse("no other voter is healthy and holds the log".into()),
+            None => refuse("no other voter is healthy and caught up".into()),
         }
     }
 

@@ -240,7 +240,7 @@ impl Groups {
         let create = Command::CreateJournal(JournalRecord { voters, lineage, ..new });
         let (id, created) = match self.system.command(&create).await? {
             Outcome::Journal { id, created } => (id, created),
-            other => return Err(CommandError::Unknown(format!("a creation answered {other:?}"))),
+            other => return Err(CommandError::Unknown(format!("unexpected result of creating a journal: {other:?}"))),
         };
         let record = self.with_catalogue(|catalogue| catalogue.journals.get(&id).cloned());
         let record = record.ok_or_else(|| refusal::no_such_journal(name))?;
@@ -303,7 +303,7 @@ impl Groups {
         let mut all_done = true;
         if self.system.is_to_be_reopened() {
             // Everything on this node depends on the replica of `system`, so a new process must open it again.
-            let why = "the replica of `system` stopped, and can be opened again by a new process".to_owned();
+            let why = "the replica of `system` stopped, and only a restart of this node can reopen it".to_owned();
             drop(self.shared.failed.try_send(Failure { exit: ExitReason::Start, why }));
         }
         for (id, record) in &records {
@@ -349,7 +349,7 @@ impl Groups {
             match self.remove(id).await {
                 Ok(()) => {
                     self.with_files.lock().remove(&id);
-                    tracing::info!(journal = id, "a deleted journal's files are removed");
+                    tracing::info!(journal = id, "removed the files of a deleted journal");
                 }
                 Err(error) => {
                     all_done = false;

@@ -69,7 +69,7 @@ impl Groups {
                 tracing::info!(journal, checkpoint = id, replaces, bytes_max, "checkpoint begun");
                 Ok(id)
             }
-            other => Err(CommandError::Unknown(format!("the beginning of a checkpoint answered {other:?}"))),
+            other => Err(CommandError::Unknown(format!("unexpected result of beginning a checkpoint: {other:?}"))),
         }
     }
 
@@ -78,7 +78,7 @@ impl Groups {
         self.caught_up().await?;
         let belongs = |catalogue: &Catalogue| catalogue.checkpoints(journal).any(|(it, _)| it == id);
         if !self.with_catalogue(belongs) {
-            return Err(refusal::no_such_journal(format!("{id}, or it is no checkpoint of journal {journal}")).into());
+            return Err(refusal::no_such_journal(format!("{id} among the checkpoints of journal {journal}")).into());
         }
         // Check that the checkpoint's position is committed in the journal, and that all its pieces are committed. A
         // position beyond the journal's end would block all later checkpoints, because each checkpoint must cover more
@@ -100,7 +100,7 @@ impl Groups {
             }
             Ok(())
         };
-        let late = |_| Refusal::new(Reason::NotReady, format!("journal {journal} does not reach {tail} on this node"));
+        let late = |_| Refusal::new(Reason::NotReady, format!("this node lacks journal {journal} up to {tail}"));
         tokio::time::timeout(COMMIT_MAX, committed).await.map_err(late)?
     }
 

@@ -108,7 +108,7 @@ impl Forming {
             let message = format!("{address} belongs to another cluster; a joining node needs an empty data directory");
             return Err(Refusal::new(Reason::Invalid, message));
         }
-        let cluster = ours.ok_or_else(|| not_ready("this node has no cluster itself".into()))?;
+        let cluster = ours.ok_or_else(|| not_ready("the node that was asked to add it has no cluster".into()))?;
         let request = wire::OfferRequest { join: true, level, ..self.offer_out(cluster, &members) };
         let reply = self.send_offer(address, request).await.map_err(not_ready)?;
         if reply.accepted {

@@ -280,7 +280,7 @@ async fn report(groups: &Groups, command: Command) {
             Err(CommandError::Unknown(why)) => anyhow::bail!("{why}"),
             Err(CommandError::Refused(_)) => {}
         }
-        let Some((leader, member)) = groups.system().status().leader else { anyhow::bail!("it has no leader") };
+        let Some((leader, member)) = groups.system().status().leader else { anyhow::bail!("no leader is known") };
         let peer = groups.shared().peers.get(leader, &member.address);
         let mut client = PeerClient::new(peer.channel());
         let request = peer.stamped(ProposeRequest { command: state::encode_command(&command) });

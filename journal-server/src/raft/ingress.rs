@@ -160,14 +160,14 @@ impl Replica {
     fn check_snapshot(&self, vote: &types::Vote, at: journal_log::LogId, state: &[u8]) -> Result<(), Malformed> {
         let progress = self.progress.get();
         if at.term > types::segment_vote(vote).term || (at.term > progress.tail_term && at.position < progress.tail) {
-            return Err(malformed(format!("a snapshot at {at}, which its leader cannot have")));
+            return Err(malformed(format!("the snapshot at {at} contradicts the leader's term or this node's log")));
         }
         let (state, membership_at, membership) =
             state::decode_version(state).map_err(|error| malformed(error.to_string()))?;
         types::maybe_id_in(membership_at)?;
         types::membership_in(membership)?;
         if std::mem::discriminant(&state) != std::mem::discriminant(&*self.state()) {
-            return Err(malformed("the state of another kind of group"));
+            return Err(malformed("the snapshot holds the state of another kind of group"));
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ impl LogStore {
             }
             let entries = store.read(from, to, SCAN_BYTES_MAX).await?;
             if entries.is_empty() {
-                return Err(io::Error::other(format!("the log has no entry at {from}, but should")));
+                return Err(io::Error::other(format!("the entry at {from} is missing from the log")));
             }
             let next = from + entries.len() as u64;
             Ok(Some((stream::iter(entries.into_iter().map(Ok::<Entry, io::Error>)), (store, next))))

@@ -452,7 +452,7 @@ pub fn voters_below(
     while at < position {
         let (entries, unread) = read(at);
         if let Some(unread) = unread.first() {
-            return Err(io::Error::other(format!("the entry at {unread} cannot be read either")));
+            return Err(io::Error::other(format!("the entry at {unread} cannot be read")));
         }
         let Some(last) = entries.last() else { break };
         at = last.id.position + 1;

@@ -322,7 +322,7 @@ impl Link {
                     Ok(Ok(None)) => return None,
                     Ok(Err(status)) => break Err(broken(&status)),
                     Err(_) if !waits => continue,
-                    Err(_) => break Err(unreachable("no reply to entries under way")),
+                    Err(_) => break Err(unreachable("the follower did not answer the entries in time")),
                 }
             };
             window.in_flight.fetch_sub(1, Ordering::Relaxed);

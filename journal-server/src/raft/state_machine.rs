@@ -89,7 +89,7 @@ impl StateMachine {
         let (state, membership) = match version {
             Some(version) => decode(&version.bytes)?,
             None if log.purged().is_some() => {
-                return Err(io::Error::other("the log was purged, but no state at the cut is left: damaged"));
+                return Err(io::Error::other("the log is damaged: the state at its purge mark is missing"));
             }
             None => (genesis, StoredMembership::default()),
         };

@@ -150,7 +150,7 @@ pub(super) fn id_out(id: &LogId) -> peer::LogId {
 const NUMBERS_END: u64 = journal_log::NUMBERS_END / 2;
 
 fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
-    if number < NUMBERS_END { Ok(number) } else { Err(malformed(format!("{what} {number}, which no log reaches"))) }
+    if number < NUMBERS_END { Ok(number) } else { Err(malformed(format!("{what} {number} is impossibly high"))) }
 }
 
 pub(super) fn id_in(id: peer::LogId) -> Result<LogId, Malformed> {
@@ -197,9 +197,9 @@ pub fn writers_out(writers: &WriterTable) -> Vec<String> {
 pub fn log_entry_in(from: peer::LogEntry, writers: &WriterTable) -> Result<journal_log::LogEntry, Malformed> {
     let id = segment_id(&id_in(peer::LogId { term: from.term, position: from.position })?);
     let kind = u8::try_from(from.kind).ok().and_then(Kind::from_u8);
-    let kind = kind.ok_or_else(|| malformed(format!("entry kind {}", from.kind)))?;
+    let kind = kind.ok_or_else(|| malformed(format!("unknown entry kind {}", from.kind)))?;
     let writer = writers.writer(from.writer);
-    let writer = writer.ok_or_else(|| malformed(format!("the entry at {id} names no writer of its message")))?;
+    let writer = writer.ok_or_else(|| malformed(format!("the entry at {id} has an invalid writer index")))?;
     if crc32fast::hash(&from.body) != from.crc {
         return Err(malformed(format!("the entry at {id} does not match its checksum")));
     }

@@ -262,11 +262,11 @@ impl Catalogue {
                 }
                 Some(record) if record.voter => return invalid("that node votes already"),
                 Some(record) => record.voter = true,
-                None => return invalid("that node is no member"),
+                None => return invalid("that node is not a member"),
             },
             MemberChange::Remove { node } => {
                 let Some(record) = self.members.get(node) else {
-                    return invalid("that node is no member");
+                    return invalid("that node is not a member");
                 };
                 if record.voter && self.voters().count() == 1 {
                     return invalid("that node is the last voter");
@@ -276,7 +276,7 @@ impl Catalogue {
             }
             MemberChange::Replace { old, new, member } => {
                 let Some(record) = self.members.get(old) else {
-                    return invalid("the node to be replaced is no member");
+                    return invalid("the node to be replaced is not a member");
                 };
                 if self.members.contains_key(new) {
                     return invalid("the new node is a member already");
@@ -290,7 +290,7 @@ impl Catalogue {
             }
             MemberChange::SetAddress { node, member } => match self.members.get_mut(node) {
                 Some(record) => record.member = member.clone(),
-                None => return invalid("that node is no member"),
+                None => return invalid("that node is not a member"),
             },
         }
         let groups = self.journals.keys().copied().chain([0]).collect();

@@ -202,7 +202,7 @@ fn registered_out(registered: &Registered) -> wire::Registered {
 fn registered_in(wire: wire::Registered) -> Result<Registered, BadState> {
     let wire::Registered { position, end, bytes, hash, time_ms } = wire;
     let hash = <[u8; 16]>::try_from(&hash[..]);
-    let hash = hash.map_err(|_| BadState::Malformed("a content hash has 16 bytes".to_owned()))?;
+    let hash = hash.map_err(|_| BadState::Malformed("the content hash is not 16 bytes long".to_owned()))?;
     Ok(Registered { position, end, bytes, hash, time_ms })
 }
 

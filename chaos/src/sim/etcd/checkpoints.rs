@@ -110,7 +110,7 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
 /// An adapter loses an old version of a key, and then writes a checkpoint. The state hash does not cover old versions,
 /// so only the checkpoint's content hash can reveal the loss.
 pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
-    adapters.history.allow_exit("other adapters have another state");
+    adapters.history.allow_exit("differs from that of other adapters");
     if rng.random_bool(0.7) {
         // With a third adapter, a majority has the correct state. In the other runs there are only two adapters, so
         // neither state has a majority, and each adapter drops its store in turn.

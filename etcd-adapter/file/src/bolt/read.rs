@@ -110,7 +110,7 @@ impl<F: Read + Seek> Database<F> {
     fn page(&mut self, number: u64, left: &mut u64) -> Result<Page, Unreadable> {
         let damaged = |why| Unreadable::Page { page: number, why };
         if number >= self.pages {
-            return Err(damaged("its number is too high"));
+            return Err(damaged("it lies beyond the end of the database"));
         }
         let mut bytes = vec![0; self.page_bytes as usize];
         self.file.seek(SeekFrom::Start(number * self.page_bytes))?;

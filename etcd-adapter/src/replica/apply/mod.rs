@@ -79,7 +79,7 @@ pub enum Fatal {
     #[error("this member was removed from the cluster")]
     Removed,
     /// The store must be dropped and rebuilt from the journal.
-    #[error("other adapters have another state at {position}: this adapter replays the journal")]
+    #[error("this adapter's state at {position} differs from that of other adapters")]
     Diverged { position: Position },
 }
 
@@ -284,7 +284,7 @@ impl Applier {
         let mut tail = match journal.tail(applied).await {
             Ok(tail) => tail,
             Err(error) => {
-                tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail cannot be read: {error}");
+                tracing::warn!(trouble = %Trouble::NO_JOURNAL, "cannot open the tail stream: {error}");
                 // Run the maintenance, because it opens requested snapshots. So clients can save a snapshot even while
                 // the journal is unreachable.
                 self.maintain()?;
@@ -316,7 +316,7 @@ impl Applier {
                     return Err(Fatal::Gap { start, applied: self.view.applied() });
                 }
                 Some(Err(error)) => {
-                    tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail ended: {error}");
+                    tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail stream broke: {error}");
                     ended = true;
                 }
                 None => ended = true,
@@ -326,7 +326,7 @@ impl Applier {
                 match tail.next().now_or_never() {
                     Some(Some(Ok(run))) => runs.push(run),
                     Some(Some(Err(error))) => {
-                        tracing::warn!("the tail ended: {error}");
+                        tracing::warn!("the tail stream broke: {error}");
                         ended = true;
                     }
                     Some(None) => ended = true,
@@ -384,7 +384,7 @@ impl Applier {
                             trouble = %Trouble::UPGRADE_NEEDED,
                             position = %entry.position,
                             level,
-                            "an entry is above this program's level: upgrade it"
+                            "an entry needs a higher feature level: upgrade this adapter"
                         );
                         self.apply_status.lock().stopped_by_level = Some(level);
                         return self.write_and_publish(pending);
@@ -440,7 +440,8 @@ impl Applier {
             self.compactions.push_back((Instant::now(), published.compact_revision));
         }
         if let Some(last) = &mut self.served_position {
-            last.advance(applied).map_err(|error| StoreError::Engine(format!("the data directory: {error}")))?;
+            last.advance(applied)
+                .map_err(|error| StoreError::Engine(format!("saving the served position: {error}")))?;
         }
         self.view.publish(published);
         if !all.is_empty() {

@@ -101,7 +101,7 @@ impl Sources<'_> {
                 continue;
             };
             let new = self.open(|data_directory| data_directory.open_new()).await;
-            let new = new.with_context(|| format!("cannot make another store beside {place}"))?;
+            let new = new.with_context(|| format!("cannot create a new store next to the one in {place}"))?;
             let position = checkpoint.position;
             match self.load(id, checkpoint, new).await {
                 Ok(state) => {
@@ -119,7 +119,7 @@ impl Sources<'_> {
                 // Writing the new store failed, perhaps because the old store takes the space. Deleting the old store
                 // is safe, because this error is returned only after the whole checkpoint was read and verified.
                 Err(CheckpointError::Store(error)) if has_old => {
-                    tracing::warn!("deleting the old store in {place}, because no other fits beside it: {error}");
+                    tracing::warn!("deleting the old store in {place} to make room for the new one: {error}");
                     self.data_directory.discard().with_context(|| format!("cannot delete the store in {place}"))?;
                     has_old = false;
                 }
@@ -173,7 +173,7 @@ impl Sources<'_> {
             Err(error) if error.is_damage() => error.to_string(),
             Err(error) => return Err(error).with_context(|| format!("cannot open the store in {place}")),
         };
-        tracing::warn!("the store in {place} cannot be used, and is to be filled anew: {why}");
+        tracing::warn!("the store in {place} cannot be used, and will be rebuilt: {why}");
         Ok(Local::Unusable)
     }
 
@@ -257,7 +257,7 @@ impl Sources<'_> {
         loop {
             let data_directory = self.data_directory.clone();
             let opened = self.drive.run(move || open(&*data_directory)).await;
-            match opened.unwrap_or_else(|| Err(StoreError::Engine("it was not read to its end".into()))) {
+            match opened.unwrap_or_else(|| Err(StoreError::Engine("opening was interrupted".into()))) {
                 Err(StoreError::Open(_)) if tries < RELEASE_TRIES => {
                     tries += 1;
                     sleep(RELEASE_RETRY).await;

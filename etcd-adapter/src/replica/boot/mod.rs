@@ -128,12 +128,12 @@ pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<
     }
     if state.revision() == State::new(0).revision() && state.members().next().is_none() {
         bail!(
-            "the journal `{name}` may be trimmed by its users, and a trim would destroy the cluster's data: make \
+            "the journal `{name}` allows its users to trim it, and a trim would destroy the cluster's data: make \
              another, by `journal delete {name}` and `journal create {name} --policy checkpointed`"
         );
     }
     tracing::error!(
-        "the journal `{name}` may be trimmed by its users, and holds the only copy of this cluster: do not trim it, \
+        "the journal `{name}` allows its users to trim it, but holds the only copy of the data: do not trim it, \
          and move the cluster to a journal with the policy `checkpointed`"
     );
     Ok(())

@@ -144,7 +144,7 @@ impl Writer {
         let (verdict, hash) = tokio::try_join!(self.confirmed(position), upload.write(source))?;
         match verdict {
             Verdict::Confirmed(expected) | Verdict::Alone(expected) if hash != expected => {
-                let why = format!("its rows up to the entry at {position} are not those that were written");
+                let why = format!("the rows up to position {position} do not have the expected content hash");
                 return Err(Closed::Store(StoreError::Damaged(why)).into());
             }
             Verdict::Alone(_) => upload.read_back(hash).await?,

@@ -77,9 +77,9 @@ pub struct Proposals {
 /// Why the task ended by itself.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndReason {
-    #[error("another process has this adapter's name: each needs its own")]
+    #[error("another process has this adapter's name: each needs its own --name")]
     Replaced,
-    #[error("an entry was skipped although its stream carried everything before it: seq {seq} at {position}")]
+    #[error("this adapter's entry {seq} at position {position} was skipped, although no earlier one is missing")]
     Contradiction { seq: u64, position: Position },
 }
 
@@ -285,7 +285,7 @@ impl Proposals {
                             return Break::OutOfSpace;
                         }
                         Err(AppendError::Rejected(refusal)) if refusal.reason == Reason::TooLarge => {
-                            tracing::warn!("this leader has a lower entry-max than other nodes: {refusal}");
+                            tracing::warn!("the journal's leader has a lower entry-max than other nodes: {refusal}");
                             self.fit_below(seq);
                             return Break::NeedsHello;
                         }

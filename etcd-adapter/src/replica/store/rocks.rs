@@ -457,6 +457,6 @@ mod tests {
         rocks.db.put_cf_opt(rocks.log(), &torn[..11], b"row", &options).unwrap();
         let damage = rocks.scan(At::default(), At::end_of(100), 10, 1000).unwrap_err();
         assert!(damage.is_damage());
-        assert_eq!(damage.to_string(), "the row 7.0 is malformed: a number is longer than it may be");
+        assert_eq!(damage.to_string(), "the row 7.0 is malformed: a number has the wrong length or is out of range");
     }
 }

@@ -10,11 +10,11 @@ use bytes::{Buf, BufMut, Bytes};
 pub enum Malformed {
     #[error("it ends too early")]
     Short,
-    #[error("a number is longer than it may be")]
+    #[error("a number has the wrong length or is out of range")]
     Number,
     #[error("a text is not UTF-8")]
     Text,
-    #[error("an unknown {0}")]
+    #[error("it has an unknown {0}")]
     Unknown(&'static str),
     #[error("a row is out of order")]
     Order,

@@ -281,7 +281,7 @@ pub enum Refusal {
     TooManyKeys,
     /// A `Hello` or `Restored` must be in an entry that belongs to no producer, and a `Hello` must have a name. The
     /// command breaks one of these rules.
-    #[error("the command is misplaced")]
+    #[error("a `Hello` has no name, or a `Hello` or `Restored` is in an entry that has a producer")]
     Misplaced,
     /// A panic while the command was decided: a bug, with the same result on every adapter.
     #[error("internal error: {0}")]

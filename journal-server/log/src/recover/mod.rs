@@ -137,7 +137,7 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
                 let written = dirty_end(&mut window, 0).map_err(io("reading"))?;
                 let unreadable = window.unreadable_from(0).next();
                 if unreadable.is_some_and(|block| block < DATA_START) {
-                    return Err(invalid("its header cannot be read, and may have been synced".into()));
+                    return Err(invalid("its header cannot be read, and it may hold synced entries".into()));
                 }
                 is_bad = unreadable.is_some();
                 if written > 0 && !is_bad {

@@ -414,7 +414,7 @@ impl Damaged {
             return Err(Error::Failed(why.clone()));
         }
         if self.state_lost {
-            return Err(Error::Refused { why: "the state is lost: this node must be replaced".into() });
+            return Err(Error::Refused { why: "the journal's state is lost: this node must be replaced".into() });
         }
         Ok(())
     }

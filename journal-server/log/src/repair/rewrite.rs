@@ -101,7 +101,7 @@ fn write(
         // The next segment's header records where this segment's frames end (`previous_end`). Recovery would ignore the
         // frames beyond that offset as leftovers, so the new file must not be longer.
         return Err(Error::Refused {
-            why: "the segment would be longer than it was: this node must be replaced".into(),
+            why: "the repaired segment would be longer than the original: this node must be replaced".into(),
         });
     }
 

@@ -156,7 +156,7 @@ impl OpenHole {
             Some(arrives) if self.offered.values().fold(chain, over) == arrives => Ok(()),
             Some(_) => Err("the chain checksum differs: the offered entries are not the lost ones".into()),
             None if hole.identities.is_some() => Ok(()),
-            None => Err("neither ids nor chain are known: this node must be replaced".into()),
+            None => Err("the offered entries cannot be verified (no ids or chain): this node must be replaced".into()),
         }
     }
 }

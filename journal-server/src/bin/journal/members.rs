@@ -155,7 +155,7 @@ async fn must_vote(admin: &Admin, node: NodeId) -> anyhow::Result<()> {
         }
         sleep(Duration::from_millis(200)).await;
     }
-    bail!("{node} has no vote: another change replaced this one");
+    bail!("{node} is still not a voter: another change may have replaced the promotion");
 }
 
 /// Finds a node's id by name, address, id or prefix.

@@ -123,7 +123,7 @@ fn print_loss(group: &GroupDir, verdict: &Verification, first: u64, last: u64) {
     match verdict.committed {
         Some(committed) if committed.position >= first => {
             println!(
-                "  positions up to {} are known to be committed: clients got them acknowledged",
+                "  positions up to {} are known to be committed: clients may rely on them",
                 committed.position.min(last)
             );
         }

@@ -87,7 +87,7 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
                 let began_with_checkpoint = record.first > 1 && record.policy == state::TrimPolicy::Checkpointed;
                 ensure!(
                     copied > 0 || (record.covered == 0 && !began_with_checkpoint),
-                    "no checkpoint is restored, and the entries before them are trimmed: use another node or a backup"
+                    "no checkpoint was restored, and the first entries were trimmed: use another node or a backup"
                 );
                 anyhow::Ok(())
             };
@@ -206,7 +206,7 @@ async fn fill(journal: &RemoteJournal, log: &Log, start: u64) -> anyhow::Result<
             let position = ticket.await?;
             ensure!(
                 position.0 == next,
-                "the entry for {next} got position {position}: another program writes to the journal"
+                "an entry got position {position} instead of {next}: another program writes to the journal"
             );
             next += 1;
         }

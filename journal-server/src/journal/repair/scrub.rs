@@ -60,7 +60,7 @@ async fn pass(pace: &Pace, offload: Offload, journal: &str, mut scrubber: Scrubb
             Ok(Scrubbed::PassDone) => return scrubber,
             Err(error) => {
                 drop(turn);
-                tracing::warn!(journal, "scrubbing: {error}");
+                tracing::warn!(journal, "scrubbing failed, trying again: {error}");
                 tokio::time::sleep(PAUSE).await;
             }
         }

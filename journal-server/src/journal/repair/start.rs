@@ -36,7 +36,7 @@ pub async fn before_start(
     let (mut pause, mut voters) = (PAUSE_MIN, Voters::default());
     loop {
         let repaired = give_up.run_until_cancelled(round(shared, group, &log, &mut voters)).await;
-        let Some(repaired) = repaired else { anyhow::bail!("the node stops, or the journal is gone") };
+        let Some(repaired) = repaired else { anyhow::bail!("the node is stopping, or the journal was deleted") };
         match repaired? {
             Round::Repaired => break,
             Round::Waits(why) => {
@@ -45,7 +45,7 @@ pub async fn before_start(
             }
         }
         let slept = give_up.run_until_cancelled(tokio::time::sleep(pause)).await;
-        anyhow::ensure!(slept.is_some(), "the node stops, or the journal is gone");
+        anyhow::ensure!(slept.is_some(), "the node is stopping, or the journal was deleted");
         pause = (pause * 2).min(PAUSE_MAX);
     }
     let reopen = move || {
@@ -71,7 +71,7 @@ async fn round(shared: &Arc<Shared>, group: u64, log: &Arc<LogUnderRepair>, vote
     let state = inspect(shared, log, |damaged| (damaged.holes().to_vec(), damaged.is_state_lost()));
     let (holes, state_lost) = state.await?;
     if state_lost {
-        let why = "the replicated state at the trim cut is lost, and cannot be rebuilt from entries: this node must be \
+        let why = "the replicated state at the trim position is lost, and cannot be rebuilt: this node must be \
                    replaced (journal members replace)";
         return Ok(Round::Waits(why.to_owned()));
     }
@@ -147,7 +147,7 @@ async fn cut(
             let read = |from| log.with(|damaged| damaged.read(from, below, STEP_BYTES));
             let found = raft::voters_below(below, &versions, read);
             let found = found.inspect_err(|error| {
-                tracing::warn!(journal = log.name, "the voters below {below} are not known: {error}");
+                tracing::warn!(journal = log.name, "the voters before position {below} are not known: {error}");
             });
             Ok(found.ok())
         };

@@ -49,7 +49,7 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Why a node cannot work on its disk.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    #[error("cannot ask {0} for its free space: {1}")]
+    #[error("cannot read the free space of {0}: {1}")]
     Unreadable(PathBuf, #[source] std::io::Error),
     #[error("{0}")]
     SpaceThresholds(String),

@@ -314,7 +314,7 @@ fn compare(reader: &mut FieldReader) -> Result<Compare, Malformed> {
             3 => CompareTarget::Value(reader.bytes()?),
             4 => CompareTarget::Lease(reader.int()?),
             5 => CompareTarget::Unknown,
-            _ => return Err(Malformed::Unknown("target")),
+            _ => return Err(Malformed::Unknown("comparison target")),
         },
     })
 }
@@ -366,7 +366,7 @@ fn range(reader: &mut FieldReader) -> Result<Range, Malformed> {
             1 => SortOrder::Ascend,
             2 => SortOrder::Descend,
             3 => SortOrder::Unknown,
-            _ => return Err(Malformed::Unknown("order")),
+            _ => return Err(Malformed::Unknown("sort option")),
         },
         sort_target: match reader.byte()? {
             0 => SortTarget::Key,
@@ -375,7 +375,7 @@ fn range(reader: &mut FieldReader) -> Result<Range, Malformed> {
             3 => SortTarget::Mod,
             4 => SortTarget::Value,
             5 => SortTarget::Unknown,
-            _ => return Err(Malformed::Unknown("order")),
+            _ => return Err(Malformed::Unknown("sort option")),
         },
         key: reader.bytes()?,
         range_end: reader.bytes()?,

@@ -48,7 +48,7 @@ const CALLER: u8 = 128;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A newer version wrote the entry. The adapter stops applying before this entry, and does not skip it.
-    #[error("the entry needs level {level}, and this program understands level {LEVEL}")]
+    #[error("the entry needs feature level {level}, but this program supports only levels up to {LEVEL}")]
     AboveLevel { level: u32 },
     /// No adapter can have written these bytes. Every adapter skips the entry.
     #[error("the entry is malformed: {0}")]

@@ -186,7 +186,7 @@ impl Replay {
             return Err(Error::Invalid {
                 path: PathBuf::from(file_name(tail.number)),
                 why: format!(
-                    "the frame at {} follows {:?}, but the log before it ends at {last:?}",
+                    "the frame at byte {} follows {:?}, but the log before it ends at {last:?}",
                     tail.offset, after.last
                 ),
             });

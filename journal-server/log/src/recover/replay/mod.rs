@@ -488,7 +488,7 @@ impl Replay {
         }
         Err(Error::Invalid {
             path: PathBuf::from(crate::format::file_name(tail.number)),
-            why: format!("the frame at {} begins at {first}, but the log before it ends at {last:?}", tail.offset),
+            why: format!("the frame at byte {} begins at {first}, but the preceding log ends at {last:?}", tail.offset),
         })
     }
 
@@ -591,7 +591,7 @@ fn unreadable_after(window: &mut Window, end: u64) -> std::io::Result<Vec<u64>> 
     if unreadable.is_empty() || is_zero(&header) && unreadable.iter().all(is_after) {
         Ok(unreadable)
     } else {
-        Err(std::io::Error::other(format!("bytes after {end} cannot be read")))
+        Err(std::io::Error::other(format!("bytes after offset {end} cannot be read, and may hold synced entries")))
     }
 }
 
