@@ -90,7 +90,7 @@ fn pages(bytes: usize) -> u64 {
     bytes.div_ceil(PAGE_BYTES) as u64
 }
 
-/// The items that were written do not match the [`Layout`] that was computed in advance.
+/// The items that were written do not match the `Layout` that was computed in advance.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the items do not match the planned layout of the file")]
 pub struct Differs;

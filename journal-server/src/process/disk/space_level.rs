@@ -21,7 +21,7 @@ pub enum SpaceLevel {
     /// Below `urgent`: a leader refuses urgent entries too.
     Urgent = 2,
     /// Below `reserve`: a follower accepts only those entries that release disk space (such as trims), and a limited
-    /// amount of ordinary entries (see [`ReserveUse`]).
+    /// amount of ordinary entries (see `ReserveUse`).
     Reserve = 3,
     /// Below `floor`: the node writes only the data that it needs to vote.
     Floor = 4,
