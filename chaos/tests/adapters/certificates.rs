@@ -46,9 +46,10 @@ async fn an_adapter_without_a_certificate_reports_the_reason() {
     let deployment = Deployment::on(Options { tls: true, ..Options::default() }, 1, flags).await;
     let mut only_the_authority = flags(deployment.cluster.as_ref().unwrap());
     only_the_authority.retain(|flag| flag.starts_with("--journal-ca-file"));
-    for (flags, reason) in
-        [(Vec::new(), "without TLS (--journal-ca-file)"), (only_the_authority, "no certificate (--journal-cert-file)")]
-    {
+    for (flags, reason) in [
+        (Vec::new(), "without TLS (--journal-ca-file)"),
+        (only_the_authority, "no client certificate is set (--journal-cert-file)"),
+    ] {
         let refused = deployment.another(flags);
         // The adapter waits some seconds for the journal before it reports the reason.
         let log = || std::fs::read_to_string(refused.log()).unwrap();
