@@ -365,7 +365,7 @@ fn build_peers(g: &mut GivenValues, name: &str, source: &Source, front: Option<&
     }
     let options = front.map(|front| front.options.clone()).unwrap_or_default();
     let tls = tls::build_peers(g, listen.iter().any(|url| url.tls), options);
-    // Whoever connects to the peer listener is served as a client. So the peer listener must be at least as strict as
+    // Any connection to the peer listener is served as a client. So the peer listener must be at least as strict as
     // the client listeners: a peer URL without TLS is allowed only if some client URL already admits anyone over TCP.
     // If the peer URL is reachable from other machines, that client URL must be too.
     let admits_all = |url: &Url| {

@@ -50,7 +50,7 @@ pub fn build(g: &mut GivenValues, needed: bool) -> Option<FrontTls> {
     }
 }
 
-/// TLS between adapters. Both sides always present a certificate, because whoever connects to the peer listener is
+/// TLS between adapters. Both sides always present a certificate, because a connection to the peer listener is
 /// served as a client.
 pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Option<FrontTls> {
     let (names, common_names) = build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");

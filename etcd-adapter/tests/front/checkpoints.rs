@@ -243,7 +243,7 @@ async fn a_single_adapter_registers_no_corrupted_checkpoint() {
 }
 
 /// Equal content hashes are not enough to register a checkpoint, because they do not cover leases and users. The state
-/// hashes, which cover both, must match too. While they differ, nobody knows which adapter is right, so the checkpoint
+/// hashes, which cover both, must match too. While they differ, the correct state is unknown, so the checkpoint
 /// might hold a wrong state. Even an adapter that gives in and rebuilds its store may have had the right state.
 #[tokio::test(start_paused = true)]
 async fn no_checkpoint_is_registered_while_state_hashes_differ() {

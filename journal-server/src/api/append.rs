@@ -126,7 +126,7 @@ impl Session {
                     Ok(Some(request)) => self.offer(request).await,
                     Ok(None) => self.half_closed = true,
                     // The message cannot be decoded, or is too large. A broken connection also ends up here, and then
-                    // the status reaches nobody.
+                    // the status is never sent.
                     Err(status) => return Some(Err(status)),
                 },
             }
