@@ -130,8 +130,9 @@ impl Content {
             let refusal = applied.replies.iter().find_map(|reply| reply.result.as_ref().err().filter(differs));
             ensure!(
                 applied.outcome == Outcome::Taken && refusal.is_none(),
-                "etcd applied a request in its WAL that this program refuses ({refusal:?}): start that etcd again, \
-                 and import a snapshot of it"
+                "etcd applied a request in its WAL that this program refuses ({}): start that etcd again, \
+                 and import a snapshot of it",
+                refusal.map_or_else(|| "the whole entry".to_owned(), |refusal| format!("{refusal:?}"))
             );
             done.add(&applied.changes, progress);
             batch.add(applied.changes, &applied.dirty);

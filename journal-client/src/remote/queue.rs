@@ -567,7 +567,8 @@ impl State {
         let sent = self.sent.len();
         let count = count.and_then(|count| usize::try_from(count).ok());
         let Some(count) = count.filter(|count| (1..=sent).contains(count)) else {
-            return Err(format!("an answer for {count:?} entries while {sent} are unanswered"));
+            let count = count.map_or_else(|| "an invalid number of".to_owned(), |count| count.to_string());
+            return Err(format!("an answer for {count} entries while {sent} are unanswered"));
         };
         let entries: Vec<Pending> = self.sent.drain(..count).collect();
         self.sent_bytes -= entries.iter().map(Pending::cost).sum::<usize>();

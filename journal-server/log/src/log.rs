@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::types::{Done, Error, Hole, LogEntry, LogId, Version, Vote, next_position};
+use super::types::{Done, Error, Hole, LogEntry, LogId, Version, Vote, id_or_none, next_position};
 use crate::format::Hints;
 use crate::format::outline::{Outline, Versions};
 use crate::read;
@@ -103,7 +103,7 @@ impl Log {
             if last.is_some_and(|last| !state.outline.contains(last))
                 || first_removed < next_position(state.outline.purged())
             {
-                return Err(format!("requested to truncate after {last:?}, which is not in the log"));
+                return Err(format!("requested to truncate after {}, which is not in the log", id_or_none(last)));
             }
             state.outline.cut(first_removed);
             state.versions.cut(first_removed);
@@ -449,7 +449,7 @@ impl Outline {
             };
             if !fits {
                 return Err(io::Error::other(Error::Refused {
-                    why: format!("entry {} cannot follow {trial_last:?}", entry.id),
+                    why: format!("entry {} cannot follow {}", entry.id, id_or_none(trial_last)),
                 }));
             }
             trial_last = Some(entry.id);

@@ -32,6 +32,11 @@ impl fmt::Display for LogId {
     }
 }
 
+/// Formats an optional id for a message: the id, or "none".
+pub(crate) fn id_or_none(id: Option<LogId>) -> String {
+    id.map_or_else(|| "none".to_owned(), |id| id.to_string())
+}
+
 /// The position after `last`, or 0 if `last` is `None`.
 pub(crate) fn next_position(last: Option<LogId>) -> u64 {
     last.map_or(0, |id| id.position + 1)

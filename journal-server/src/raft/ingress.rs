@@ -233,7 +233,8 @@ fn check_order(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Malform
         let id = types::segment_id(&entry.log_id);
         let (position, term_min) = last.map_or((0, 0), |last| (last.position + 1, last.term));
         if id.position != position || id.term < term_min || id.term > term_max {
-            return Err(malformed(format!("the leader of term {term_max} sent entry {id} after {last:?}")));
+            let after = last.map_or_else(|| "as its first".to_owned(), |last| format!("after {last}"));
+            return Err(malformed(format!("the leader of term {term_max} sent entry {id} {after}")));
         }
         last = Some(id);
     }

@@ -378,8 +378,8 @@ impl Link {
                 journal = self.log.name(),
                 node = %proto::NodeId(node),
                 term,
-                ?acknowledged,
-                shown = ?last,
+                acknowledged = acknowledged.map(tracing::field::display),
+                shown = last.map(tracing::field::display),
                 "a follower holds fewer entries than it acknowledged: it is fenced and must be replaced"
             );
             let _ = self.lost.try_send(node);

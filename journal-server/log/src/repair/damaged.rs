@@ -324,8 +324,9 @@ impl Damaged {
 
     /// Makes a vote durable. Refuses a vote that is older than the stored one.
     pub fn store_vote(&mut self, vote: Vote) -> Result<(), Error> {
-        if self.vote.is_some_and(|old| (vote.term, vote.committed) < (old.term, old.committed)) {
-            return Err(Error::Refused { why: format!("a newer vote is stored: {:?}", self.vote) });
+        if let Some(old) = self.vote.filter(|old| (vote.term, vote.committed) < (old.term, old.committed)) {
+            let why = format!("a newer vote is stored: term={} committed={}", old.term, old.committed);
+            return Err(Error::Refused { why });
         }
         self.write(|continuation| continuation.write(|layout, ops, _| layout.vote(ops, vote)))?;
         self.vote = Some(vote);

@@ -139,8 +139,8 @@ impl OpenHole {
         let mut below = hole.before.map_or(0, |id| id.term);
         for (i, entry) in self.offered.values().enumerate() {
             let identity = hole.identities.as_ref().map(|ids| ids[i]);
-            if identity.is_some_and(|identity| identity != entry.id) {
-                return Err(format!("{} was offered for {identity:?}", entry.id));
+            if let Some(identity) = identity.filter(|identity| *identity != entry.id) {
+                return Err(format!("{} was offered for {identity}", entry.id));
             }
             if entry.id.term < below {
                 return Err(format!("{} cannot follow an entry of term {below}", entry.id));

@@ -10,7 +10,7 @@ use crate::format::scan::{FrameRead, Window, read_frame};
 use crate::format::{DATA_START, FrameHeader, FrameKind, HeaderState, Hints, chain_after, file_name};
 use crate::shared::index::Stretch;
 use crate::shared::open_hole::{OpenHole, Start};
-use crate::types::{Error, Hole, LogId, next_position};
+use crate::types::{Error, Hole, LogId, id_or_none, next_position};
 
 /// Consecutive synced frames that cannot be read, up to the current offset of the scan.
 pub(super) struct Gap {
@@ -186,8 +186,10 @@ impl Replay {
             return Err(Error::Invalid {
                 path: PathBuf::from(file_name(tail.number)),
                 why: format!(
-                    "the frame at byte {} follows {:?}, but the log before it ends at {last:?}",
-                    tail.offset, after.last
+                    "the frame at byte {} follows {}, but the log before it ends at {}",
+                    tail.offset,
+                    id_or_none(after.last),
+                    id_or_none(last)
                 ),
             });
         }

@@ -32,7 +32,7 @@ use crate::format::{
 };
 use crate::shared::index::{Index, Segment};
 use crate::shared::open_hole::OpenHole;
-use crate::types::{Error, Hole, Ids, LogId, Version, next_position};
+use crate::types::{Error, Hole, Ids, LogId, Version, id_or_none, next_position};
 use crate::write::layout::Registers;
 
 /// A segment with a readable header.
@@ -198,9 +198,9 @@ impl Replay {
         let outline = &self.registers.outline;
         if !outline.is_complete() {
             let why = format!(
-                "positions above the purge mark {:?} are in no segment; the log ends at {:?}",
-                outline.purged(),
-                outline.last()
+                "positions above the purge mark {} are in no segment; the log ends at {}",
+                id_or_none(outline.purged()),
+                id_or_none(outline.last())
             );
             return Err(Error::Invalid { path: dir.to_owned(), why });
         }
@@ -488,7 +488,11 @@ impl Replay {
         }
         Err(Error::Invalid {
             path: PathBuf::from(crate::format::file_name(tail.number)),
-            why: format!("the frame at byte {} begins at {first}, but the preceding log ends at {last:?}", tail.offset),
+            why: format!(
+                "the frame at byte {} begins at {first}, but the preceding log ends at {}",
+                tail.offset,
+                id_or_none(last)
+            ),
         })
     }
 
