@@ -353,7 +353,15 @@ impl Damaged {
         Ok(Some((first, last)))
     }
 
-    fn cut_anyway(&mut self, from: u64) -> Result<(), Error> {
+    /// Returns the error with which [`Damaged::accept_loss`] would refuse, if any. Changes nothing.
+    pub fn check_accept_loss(&self) -> Result<(), Error> {
+        let Some(first) = self.holes.iter().map(|hole| hole.first).min() else { return Ok(()) };
+        self.end_after_cut(first)?;
+        self.check_writable()
+    }
+
+    /// The log's last id and chain checksum after a cut at `from`. Refuses if the log cannot be cut there.
+    fn end_after_cut(&self, from: u64) -> Result<(Option<LogId>, u64), Error> {
         let refused = |why: &str| Err(Error::Refused { why: why.into() });
         let Some(lowest) = self.holes.iter().min_by_key(|hole| hole.first) else {
             return refused("nothing is missing");
@@ -368,6 +376,11 @@ impl Damaged {
         let Some(chain) = chain.filter(|_| from == 0 || before.is_some()) else {
             return refused("the entry before the hole is not known: this node must be replaced");
         };
+        Ok((before, chain))
+    }
+
+    fn cut_anyway(&mut self, from: u64) -> Result<(), Error> {
+        let (before, chain) = self.end_after_cut(from)?;
         self.write(|continuation| continuation.write(|layout, ops, _| layout.truncate_to(ops, before, chain)))?;
         self.open_holes.clear();
         self.holes.clear();
@@ -375,7 +388,7 @@ impl Damaged {
         Ok(())
     }
 
-    fn write(&mut self, what: impl FnOnce(&mut Continuation) -> io::Result<()>) -> Result<(), Error> {
+    fn check_writable(&self) -> Result<(), Error> {
         self.check_usable()?;
         if self.open_holes.is_empty() {
             return Err(Error::Refused { why: "the log has no holes left, and must be reopened".into() });
@@ -383,6 +396,11 @@ impl Damaged {
         if self.chain_lost {
             return Err(Error::Refused { why: "the hole at the end of the log must be repaired first".into() });
         }
+        Ok(())
+    }
+
+    fn write(&mut self, what: impl FnOnce(&mut Continuation) -> io::Result<()>) -> Result<(), Error> {
+        self.check_writable()?;
         let written = self.erase_trailers().and_then(|()| what(&mut self.continuation));
         written.map_err(|error| {
             self.failed = Some((error.kind(), error.to_string()));

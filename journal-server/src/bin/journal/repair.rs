@@ -153,18 +153,22 @@ fn accept(data: &DataDir, loss: &Loss) -> anyhow::Result<()> {
     let GroupDir { ids, dir, .. } = &loss.group;
     let what = || format!("repairing {}", dir.display());
     let options = Options { create: false, read_all: true, ..Options::default() };
-    // Write the record before cutting the log, so that a crash in between cannot leave a loss without a record.
-    record(data, loss).context("cannot write the record; nothing was changed")?;
+    let explain = |error: Error| match error {
+        Error::Refused { why } => anyhow::Error::from(Damage(format!("{}: {why}; nothing was cut", dir.display()))),
+        error => anyhow::Error::from(error).context(what()),
+    };
     let mut opened = journal_log::open(Arc::new(RealFs), dir, *ids, options).with_context(what)?;
+    // Check before writing the record, so that a refused cut is not recorded as a loss.
+    if let Opened::Damaged(damaged) = &opened {
+        damaged.check_accept_loss().map_err(explain)?;
+    }
+    // Write the record before cutting the log, so that a crash in between cannot leave a loss without a record.
+    record(data, loss).context("cannot write the record; nothing was cut")?;
     loop {
         match opened {
             Opened::Ready { .. } => return Ok(()),
             Opened::Damaged(mut damaged) => {
-                let lost = damaged.accept_loss();
-                if let Err(Error::Refused { why }) = &lost {
-                    return Err(Damage(format!("{}: {why}; nothing was cut", dir.display())).into());
-                }
-                lost.with_context(what)?;
+                damaged.accept_loss().map_err(explain)?;
                 opened = damaged.reopen().with_context(what)?;
             }
         }
