@@ -101,9 +101,9 @@ pub enum AppendError {
 pub enum Error {
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No node answered in time. It is safe to repeat the call, because either the call had no effect or a repetition
-    /// is harmless.
-    #[error("no node answers: {0}")]
+    /// No node answered in time, or the nodes that answered cannot serve the call, for example because they have no
+    /// leader. It is safe to repeat the call, because either the call had no effect or a repetition is harmless.
+    #[error("unavailable: {0}")]
     Unavailable(String),
     /// A change was sent and no answer came: it may have happened, or may yet happen. Read the state before
     /// repeating the call.

@@ -161,7 +161,7 @@ impl View {
             let error = answers.into_values().find_map(Result::err);
             return Err(error.map_or_else(|| anyhow::anyhow!("no endpoints"), Into::into));
         }
-        // `Error::Unavailable` would print as "no node answers" followed by the reason. Keep only the reason, because
+        // `Error::Unavailable` would print as "unavailable" followed by the reason. Keep only the reason, because
         // the view shows each error next to the one node that it concerns.
         let reason = |error| match error {
             Error::Unavailable(why) => why,

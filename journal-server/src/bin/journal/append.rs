@@ -196,7 +196,7 @@ impl Sender {
             None => {
                 match self.journal.appender().await {
                     Ok(opened) => self.stream.insert(opened),
-                    // No node answers, so no entry was sent. Report a temporary rejection, which `send` retries.
+                    // No stream is open, so no entry was sent. Report a temporary rejection, which `send` retries.
                     Err(Error::Unavailable(why)) if self.resend => {
                         let refusal = Refusal::new(Reason::NotReady, why);
                         return Ok((Vec::new(), Some(AppendError::Rejected(refusal))));

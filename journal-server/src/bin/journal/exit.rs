@@ -11,7 +11,7 @@ Exit codes:
   0  success
   1  refused or failed; nothing was changed, unless the message says otherwise. For `verify`: damage found
   2  invalid command line
-  3  no node answers
+  3  unavailable: no node answers, or the nodes have no leader
   4  outcome unknown: check before you repeat the command
 
 Examples:
