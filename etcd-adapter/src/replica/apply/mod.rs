@@ -440,8 +440,7 @@ impl Applier {
             self.compactions.push_back((Instant::now(), published.compact_revision));
         }
         if let Some(last) = &mut self.served_position {
-            last.advance(applied)
-                .map_err(|error| StoreError::Engine(format!("saving the served position: {error}")))?;
+            last.advance(applied).map_err(|error| StoreError::ServedPosition(error.to_string()))?;
         }
         self.view.publish(published);
         if !all.is_empty() {

@@ -20,6 +20,9 @@ pub enum StoreError {
     Open(String),
     #[error("the store's files cannot be changed: {0}")]
     Files(#[from] std::io::Error),
+    /// The file that holds the served position cannot be written. The engine is not involved.
+    #[error("the served position cannot be saved: {0}")]
+    ServedPosition(String),
     #[error("the store's files are damaged: {0}")]
     Damaged(String),
     #[error("the row {0} is missing")]
@@ -35,7 +38,10 @@ pub enum StoreError {
 impl StoreError {
     /// Whether the stored data is wrong (corruption), rather than a read or write having failed.
     pub fn is_damage(&self) -> bool {
-        !matches!(self, StoreError::Engine(_) | StoreError::Open(_) | StoreError::Files(_))
+        !matches!(
+            self,
+            StoreError::Engine(_) | StoreError::Open(_) | StoreError::Files(_) | StoreError::ServedPosition(_)
+        )
     }
 }
 
