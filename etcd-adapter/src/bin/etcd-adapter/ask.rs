@@ -201,6 +201,12 @@ fn get(mut stream: impl Read + Write, host: &str, path: &str) -> anyhow::Result<
     match answer.split_once("\r\n\r\n") {
         Some((head, page)) if head.starts_with("HTTP/1.1 200") => Ok(page.to_owned()),
         Some((head, page)) if head.starts_with("HTTP/1.1 403") => anyhow::bail!("{}", page.trim_end()),
+        Some((head, page)) if head.starts_with("HTTP/") => {
+            // Show only the first line of the page, because another server may send a whole HTML document.
+            let [status, reason] = [head, page].map(|text| text.lines().next().unwrap_or_default());
+            let separator = if reason.is_empty() { "" } else { ": " };
+            anyhow::bail!("unexpected response: {status}{separator}{reason}")
+        }
         _ => anyhow::bail!("no adapter answers there"),
     }
 }
