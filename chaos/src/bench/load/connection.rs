@@ -16,6 +16,9 @@ use super::headers::{Encoder, Ending};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
+/// Maximum payload of a sent DATA frame, in bytes. This is the lowest value that HTTP/2 allows for
+/// `SETTINGS_MAX_FRAME_SIZE`, so every server accepts it.
+const DATA_BYTES_MAX: usize = 16_384;
 /// The flow-control window for received data, in bytes. The client sends a window update whenever the server has used a
 /// quarter of it.
 const WINDOW: u32 = 1 << 30;
@@ -148,10 +151,7 @@ impl Connection {
         self.out[at..at + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
         // The request side of a streaming call stays open, because closing it would end the call.
         let flags = if streaming { 0 } else { END_STREAM };
-        frame(DATA, flags, id, request.len() + 5, &mut self.out);
-        self.out.push(0);
-        self.out.extend((request.len() as u32).to_be_bytes());
-        self.out.extend_from_slice(request);
+        data_frames(flags, id, request, &mut self.out);
         self.send_window -= (request.len() + 5) as i64;
         let stream = Stream { call, streaming, head: [0; HEAD_BYTES], length: 0, pending: Vec::new(), taken: 0 };
         self.streams.insert(id, stream);
@@ -374,6 +374,20 @@ fn frame(kind: u8, flags: u8, id: u32, length: usize, out: &mut Vec<u8>) {
     out.extend(id.to_be_bytes());
 }
 
+/// Writes one gRPC message, with its prefix of 5 bytes, as DATA frames. Only the last frame gets `flags`.
+fn data_frames(flags: u8, id: u32, message: &[u8], out: &mut Vec<u8>) {
+    let (first, rest) = message.split_at(message.len().min(DATA_BYTES_MAX - 5));
+    frame(DATA, if rest.is_empty() { flags } else { 0 }, id, first.len() + 5, out);
+    out.push(0);
+    out.extend((message.len() as u32).to_be_bytes());
+    out.extend_from_slice(first);
+    let mut chunks = rest.chunks(DATA_BYTES_MAX).peekable();
+    while let Some(chunk) = chunks.next() {
+        frame(DATA, if chunks.peek().is_none() { flags } else { 0 }, id, chunk.len(), out);
+        out.extend_from_slice(chunk);
+    }
+}
+
 fn unpadded(flags: u8, payload: &[u8]) -> anyhow::Result<&[u8]> {
     if flags & PADDED == 0 {
         return Ok(payload);
@@ -405,5 +419,31 @@ impl std::hash::Hasher for Ids {
     }
     fn finish(&self) -> u64 {
         self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The length and the flags of each frame for a message of `bytes` bytes.
+    fn frames_of(bytes: usize) -> Vec<(usize, u8)> {
+        let mut out = Vec::new();
+        data_frames(END_STREAM, 1, &vec![7; bytes], &mut out);
+        let (mut frames, mut rest) = (Vec::new(), &out[..]);
+        while !rest.is_empty() {
+            let length = u32::from_be_bytes([0, rest[0], rest[1], rest[2]]) as usize;
+            frames.push((length, rest[4]));
+            rest = &rest[FRAME_HEADER_BYTES + length..];
+        }
+        frames
+    }
+
+    #[test]
+    fn a_large_request_is_split_into_frames() {
+        assert_eq!(frames_of(0), [(5, END_STREAM)]);
+        assert_eq!(frames_of(16_379), [(16_384, END_STREAM)]);
+        assert_eq!(frames_of(16_380), [(16_384, 0), (1, END_STREAM)]);
+        assert_eq!(frames_of(40_000), [(16_384, 0), (16_384, 0), (7_237, END_STREAM)]);
     }
 }
