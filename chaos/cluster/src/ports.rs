@@ -39,7 +39,7 @@ impl Ports {
                 continue;
             };
             let Ok(claim) = UnixListener::bind_addr(&name) else { continue };
-            if (0..BLOCK).filter(|n| n % PER_NODE < 3).all(|n| is_free(first + n)) {
+            if (first..first + BLOCK).all(is_free) {
                 return Ok(Ports { first, _claim: Some(claim) });
             }
         }
