@@ -9,8 +9,8 @@ use anyhow::{Context, bail};
 use tokio::time::{Instant, sleep};
 
 use super::http;
-use super::process::{ProcessSlot, Signal, log_end, remove_variables};
-use super::{local, sibling_program};
+use super::ports::local;
+use super::process::{ProcessSlot, Signal, log_end, remove_variables, sibling_program};
 use crate::procfs;
 
 /// The configuration of an adapter.

@@ -10,8 +10,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
-use super::local;
-use super::ports::Ports;
+use super::ports::{Ports, local};
 
 const FILE: &str = "cluster.json";
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::http::{self, Page};
 use super::layout::NodeLayout;
-use super::local;
+use super::ports::local;
 use super::process::{ProcessSlot, Signal, log_end, remove_variables};
 
 /// A node of a [`Cluster`](super::Cluster). Any task may start, stop, pause or kill it at any time.

@@ -63,6 +63,11 @@ impl Ports {
     }
 }
 
+/// A port on the loopback address.
+pub(crate) fn local(port: u16) -> std::net::SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}
+
 /// Whether a server could listen on the port now.
 pub fn is_free(port: u16) -> bool {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()

@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
@@ -117,6 +117,16 @@ impl ProcessSlot {
             process.signal(signal);
         }
     }
+}
+
+/// Finds the program `name` in the directory of the running program. Also looks in the parent directory, because cargo
+/// puts test binaries one level below the other binaries.
+pub fn sibling_program(name: &str) -> anyhow::Result<PathBuf> {
+    let this = std::env::current_exe().context("cannot find the path of this program")?;
+    let found = this.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|path| path.is_file());
+    found.with_context(|| {
+        format!("there is no {name} next to {}: build it first (cargo build --workspace --all-targets)", this.display())
+    })
 }
 
 /// Keeps `command` from inheriting the environment variables whose names begin with `prefix`.
