@@ -33,6 +33,7 @@ mod lease;
 mod members;
 mod meta;
 mod meta_key;
+mod permissions;
 mod range;
 mod state;
 mod tree;
