@@ -77,7 +77,11 @@ pub(crate) async fn reload_rules(rules: Rules, path: std::path::PathBuf, every: 
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(trouble = %Trouble::RELOAD_FAILED, "{}: {error}; the old rules stay", path.display())
+                tracing::warn!(
+                    trouble = %Trouble::RELOAD_FAILED,
+                    path = %path.display(),
+                    "the rule file cannot be read, the old rules stay: {error}"
+                )
             }
         }
     }

@@ -90,7 +90,7 @@ impl Server {
             Drive::Threads => {
                 env.fs.create_dir(&data_dir).map_err(unusable)?;
                 if let Some(why) = disk::mounts::warning(&data_dir) {
-                    tracing::warn!("{why}");
+                    tracing::warn!("unsuitable file system for the data directory: {why}");
                 }
                 Some(DirLock::take(&data_dir).map_err(unusable)?)
             }

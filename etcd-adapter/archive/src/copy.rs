@@ -49,16 +49,16 @@ impl Copier {
     /// Runs until the future is dropped.
     pub async fn run(&self) {
         tokio::join!(
-            self.repeat("entries are not archived", || self.copy_entries()),
-            self.repeat("no checkpoint is archived", || self.copy_checkpoints())
+            self.repeat("entries", || self.copy_entries()),
+            self.repeat("checkpoints", || self.copy_checkpoints())
         );
     }
 
-    async fn repeat<F: Future<Output = anyhow::Result<()>>>(&self, effect: &str, copy: impl Fn() -> F) {
+    async fn repeat<F: Future<Output = anyhow::Result<()>>>(&self, what: &str, copy: impl Fn() -> F) {
         loop {
             if let Err(error) = copy().await {
                 self.metrics.failures.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!("{effect}, trying again: {error:#}");
+                tracing::warn!(%what, "archiving failed, trying again: {error:#}");
             }
             sleep(RETRY).await;
         }

@@ -219,7 +219,9 @@ impl Archive {
                 Ok(record) => {
                     let read = read_record(position, &record.bytes().await?);
                     // Skip a damaged record, because a restore can use the other checkpoints.
-                    let read = read.inspect_err(|why| tracing::error!("{directory}/registered is damaged: {why}"));
+                    let read = read.inspect_err(
+                        |why| tracing::error!(%directory, "the record of an archived checkpoint is damaged: {why}"),
+                    );
                     anyhow::Ok(read.ok())
                 }
                 // `registered` is written last, so the checkpoint is still being copied, or its copy was abandoned.

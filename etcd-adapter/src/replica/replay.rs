@@ -87,7 +87,7 @@ pub async fn replay(
                 return Ok(ReplayedReplica { journal, description, applier, cluster_id, store_space, tail, entries });
             }
             Ok(Err(dispute)) => {
-                tracing::error!(trouble = %Trouble::DISAGREES, "{dispute}: replaying once more");
+                tracing::error!(trouble = %Trouble::DISAGREES, "replay disputed, replaying once more: {dispute}");
                 boot::drop_store(config, env, &*journal).await?;
             }
             // The journal was trimmed up to a newer checkpoint, which the next attempt loads.
@@ -172,7 +172,7 @@ async fn catch_up_until_undisputed(
     let mut logged: Option<Instant> = None;
     while let Some(dispute) = applier.dispute() {
         if config.accept_replay.is_some_and(|position| dispute.contains(position)) {
-            tracing::warn!("{dispute}: accepted by --accept-replay");
+            tracing::warn!("disputed replay accepted by --accept-replay: {dispute}");
             applier.resume(None);
             break;
         }

@@ -171,7 +171,9 @@ impl Forming {
                             // A different node answers at this address now. That node is outside this cluster and will
                             // never accept the offer, so stop offering.
                             Ok(reply) if reply.node_id != member.node_id.0 => forming.settled(member.node_id),
-                            Ok(reply) => tracing::warn!("{} refuses the cluster: {}", member.name, reply.why),
+                            Ok(reply) => {
+                                tracing::warn!(member = %member.name, "a member refuses the cluster: {}", reply.why)
+                            }
                             Err(why) => tracing::debug!("{} cannot be offered the cluster yet: {why}", member.name),
                         }
                     }

@@ -90,8 +90,9 @@ pub fn warn_if_not_in_memory(dir: &Path) {
     let Ok(dir) = dir.canonicalize() else { return };
     if let Some(kind) = file_system(&mounts, &dir).filter(|kind| *kind != "tmpfs") {
         tracing::warn!(
-            "{} is on {kind} and not on tmpfs: reads are as slow as that disk, and the store needs no durable disk",
-            dir.display()
+            dir = %dir.display(),
+            file_system = %kind,
+            "the data directory is not on tmpfs: reads are as slow as its disk, and the store needs no durable disk"
         );
     }
 }
