@@ -210,8 +210,8 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
                 let pending = catalogue.change.as_ref().filter(|change| change.groups.contains(&group.id()));
                 if let Some(change) = pending {
                     tracing::info!(journal = group.name(), change = change.id, "change of members completed");
-                    let carried = Command::ChangeCarried { change_id: change.id, group_id: group.id() };
-                    report(groups, carried).await;
+                    let reconciled = Command::ChangeReconciled { change_id: change.id, group_id: group.id() };
+                    report(groups, reconciled).await;
                 }
                 return Ok(false);
             }

@@ -2,7 +2,7 @@
 //! which change of members is under way.
 //!
 //! The catalogue holds the *desired* state. The leader of each group runs the membership reconciler until the group has
-//! the catalogue's members, and then reports [`Command::ChangeCarried`]. Because the change is recorded before any
+//! the catalogue's members, and then reports [`Command::ChangeReconciled`]. Because the change is recorded before any
 //! group acts on it, a new leader can continue the change.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -136,8 +136,8 @@ impl Catalogue {
                 Ok(()) => Outcome::ChangeRecorded { id: position },
                 Err(refused) => Outcome::Refused(refused),
             },
-            Command::ChangeCarried { change_id, group_id } => {
-                self.carried(*change_id, *group_id);
+            Command::ChangeReconciled { change_id, group_id } => {
+                self.reconciled(*change_id, *group_id);
                 Outcome::Done
             }
             Command::Fence { node } => {
@@ -222,7 +222,7 @@ impl Catalogue {
         let removed = self.journals.extract_if(.., |id, record| is_removed(*id, record));
         for (id, _) in removed.collect::<Vec<_>>() {
             if let Some(change) = &self.change {
-                self.carried(change.id, id);
+                self.reconciled(change.id, id);
             }
         }
     }
@@ -298,7 +298,7 @@ impl Catalogue {
         Ok(())
     }
 
-    fn carried(&mut self, change_id: u64, group_id: u64) {
+    fn reconciled(&mut self, change_id: u64, group_id: u64) {
         let Some(change) = &mut self.change else { return };
         if change.id != change_id {
             return;
@@ -424,7 +424,7 @@ mod tests {
         create(&mut catalogue, 8, "b");
         for group_id in [0, 5, 8] {
             assert!(catalogue.change.is_some());
-            catalogue.apply(9, &Command::ChangeCarried { change_id: 6, group_id });
+            catalogue.apply(9, &Command::ChangeReconciled { change_id: 6, group_id });
         }
         assert_eq!(catalogue.change, None);
     }
@@ -434,13 +434,13 @@ mod tests {
         let mut catalogue = three();
         let founders = |catalogue: &Catalogue| catalogue.founders().into_keys().collect::<Vec<_>>();
         catalogue.apply(5, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
-        catalogue.apply(6, &Command::ChangeCarried { change_id: 5, group_id: 0 });
+        catalogue.apply(6, &Command::ChangeReconciled { change_id: 5, group_id: 0 });
         catalogue.apply(7, &Command::ChangeMembers(MemberChange::Promote { node: 4 }));
         assert_eq!(founders(&catalogue), [1, 2, 3]);
         assert_eq!(create(&mut catalogue, 8, "a"), Outcome::Journal { id: 8, created: true });
-        catalogue.apply(9, &Command::ChangeCarried { change_id: 7, group_id: 0 });
+        catalogue.apply(9, &Command::ChangeReconciled { change_id: 7, group_id: 0 });
         assert_eq!(founders(&catalogue), [1, 2, 3], "journal 8 has not completed the promotion yet");
-        catalogue.apply(10, &Command::ChangeCarried { change_id: 7, group_id: 8 });
+        catalogue.apply(10, &Command::ChangeReconciled { change_id: 7, group_id: 8 });
         assert_eq!(founders(&catalogue), [1, 2, 3, 4]);
     }
 
@@ -448,7 +448,7 @@ mod tests {
     fn removing_the_new_voter_cancels_its_change() {
         let mut catalogue = three();
         catalogue.apply(5, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
-        catalogue.apply(6, &Command::ChangeCarried { change_id: 5, group_id: 0 });
+        catalogue.apply(6, &Command::ChangeReconciled { change_id: 5, group_id: 0 });
         catalogue.apply(7, &Command::ChangeMembers(MemberChange::Promote { node: 4 }));
         let remove = |node| Command::ChangeMembers(MemberChange::Remove { node });
         assert_eq!(catalogue.apply(8, &remove(1)), Outcome::Refused(Refused::ChangeUnderWay(7)));
@@ -460,7 +460,7 @@ mod tests {
     fn a_pending_voter_change_can_be_cancelled() {
         let mut catalogue = three();
         catalogue.apply(5, &Command::ChangeMembers(MemberChange::AddLearner { node: 4, member: member("d") }));
-        catalogue.apply(6, &Command::ChangeCarried { change_id: 5, group_id: 0 });
+        catalogue.apply(6, &Command::ChangeReconciled { change_id: 5, group_id: 0 });
         catalogue.apply(7, &Command::ChangeMembers(MemberChange::Promote { node: 4 }));
         let moved = Command::ChangeMembers(MemberChange::SetAddress { node: 4, member: member("e") });
         assert_eq!(catalogue.apply(8, &moved), Outcome::ChangeRecorded { id: 8 });
@@ -475,7 +475,7 @@ mod tests {
         create(&mut catalogue, 5, "a");
         let replace = |old, new, name| MemberChange::Replace { old, new, member: member(name) };
         catalogue.apply(6, &Command::ChangeMembers(replace(2, 9, "b2")));
-        catalogue.apply(7, &Command::ChangeCarried { change_id: 6, group_id: 5 });
+        catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 5 });
         let other = Command::ChangeMembers(replace(3, 8, "c2"));
         assert_eq!(catalogue.apply(8, &other), Outcome::Refused(Refused::ChangeUnderWay(6)));
         let again = Command::ChangeMembers(replace(9, 10, "b3"));
@@ -483,7 +483,7 @@ mod tests {
         assert_eq!(catalogue.founders().into_keys().collect::<Vec<_>>(), [1, 3, 10]);
         assert!(!catalogue.removed.contains(&2), "it still votes in `system`");
         for group_id in [0, 5] {
-            catalogue.apply(10, &Command::ChangeCarried { change_id: 9, group_id });
+            catalogue.apply(10, &Command::ChangeReconciled { change_id: 9, group_id });
         }
         assert!(catalogue.removed.contains(&2) && catalogue.removed.contains(&9));
     }
@@ -494,7 +494,7 @@ mod tests {
         let replace = |old, new, name| Command::ChangeMembers(MemberChange::Replace { old, new, member: member(name) });
         catalogue.apply(5, &replace(2, 9, "b2"));
         assert_eq!(catalogue.apply(6, &replace(9, 2, "b")), Outcome::ChangeRecorded { id: 6 });
-        catalogue.apply(7, &Command::ChangeCarried { change_id: 6, group_id: 0 });
+        catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 0 });
         assert_eq!(catalogue.members, three().members);
         assert_eq!(catalogue.removed, [9].into());
     }
@@ -506,7 +506,7 @@ mod tests {
         let replace = MemberChange::Replace { old: 2, new: 9, member: member("b2") };
         catalogue.apply(6, &Command::ChangeMembers(replace));
         assert!(catalogue.fenced.contains(&2));
-        catalogue.apply(7, &Command::ChangeCarried { change_id: 6, group_id: 0 });
+        catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 0 });
         assert!(catalogue.fenced.is_empty());
         assert_eq!(catalogue.founders().into_keys().collect::<Vec<_>>(), [1, 3, 9]);
     }
@@ -517,9 +517,9 @@ mod tests {
         create(&mut catalogue, 5, "a");
         let replace = MemberChange::Replace { old: 2, new: 9, member: member("b2") };
         catalogue.apply(6, &Command::ChangeMembers(replace));
-        catalogue.apply(7, &Command::ChangeCarried { change_id: 6, group_id: 5 });
+        catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 5 });
         assert!(!catalogue.removed.contains(&2), "it still votes in `system`");
-        catalogue.apply(8, &Command::ChangeCarried { change_id: 6, group_id: 0 });
+        catalogue.apply(8, &Command::ChangeReconciled { change_id: 6, group_id: 0 });
         assert!(catalogue.removed.contains(&2));
         assert!(!catalogue.removed.contains(&9) && !catalogue.removed.contains(&1));
         assert!(!catalogue.removed.contains(&77), "it was never a member");
@@ -534,10 +534,10 @@ mod tests {
         let mut catalogue = three();
         let remove = |node| Command::ChangeMembers(MemberChange::Remove { node });
         catalogue.apply(5, &remove(3));
-        catalogue.apply(6, &Command::ChangeCarried { change_id: 5, group_id: 0 });
+        catalogue.apply(6, &Command::ChangeReconciled { change_id: 5, group_id: 0 });
         catalogue.apply(7, &remove(2));
         assert_eq!(catalogue.removed, [3].into());
-        catalogue.apply(8, &Command::ChangeCarried { change_id: 7, group_id: 0 });
+        catalogue.apply(8, &Command::ChangeReconciled { change_id: 7, group_id: 0 });
         assert_eq!(catalogue.removed, [2, 3].into());
     }
 

@@ -44,8 +44,8 @@ pub fn encode_command(command: &Command) -> Bytes {
         Command::DeleteJournal { id } => Wire::Delete(wire::DeleteJournal { id: *id }),
         Command::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota { id: *id, quota_bytes: *quota_bytes }),
         Command::ChangeMembers(change) => Wire::Change(change_out(change)),
-        Command::ChangeCarried { change_id, group_id } => {
-            Wire::Carried(wire::ChangeCarried { change_id: *change_id, group_id: *group_id })
+        Command::ChangeReconciled { change_id, group_id } => {
+            Wire::Reconciled(wire::ChangeReconciled { change_id: *change_id, group_id: *group_id })
         }
         Command::Fence { node } => Wire::Fence(wire::Fence { node_id: *node }),
         Command::RaiseLevel { level, members } => {
@@ -82,7 +82,9 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
         Wire::Delete(delete) => Command::DeleteJournal { id: delete.id },
         Wire::Quota(quota) => Command::SetQuota { id: quota.id, quota_bytes: quota.quota_bytes },
         Wire::Change(change) => Command::ChangeMembers(change_in(change)?),
-        Wire::Carried(carried) => Command::ChangeCarried { change_id: carried.change_id, group_id: carried.group_id },
+        Wire::Reconciled(reconciled) => {
+            Command::ChangeReconciled { change_id: reconciled.change_id, group_id: reconciled.group_id }
+        }
         Wire::Fence(fenced) => Command::Fence { node: fenced.node_id },
         Wire::RaiseLevel(raise) => {
             Command::RaiseLevel { level: raise.level, members: raise.members.into_iter().collect() }
@@ -374,7 +376,7 @@ mod tests {
             (any::<u64>(), any::<u64>()).prop_map(|(id, quota_bytes)| Command::SetQuota { id, quota_bytes }),
             change().prop_map(Command::ChangeMembers),
             (any::<u64>(), any::<u64>())
-                .prop_map(|(change_id, group_id)| Command::ChangeCarried { change_id, group_id }),
+                .prop_map(|(change_id, group_id)| Command::ChangeReconciled { change_id, group_id }),
             any::<u64>().prop_map(|node| Command::Fence { node }),
             (any::<u32>(), prop::collection::btree_set(any::<u64>(), 0..5))
                 .prop_map(|(level, members)| Command::RaiseLevel { level, members }),

@@ -26,7 +26,7 @@ pub enum Command {
     },
     ChangeMembers(MemberChange),
     /// Records that one group has completed the pending change of members.
-    ChangeCarried {
+    ChangeReconciled {
         change_id: u64,
         group_id: u64,
     },
