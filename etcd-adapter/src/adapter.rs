@@ -168,8 +168,8 @@ impl Adapter {
             serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
         }
 
-        // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in memory. Nobody
-        // else reads that journal, so this adapter may trim the entries that it has applied.
+        // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in memory. No other
+        // adapter reads that journal, so this adapter may trim the entries that it has applied.
         let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
         let (journal, description) = match journal {
             Some(journal) => {

@@ -97,8 +97,9 @@ const HEADER_BYTES: usize = 20;
 /// The unit in which a disk loses data, in bytes. The two copies have no block in common.
 const BLOCK: usize = 4096;
 
-/// Largest length of a node file, in bytes. A member takes under 400 bytes, so a longer file is damaged.
-const BODY_BYTES_MAX: u32 = 64 << 20;
+/// A node file above this length, in bytes, counts as damaged. Real files are far smaller, because a member takes under
+/// 400 bytes.
+const FILE_BYTES_MAX: u32 = 64 << 20;
 
 impl NodeFile {
     pub fn new(node_id: NodeId) -> NodeFile {
@@ -242,7 +243,7 @@ impl NodeFile {
 fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>, NodeFileError> {
     let file = fs.open(path)?;
     let length = file.len()?;
-    if length > u64::from(BODY_BYTES_MAX) {
+    if length > u64::from(FILE_BYTES_MAX) {
         return Err(NodeFileError::Damaged("it is far too long"));
     }
     let mut bytes = vec![0; length as usize];

@@ -62,7 +62,7 @@ const RETRY: Duration = Duration::from_millis(100);
 /// If a tail stream delivers no entry for this long although the journal has more entries, apply opens a new stream.
 const STARVED_AFTER: Duration = Duration::from_secs(2);
 
-/// Why apply ended. All of these end the process.
+/// Why apply ended. After `Diverged` and `Gap` the adapter rebuilds its store; all others end the process.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     #[error(transparent)]

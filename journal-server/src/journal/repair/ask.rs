@@ -131,8 +131,9 @@ pub fn describe_all(answers: &[PeerAnswer], hole: &Hole) -> String {
     }
     if conflicts_everywhere(answers, hole) {
         return format!(
-            "{hole} (every other member has other entries there, so it cannot be filled: if the next election does not \
-             let this node discard it, it must be replaced, with `journal members replace`)"
+            "{hole} (every other member has other entries there, so the hole cannot be filled. After the next \
+             election, this node may be able to discard the damaged entries. If it cannot, the node must be replaced, \
+             with `journal members replace`)"
         );
     }
     let reasons: Vec<String> = answers.iter().map(|answer| describe(answer, hole)).collect();
