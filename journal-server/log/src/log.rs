@@ -73,7 +73,7 @@ impl Log {
                 self.shared.queued_bytes.fetch_add(weight, Ordering::Relaxed);
                 let requested = Instant::now();
                 state.queue.push_back(Item::Entries { entries, done, requested });
-                self.shared.wake_writer(&mut state);
+                self.shared.wake_writer(state);
                 return;
             }
         };
@@ -385,8 +385,7 @@ impl Log {
     pub fn close(&self) {
         let mut state = self.shared.state.lock();
         state.closing = true;
-        self.shared.wake_writer(&mut state);
-        drop(state);
+        self.shared.wake_writer(state);
         self.shared.keeper.stop();
     }
 
@@ -408,7 +407,7 @@ impl Log {
                     state.rewinds_queued += 1;
                 }
                 state.queue.push_back(item);
-                self.shared.wake_writer(&mut state);
+                self.shared.wake_writer(state);
                 return;
             }
         };
@@ -429,7 +428,7 @@ impl Log {
                     state.rewinds_queued += 1;
                 }
                 state.queue.push_back(item);
-                self.shared.wake_writer(&mut state);
+                self.shared.wake_writer(state);
             })
         };
         if let Err(why) = result {

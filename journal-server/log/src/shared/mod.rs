@@ -11,7 +11,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -130,10 +130,15 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Wakes the thread or task that runs the writer, if it is waiting.
-    pub(crate) fn wake_writer(&self, state: &mut State) {
-        if state.parked {
-            state.parked = false;
+    /// Unlocks the state, and then wakes the thread or task that runs the writer, if it is waiting.
+    ///
+    /// The order matters for latency. A thread that is notified under the lock is queued for the lock, and
+    /// `parking_lot` then often hands the lock directly to it. The writer would own the lock while it is still waking
+    /// up, and would block the runtime's thread, which needs the lock again to send the same entries to the followers.
+    pub(crate) fn wake_writer(&self, mut state: MutexGuard<'_, State>) {
+        let was_parked = std::mem::take(&mut state.parked);
+        drop(state);
+        if was_parked {
             self.wake.notify_one();
             self.notify.notify_one();
         }
@@ -144,7 +149,7 @@ impl Shared {
         let mut state = self.state.lock();
         if state.failed.is_none() && !state.closing {
             state.queue.push_back(Item::EndSegment(number));
-            self.wake_writer(&mut state);
+            self.wake_writer(state);
         }
     }
 
@@ -170,7 +175,7 @@ impl Shared {
             }
             state.rewinds_queued = 0;
             self.queued_bytes.store(0, Ordering::Relaxed);
-            self.wake_writer(&mut state);
+            self.wake_writer(state);
         }
         for done in waiters {
             done(Err(failed_error(why)));
