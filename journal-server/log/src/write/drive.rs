@@ -14,25 +14,30 @@ use super::{Step, WriteBatch, Writer};
 use crate::shared::Shared;
 
 /// Runs the writer on a thread of its own until the log is closed or fails.
-pub fn spawn_writer_thread(mut writer: Writer, name: String) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || {
-        let shared = writer.shared.clone();
+pub fn spawn_writer_thread(writer: Writer, name: String) -> io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name).spawn(move || writer.run_blocking())
+}
+
+impl Writer {
+    /// Runs the writer on the calling thread until the log is closed or fails.
+    pub fn run_blocking(mut self) {
+        let shared = self.shared.clone();
         loop {
-            let batch = match writer.take() {
+            let batch = match self.take() {
                 Step::Write(batch) => batch,
                 Step::Closed => return,
                 Step::Idle { mark_due } => {
-                    let is_idle = wait(&shared, writer.idle_timeout(mark_due));
-                    match is_idle.then(|| writer.idle(mark_due)).flatten() {
+                    let is_idle = wait(&shared, self.idle_timeout(mark_due));
+                    match is_idle.then(|| self.idle(mark_due)).flatten() {
                         Some(batch) => batch,
                         None => continue,
                     }
                 }
             };
-            let result = writer.perform(&batch);
-            writer.done(batch, result);
+            let result = self.perform(&batch);
+            self.done(batch, result);
         }
-    })
+    }
 }
 
 /// Blocks until something is queued, at most for `limit`. Returns true if the time ran out and nothing was queued.

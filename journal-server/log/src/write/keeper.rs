@@ -37,6 +37,16 @@ impl Keeper {
         Keeper { shared, partial: None }
     }
 
+    /// Runs the keeper on the calling thread until the log is closed.
+    pub fn run_blocking(mut self) {
+        loop {
+            let done = self.step();
+            if self.wait(self.pause_after(&done)) {
+                return;
+            }
+        }
+    }
+
     /// Does a part of the pending work. If the disk is full, the log stays usable, and the step can be retried. Any
     /// other error is fatal for the log, as it is in the writer.
     pub fn step(&mut self) -> io::Result<WorkLeft> {
@@ -136,15 +146,8 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 }
 
 /// Runs the keeper on a thread of its own until the log is closed.
-pub fn spawn_keeper_thread(mut keeper: Keeper, name: String) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || {
-        loop {
-            let done = keeper.step();
-            if keeper.wait(keeper.pause_after(&done)) {
-                return;
-            }
-        }
-    })
+pub fn spawn_keeper_thread(keeper: Keeper, name: String) -> io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name).spawn(move || keeper.run_blocking())
 }
 
 /// Runs the keeper as a task, on simulated time.
