@@ -175,6 +175,21 @@ tests:
            exp_annotations: {summary: "n1:7401: changed certificates or rules cannot be used"}}]}
       - {eval_time: 1h, alertname: JournalReloadFailed, exp_alerts: []}
 
+  - name: calls panic on a node at 5m and at 90m, and the counter does not exist before the first panic
+    interval: 1m
+    input_series:
+      - {series: 'journal_request_panics_total{job="journal",instance="n1:7401"}', values: _x5 1x84 2x80}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: JournalBug, exp_alerts: []}
+      - {eval_time: 5m, alertname: JournalBug, exp_alerts: [
+          {exp_labels: {job: journal, instance: "n1:7401", severity: critical},
+           exp_annotations: {summary: "n1:7401: a client's call failed because of a bug"}}]}
+      - {eval_time: 70m, alertname: JournalBug, exp_alerts: []}
+      - {eval_time: 91m, alertname: JournalBug, exp_alerts: [
+          {exp_labels: {job: journal, instance: "n1:7401", severity: critical},
+           exp_annotations: {summary: "n1:7401: a client's call failed because of a bug"}}]}
+      - {eval_time: 155m, alertname: JournalBug, exp_alerts: []}
+
   - name: the first of two adapters is down from 5m on, and the second from 15m on; the archiver is no adapter
     interval: 30s
     input_series:

@@ -93,6 +93,13 @@ groups:
           or (journal_reload_failures_total > 0 unless journal_reload_failures_total offset 10m)
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: changed certificates or rules cannot be used"}
+      - alert: JournalBug
+        # A node exports this counter only after its first panic.
+        expr: >-
+          increase(journal_request_panics_total[1h]) > 0
+          or (journal_request_panics_total > 0 unless journal_request_panics_total offset 1h)
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: a client's call failed because of a bug"}
   - name: etcd-adapter
     rules:
       - alert: EtcdAdapterDown

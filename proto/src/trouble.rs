@@ -53,6 +53,7 @@ troubles! {
     CERTIFICATE_EXPIRES = "certificate-expires",
     RELOAD_FAILED = "reload-failed",
     UPGRADE_NEEDED = "upgrade-needed",
+    BUG = "bug",
     // Troubles of an adapter.
     ADAPTER_DOWN = "adapter-down",
     FAILED_OVER = "failed-over",
@@ -65,7 +66,6 @@ troubles! {
     SUPERVISOR_HANGS = "supervisor-hangs",
     RESTARTS = "restarts",
     ENDS_AT_ONE_POSITION = "ends-at-one-position",
-    BUG = "bug",
     ANSWERS_DROPPED = "answers-dropped",
 }
 
