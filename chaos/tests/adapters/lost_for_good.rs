@@ -8,12 +8,13 @@ use bytes::Bytes;
 use journal_client::Journal;
 use local_cluster::{Options, sibling_program};
 use proto::Position;
+use proto::etcd::RangeRequest;
 
 use crate::support::{Client, Deployment, TIMEOUT, wait_until};
 
 /// The test trims the old journal first. The restored journal therefore lacks the early entries, and the new adapter
 /// must start from a checkpoint that was restored with the journal. Existing keys keep their revisions, and new writes
-/// get far higher revisions.
+/// get far higher revisions. The cluster id that clients see stays the same.
 #[tokio::test]
 async fn a_restored_journal_keeps_all_revisions() {
     let lost = Deployment::on(Options::default(), 1, |_| vec!["--checkpoint-tail-bytes=20000".into()]).await;
@@ -39,6 +40,7 @@ async fn a_restored_journal_keeps_all_revisions() {
         journal.describe().await.unwrap().start > Position(100)
     })
     .await;
+    let old_cluster_id = cluster_id(&mut client).await;
     lost.adapters.iter().for_each(|adapter| adapter.kill9());
     let tail = journal.check_tail().await.unwrap().tail;
     wait_until("the remaining node has all entries", async || {
@@ -58,9 +60,16 @@ async fn a_restored_journal_keeps_all_revisions() {
     let adapter = new.another(Vec::new());
     adapter.wait_ready(TIMEOUT).await.unwrap();
     let mut client = Client::of(&adapter);
+    assert_eq!(cluster_id(&mut client).await, old_cluster_id, "the restore changed the cluster id");
     for (key, expected) in written {
         assert_eq!(client.get(&key).await.unwrap(), Some(expected), "{key}");
     }
     let revision = client.put("kept/on", "and on").await.unwrap();
     assert!(revision > 1_000_000_000, "the revision is not raised: {revision}");
+}
+
+/// The cluster id in the header of a response.
+async fn cluster_id(client: &mut Client) -> u64 {
+    let request = RangeRequest { key: Bytes::from_static(b"kept/0"), ..Default::default() };
+    client.kv.range(request).await.unwrap().into_inner().header.unwrap().cluster_id
 }

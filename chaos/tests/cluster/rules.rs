@@ -76,6 +76,8 @@ async fn the_rules_allow_exactly_what_they_list() {
     append(&writer, "and again").await.unwrap();
     let reader = open("reader").await.unwrap();
     assert_eq!(read_one(&reader, first).await.unwrap(), "by the writer");
+    // An entry carries the name in the certificate of the client that appended it.
+    assert_eq!(read_first(&reader, first).await.unwrap().1, "writer");
     assert!(reader.check_tail().await.unwrap().tail > first);
     let janitor = open("janitor").await.unwrap();
     let begins = janitor.trim(Position(first.0 + 1)).await.unwrap();
@@ -240,6 +242,11 @@ fn write_atomically(at: &Path, text: &str) {
 }
 
 async fn read_one(journal: &RemoteJournal, from: Position) -> Result<String, Error> {
+    read_first(journal, from).await.map(|(payload, _)| payload)
+}
+
+/// The payload and the writer of the first entry at or after `from`.
+async fn read_first(journal: &RemoteJournal, from: Position) -> Result<(String, String), Error> {
     let mut tail = journal.tail(from).await?;
     while let Some(run) = tail.next().await {
         let run = run.map_err(|end| match end {
@@ -247,7 +254,7 @@ async fn read_one(journal: &RemoteJournal, from: Position) -> Result<String, Err
             other => panic!("{other}"),
         })?;
         if let Some(entry) = run.entries.first() {
-            return Ok(String::from_utf8_lossy(&entry.payload).into_owned());
+            return Ok((String::from_utf8_lossy(&entry.payload).into_owned(), entry.writer.to_string()));
         }
     }
     panic!("the tail ended")

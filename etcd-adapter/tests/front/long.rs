@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etcd_adapter::adapter::Adapter;
+use etcd_adapter::api::status::TOO_MANY_KEYS;
 use etcd_adapter::config::Config;
 use etcd_adapter::replica::env::{Env, InMemory};
 use journal_client::MemoryJournal;
@@ -12,8 +13,8 @@ use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::request_op::Request;
 use proto::etcd::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest, WatchCreateRequest,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
+    RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
 use tonic::transport::{Channel, Endpoint};
 
@@ -157,4 +158,25 @@ async fn a_lease_is_never_shown_with_only_some_of_its_keys() {
     }
     revoking.await.unwrap().unwrap();
     assert!(seen[..seen.len() - 1].iter().all(|seen| *seen == (1, keys())), "{seen:?}");
+}
+
+/// 20,000 comparisons over 40,000 keys each would visit eight times as many keys as the budget of a Txn allows. They
+/// are spread over nested Txns, because a single Txn would exceed `--max-txn-ops`.
+#[tokio::test]
+async fn a_txn_that_compares_too_many_keys_is_refused() {
+    let mut world = filled(0).await;
+    let revision = world.put("small", "v").await;
+    let (key, range_end) = everything();
+    let compare = vec![Compare { key, range_end, ..Default::default() }; 500];
+    let nested = RequestOp { request: Some(Request::RequestTxn(TxnRequest { compare, ..Default::default() })) };
+    let read_only = TxnRequest { success: vec![nested; 40], ..Default::default() };
+    let mut with_put = read_only.clone();
+    let put = PutRequest { key: bytes("small"), value: bytes("changed"), ..Default::default() };
+    with_put.success.push(RequestOp { request: Some(Request::RequestPut(put)) });
+    for (kind, txn) in [("read-only", read_only), ("with a put", with_put)] {
+        let refused = world.kv.txn(txn).await.expect_err(kind);
+        assert_eq!((refused.code(), refused.message()), (TOO_MANY_KEYS.0, TOO_MANY_KEYS.1), "{kind}");
+        let read = world.range(RangeRequest { key: bytes("small"), ..Default::default() }).await.unwrap();
+        assert_eq!(read.header.unwrap().revision, revision, "{kind}");
+    }
 }

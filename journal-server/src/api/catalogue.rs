@@ -152,3 +152,24 @@ impl CatalogueService {
 fn invalid(error: proto::InvalidName) -> Refusal {
     Refusal::new(Reason::Invalid, error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use proto::journal::catalogue_server::Catalogue as _;
+    use tokio::sync::watch;
+
+    use super::*;
+
+    /// The node of this test is still starting. A request that passed the check of the policy would be refused for that
+    /// reason instead.
+    #[tokio::test]
+    async fn a_request_with_an_unknown_trim_policy_is_refused() {
+        let service = CatalogueService(ServiceGate::new(watch::channel(None).1, watch::channel(false).1));
+        for policy in [-1, 3, i32::MAX] {
+            let request = wire::CreateRequest { name: "audit".into(), policy, ..Default::default() };
+            let refused = service.create(Request::new(request)).await.expect_err("the policy is unknown");
+            assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused:?}");
+            assert_eq!(refused.message(), format!("this node does not know the trim policy {policy}"));
+        }
+    }
+}

@@ -409,6 +409,17 @@ mod tests {
         }
     }
 
+    /// Reading such a policy as `free` would let clients trim entries that a stricter policy protects.
+    #[test]
+    fn a_record_with_an_unknown_trim_policy_is_malformed() {
+        for policy in [0, 3, u32::MAX] {
+            let record = wire::JournalRecord { policy, ..record_out(0, &JournalRecord::default()) };
+            let control = wire::Control { level: LEVEL, command: Some(wire::control::Command::Create(record)) };
+            let malformed = BadState::Malformed(format!("no trim policy has number {policy}"));
+            assert_eq!(decode_command(&control.encode_to_vec()), Err(malformed));
+        }
+    }
+
     #[test]
     fn a_command_of_a_newer_level_differs_from_a_broken_one() {
         let control = wire::Control { level: LEVEL + 1, command: None };

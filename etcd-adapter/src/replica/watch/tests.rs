@@ -303,6 +303,42 @@ fn a_blocked_session_is_skipped_and_resumes() {
     }
 }
 
+/// Sessions that are equally far behind the ring need no more turns of the reader than one session. They also share
+/// each event in memory, which a second read of the row would have built again.
+#[test]
+fn the_reader_reads_a_row_once_for_all_sessions() {
+    const CHANGES: usize = 50;
+    let mut world = World::new(Pool::new(usize::MAX));
+    for _ in 0..CHANGES {
+        world.put("a", vec![0; 300].into());
+    }
+    let turns_for = |count: usize| {
+        // The ring of a new hub is empty, so all events come from the store.
+        let hub = Hub::new(world.view.clone(), Pool::new(usize::MAX));
+        let mut reader = CatchUpReader::new(hub.clone());
+        reader.piece_bytes = 1000..=1000;
+        let mut sessions: Vec<_> = (0..count).map(|_| Session::open(&hub)).collect();
+        for session in &mut sessions {
+            session.create(0, WatchOptions { from: 2, ..WatchOptions::plain(keys("a", "")) });
+        }
+        let mut turns = 0_usize;
+        while reader.turn().unwrap() != ReadRound::Idle {
+            turns += 1;
+        }
+        let events = |item: Item| if let Item::Events { events, .. } = item { events } else { Vec::new() };
+        let received: Vec<Vec<Arc<Event>>> =
+            sessions.iter().map(|session| session.take().into_iter().flat_map(events).collect()).collect();
+        for got in &received {
+            assert_eq!(got.len(), CHANGES);
+            assert!(got.iter().zip(&received[0]).all(|(one, other)| Arc::ptr_eq(one, other)), "a row was read twice");
+        }
+        turns
+    };
+    let alone = turns_for(1);
+    assert!(alone > 1, "the log must be read in several pieces");
+    assert_eq!(turns_for(20), alone);
+}
+
 /// An action that the property test takes while watchers catch up.
 #[derive(Debug, Clone)]
 enum Act {
