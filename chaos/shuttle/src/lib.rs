@@ -1,0 +1,56 @@
+//! The source files of `journal-log`, compiled with the locks of `shuttle` in the place of those of `parking_lot`.
+//!
+//! `shuttle` decides at each lock which thread runs next, so `tests/schedules.rs` can try thousands of interleavings,
+//! and replay one that fails. This is a crate of its own because a Cargo feature would reach every user of
+//! `journal-log` in the workspace.
+
+// The engine's own tests use real threads, on which these locks do not work.
+#![cfg(not(any(test, doctest)))]
+
+extern crate self as parking_lot;
+
+mod locks;
+pub use locks::{Condvar, Mutex, MutexGuard, RwLock};
+
+// The rest repeats journal-server/log/src/lib.rs.
+#[path = "../../../journal-server/log/src/disk/mod.rs"]
+pub mod disk;
+#[path = "../../../journal-server/log/src/format/mod.rs"]
+mod format;
+#[path = "../../../journal-server/log/src/fuzz.rs"]
+pub mod fuzz;
+#[path = "../../../journal-server/log/src/inspect/mod.rs"]
+pub mod inspect;
+#[path = "../../../journal-server/log/src/log.rs"]
+mod log;
+#[path = "../../../journal-server/log/src/metrics.rs"]
+mod metrics;
+#[path = "../../../journal-server/log/src/open.rs"]
+mod open;
+#[path = "../../../journal-server/log/src/read/mod.rs"]
+pub(crate) mod read;
+#[path = "../../../journal-server/log/src/recover/mod.rs"]
+pub(crate) mod recover;
+#[path = "../../../journal-server/log/src/repair/mod.rs"]
+mod repair;
+#[path = "../../../journal-server/log/src/shared/mod.rs"]
+mod shared;
+#[path = "../../../journal-server/log/src/types.rs"]
+mod types;
+#[path = "../../../journal-server/log/src/write/mod.rs"]
+pub(crate) mod write;
+
+pub use crate::read::scrub::{Scrubbed, Scrubber};
+pub use crate::recover::Report;
+pub use crate::recover::replay::Finding;
+pub use crate::repair::damaged::Damaged;
+pub use crate::write::drive::{drive_writer, spawn_writer_thread};
+pub use crate::write::keeper::{Keeper, drive_keeper, spawn_keeper_thread};
+pub use crate::write::{Step, WriteBatch, Writer};
+pub use format::{FrameHeader, FrameKind, NUMBERS_END, is_segment};
+pub use log::Log;
+pub use open::{Opened, open};
+pub use types::{
+    Done, Error, Hole, Ids, Kind, LogEntry, LogId, Options, RingBudget, Stamp, SyncWatch, Version, Vote, WriterTable,
+    chain_next,
+};
