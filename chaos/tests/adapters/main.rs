@@ -18,5 +18,6 @@ mod lost_for_good;
 mod nearest;
 mod patroni;
 mod same_output;
+mod soak;
 mod support;
 mod two_writers;
