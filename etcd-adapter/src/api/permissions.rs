@@ -45,8 +45,8 @@ impl Shared {
     }
 
     /// Like `permitted`, for calls that go through the journal. If the check fails, waits until this adapter has
-    /// applied all acknowledged entries, and checks once more. The first check may fail only because the entry that
-    /// grants the permission is committed but not yet applied here.
+    /// applied all acknowledged entries, and checks once more. The second check is needed because the entry that grants
+    /// the permission may be committed but not yet applied here.
     async fn permitted_after_catch_up<E: Into<Refusal>>(
         &self,
         client: &Credentials,

@@ -38,8 +38,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// client whose host died is detected within minutes.
 const TCP_KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
 
-/// How often binding is retried if the address is in use, because the previous process on this address may be about to
-/// exit.
+/// Maximum number of retries if the address is in use. Retrying helps because the previous process on this address may
+/// be about to exit.
 const BIND_TRIES: u32 = 50;
 /// Delay between two attempts to bind.
 const BIND_RETRY_EVERY: Duration = Duration::from_millis(100);

@@ -446,7 +446,7 @@ async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
         assert!(progress.events.is_empty());
         assert_eq!((progress.watch_id, progress.header.unwrap().revision), (0, revision));
         world.range(latest(folder)).await.unwrap();
-        assert!(watching.is_silent().await, "no progress is due, because no list waits for a watch");
+        assert!(watching.is_silent().await, "no progress is due, because the watcher knows this revision");
     }
     world.put("elsewhere", "2").await;
     for other in ["/registry/pod", "/registry/pods/a", "elsewhere"] {

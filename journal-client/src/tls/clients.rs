@@ -83,8 +83,9 @@ fn read_revoked(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>
     Ok(if lists.is_empty() { vec![bytes.into()] } else { lists })
 }
 
-/// Wraps a verifier and adds two checks. The certificate must have one of `names` and one of `common_names`; an empty
-/// list is not checked. With `servers_only`, the certificate must also be valid for server authentication.
+/// Wraps a verifier and adds up to three checks. The certificate must have one of `names`, unless that list is empty.
+/// The same holds for `common_names`. With `servers_only`, the certificate must also be valid for server
+/// authentication.
 #[derive(Debug)]
 struct NameVerifier {
     verifier: Arc<dyn ClientCertVerifier>,

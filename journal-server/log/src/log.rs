@@ -279,9 +279,9 @@ impl Log {
     }
 
     /// Records the chain checksum that another node reports for `at`. A purge stores the chain at the new purge mark,
-    /// and normally reads that chain from the entry's frame. If the frame is damaged on this node, a purge up to `at`
-    /// uses the reported checksum instead. Entries offered to repair the rest of the hole, above `at`, are then
-    /// accepted only if they continue this chain.
+    /// and normally reads that chain from the entry's frame. If `at` is in a hole, that frame cannot be read, so a
+    /// purge up to `at` uses the reported checksum instead. The part of the hole above `at` remains, and entries
+    /// offered to repair it are accepted only if they continue this chain.
     pub fn note_chain(&self, at: LogId, chain: u64) {
         let mut state = self.shared.state.lock();
         if state.outline.contains(at) && !state.reported_chains.contains(&(at, chain)) {

@@ -401,7 +401,8 @@ mod tests {
             prop_assert!(cut.is_err() || cut.unwrap() == file);
         }
 
-        /// Also tries each body with a valid checksum, because a faulty program may have written the file.
+        /// Decodes the random bytes both as a whole file and as the body of a file with a valid checksum, because a
+        /// faulty program could write such a file.
         #[test]
         fn the_decoder_never_panics(body in any::<Vec<u8>>()) {
             let _ = NodeFile::decode(&NodeFile::seal(&body));

@@ -24,8 +24,8 @@ impl Directory {
 impl DataDirectory for Directory {
     fn open(&self) -> Result<Store, StoreError> {
         // If only the new store exists, an earlier process may have ended in the middle of `replace`, so finish the
-        // replacement. If that process was still filling the new store instead, the store has no records and counts as
-        // empty.
+        // replacement. That process may also have ended while it was still filling the new store. Renaming such a store
+        // is harmless: a load writes the records last, and a store without records counts as empty.
         if !exists(&self.store) && exists(&self.new) {
             self.replace()?;
         }

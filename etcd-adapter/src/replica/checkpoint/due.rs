@@ -233,7 +233,7 @@ mod tests {
                 SinceCheckpoint { newest, unfinished, upload: UPLOAD_MAX, bytes: 100, ..SinceCheckpoint::default() };
             schedule.is_due(&tail, false, began + Duration::from_secs(seconds))
         };
-        assert!(!is_due(1, None, 0) && !is_due(1, None, 10_000), "it was registered before the adapter started");
+        assert!(!is_due(1, None, 0) && !is_due(1, None, 10_000), "only UPLOAD_MAX limits the first pause");
         // Checkpoint 2 began after the check at 10,000 s and was registered by 10,020 s. So its upload took at most 20
         // s, and the pause is 60 s.
         assert!(!is_due(1, Some(2), 10_005) && !is_due(1, Some(2), 10_010) && !is_due(2, None, 10_020));

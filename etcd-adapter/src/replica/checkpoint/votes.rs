@@ -53,9 +53,9 @@ impl Votes {
     }
 
     /// Records the report of a producer. `own` is this adapter's producer. Returns the comparisons that this report
-    /// makes possible: each is another producer, and whether its hash equals this adapter's hash. A comparison needs
-    /// both hashes. So this adapter's report is compared with all earlier reports, and each later report is compared
-    /// when it arrives.
+    /// makes possible, as pairs: the other producer, and whether its hash equals this adapter's hash. A comparison
+    /// needs both hashes. So this adapter's report is compared with all earlier reports, and each later report is
+    /// compared when it arrives.
     pub fn on_report(
         &mut self,
         marker: Position,

@@ -1,6 +1,7 @@
 //! Bit rot: flips bits on the disk of a log after a clean stop or a power cut. If a damaged frame is proven to have
-//! been synced, the log must report or repair the damage, and must never cut the frame. Recovery cuts a damaged frame
-//! without such a proof, and must count it in its report. Readers never get data that was not written.
+//! been synced, the log must report or repair the damage, and must never cut the frame. If there is no such proof, the
+//! frame counts as torn: recovery cuts it, and must count it in its report. Readers never get data that was not
+//! written.
 
 use std::path::{Path, PathBuf};
 

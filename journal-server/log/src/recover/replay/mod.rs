@@ -332,8 +332,8 @@ impl Replay {
             FramesEnd::Open => None,
         };
         let mut window = Window::new(begun.file.clone(), begun.file_bytes, 1 << 20);
-        // The lowest incarnation that the next frame may have. The incarnation never decreases within a segment. A new
-        // segment need not raise it, because one incarnation may write several segments.
+        // The lowest incarnation that the next frame may have: that of the previous frame, because incarnations never
+        // decrease within a segment. A segment's first frame may have any incarnation.
         let mut incarnation = 0;
         while tail.offset < known_end.unwrap_or(begun.file_bytes) && !tail.sealed {
             let at = tail.offset;
