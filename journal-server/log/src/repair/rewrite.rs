@@ -282,6 +282,9 @@ impl<'a> SegmentCopy<'a> {
             }
         };
         layout.continue_from(ops, last, chain, &header_state)?;
+        // The whole file is synced before it replaces the old one, so the last frame may state that all earlier frames
+        // are synced. Without this proof, recovery would take damage in them for a torn write, and cut the log there.
+        layout.active.synced = layout.active.offset;
         if is_sealed {
             self.seal = Some(layout.put_seal(ops));
         } else if let Some(vote) = header_state.vote {

@@ -208,6 +208,29 @@ fn a_bad_frame_that_a_later_one_proves_is_a_hole() {
     case.must_wait_for(2, 2);
 }
 
+/// A repair copies a damaged entry unchanged if that entry is purged. The new file must prove that the entry was synced,
+/// or recovery would take it for a torn write, and cut the log there.
+#[test]
+fn a_repair_beside_a_damaged_purged_entry_loses_nothing() {
+    let mut case = default_case();
+    case.machine.submit(Request::Vote(Vote { term: 1, node: 2, committed: true }));
+    case.machine.write_queued().unwrap();
+    let (path, purged) = case.append(2);
+    case.append(1);
+    case.machine.submit(Request::Purge(LogId::new(1, 2)));
+    case.machine.write_queued().unwrap();
+    let needed = case.append(2);
+    case.append(2);
+    case.power_cut();
+    // This offset is in the entry's body, so the frame stays readable.
+    case.flip(&(path, purged + 500));
+    case.flip(&needed);
+    let mut damaged = case.damaged();
+    assert!(damaged.fill(&case.machine.oracle.requested.entries).unwrap());
+    let Ok(Opened::Ready { log, .. }) = damaged.reopen() else { panic!("the repaired log is not ready") };
+    assert_eq!(log.last(), Some(LogId::new(1, 6)));
+}
+
 /// A repair rewrites the last segment only once peers have filled all of its holes. Entries for an earlier hole must be
 /// readable before that. The reason is that a later hole may never be filled. The node then cuts the log there, but
 /// first has to look up the voters in the entries below that hole.
