@@ -207,9 +207,9 @@ pub(crate) struct Wakeup {
 
 impl KeeperWakeup {
     pub(crate) fn wake(&self) {
-        let mut state = self.state.lock();
-        if !state.requested {
-            state.requested = true;
+        // Unlock before notifying, for the reason given at `Shared::wake_writer`.
+        let was_requested = std::mem::replace(&mut self.state.lock().requested, true);
+        if !was_requested {
             self.wake.notify_one();
             self.notify.notify_one();
         }
