@@ -157,7 +157,8 @@ impl<'a> SegmentCopy<'a> {
         let frame_bytes = context.options.frame_bytes.max(FRAME_BYTES_MIN);
         let options = Options { segment_bytes: u64::MAX, frame_bytes, ..context.options.clone() };
         let (active, registers) = (Active::new(number, file, 0), Registers::default());
-        let layout = FrameLayout::new(*context.ids, 0, &options, registers, active, context.spares.clone(), lookup);
+        let mut layout = FrameLayout::new(*context.ids, 0, &options, registers, active, context.spares.clone(), lookup);
+        layout.is_synced_before_use = true;
         SegmentCopy { context, layout, ops: DiskOps::default(), header_state: None, seal: None }
     }
 
@@ -282,9 +283,6 @@ impl<'a> SegmentCopy<'a> {
             }
         };
         layout.continue_from(ops, last, chain, &header_state)?;
-        // The whole file is synced before it replaces the old one, so the last frame may state that all earlier frames
-        // are synced. Without this proof, recovery would take damage in them for a torn write, and cut the log there.
-        layout.active.synced = layout.active.offset;
         if is_sealed {
             self.seal = Some(layout.put_seal(ops));
         } else if let Some(vote) = header_state.vote {

@@ -112,6 +112,9 @@ pub(crate) struct FrameLayout {
     pending_weight: usize,
     pending_writers: WriterTable,
     pub proof: SyncProof,
+    /// True in a repair, whose file joins the log only after it is synced. Each frame then states that all earlier
+    /// frames are synced. Without this proof, recovery would take damage in them for a torn write, and cut the log.
+    pub is_synced_before_use: bool,
 }
 
 /// Which Mark frame on disk proves that the last write batch was synced.
@@ -156,6 +159,7 @@ impl FrameLayout {
             pending_weight: 0,
             pending_writers: WriterTable::default(),
             proof: SyncProof::Double,
+            is_synced_before_use: false,
         }
     }
 
@@ -485,6 +489,10 @@ impl FrameLayout {
         (self.chain_lookup)(position)
     }
 
+    fn synced_upto(&self) -> u64 {
+        if self.is_synced_before_use { self.active.offset } else { self.active.synced }
+    }
+
     fn header(&self, kind: FrameKind, before: Before) -> FrameHeader {
         FrameHeader {
             segment: self.active.number,
@@ -501,7 +509,7 @@ impl FrameLayout {
             truncations: self.active.truncations,
             truncated_low: self.active.truncated_low,
             versions: self.active.versions,
-            synced_upto: self.active.synced,
+            synced_upto: self.synced_upto(),
             twin: 0,
             last: before.last,
             chain: before.chain,
@@ -608,7 +616,7 @@ impl FrameLayout {
         let offset = self.active.offset;
         ops.begin_at(offset);
         let from = ops.staged.len();
-        let header = FrameHeader { offset, synced_upto: self.active.synced, twin: 0, ..header.clone() };
+        let header = FrameHeader { offset, synced_upto: self.synced_upto(), twin: 0, ..header.clone() };
         self.active.offset = encode_frame(&self.ids, header, payload, &mut ops.staged);
         ops.note_staged(from);
         Ok(())

@@ -11,7 +11,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::machine::{DIR, IDS, Machine, OpenError, patch};
-use super::model::{LogState, check, read_state};
+use super::model::{LogState, Request, check, read_state};
 use super::without_bug;
 
 /// Offset of the first frame of a segment. Before it lie two copies of the segment's header.
@@ -52,6 +52,42 @@ fn a_flipped_bit_is_never_served() {
     }
 }
 
+/// A repair leaves damage in place if the log no longer needs the damaged entry. So two flips in one segment test how
+/// recovery reads a repaired segment that is still damaged.
+#[test]
+fn two_flips_in_one_segment_lose_nothing_silently() {
+    let (mut outcomes, mut refused) = (Outcomes::default(), 0);
+    for seed in 0..super::number("FLIP_CASES").unwrap_or(400) {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut machine = random_log(&mut rng).unwrap_or_else(|why| panic!("{why}\nseed {seed}"));
+        assert!(machine.open().is_ok(), "seed {seed}");
+        // Random requests rarely leave both purged and needed entries in the last segment.
+        let append = machine.some_entries(&mut rng);
+        machine.submit(append);
+        machine.submit(Request::Purge(machine.oracle.requested.last().unwrap()));
+        let append = machine.some_entries(&mut rng);
+        machine.submit(append);
+        // After a clean stop, every frame has a proof of its sync, so recovery may cut nothing.
+        machine.close().unwrap();
+        machine.disk.crash_with(Loss::ALL, &mut rng);
+        for _ in 0..20 {
+            let machine = machine.fork();
+            let (path, first) = some_byte(&machine.disk, &mut rng);
+            let mut others = std::iter::repeat_with(|| some_byte(&machine.disk, &mut rng));
+            let (_, second) = others.find(|(other, _)| *other == path).unwrap();
+            for offset in [first, second] {
+                machine.disk.flip(&path, offset, 1 << rng.random_range(0..8));
+            }
+            let opens = open_and_repair(&machine, &mut outcomes).unwrap_or_else(|why| {
+                panic!("{why}\n{}\nseed {seed}, {} at {first} and {second}", machine.oracle.history(), path.display())
+            });
+            refused += u64::from(!opens);
+        }
+    }
+    super::print_result(&format!("two flips: {outcomes:?}, logs that did not open: {refused}"));
+    assert!(outcomes.repaired_at_start > 20 && outcomes.repaired > 20, "{outcomes:?}");
+}
+
 #[test]
 fn an_unreadable_sector_loses_no_synced_entry_silently() {
     let (mut outcomes, mut refused) = (Outcomes::default(), 0);
@@ -73,8 +109,8 @@ fn an_unreadable_sector_loses_no_synced_entry_silently() {
     assert!(outcomes.repaired_at_start > 20 && outcomes.repaired > 20, "{outcomes:?}");
 }
 
-/// Opens, reads and repairs a log on a disk with unreadable sectors. Returns false if the log does not open. That
-/// happens when no readable frame shows whether those sectors were synced.
+/// Opens, reads and repairs a damaged log in which nothing is torn. Returns false if the log does not open. That happens,
+/// for example, when no readable frame shows whether an unreadable sector was synced.
 fn open_and_repair(machine: &Machine, outcomes: &mut Outcomes) -> Result<bool, String> {
     let original = &machine.oracle.requested;
     let (log, mut writer) = match journal_log::open(machine.disk.mount(), Path::new(DIR), IDS, machine.options.clone())

@@ -213,8 +213,6 @@ fn a_bad_frame_that_a_later_one_proves_is_a_hole() {
 #[test]
 fn a_repair_beside_a_damaged_purged_entry_loses_nothing() {
     let mut case = default_case();
-    case.machine.submit(Request::Vote(Vote { term: 1, node: 2, committed: true }));
-    case.machine.write_queued().unwrap();
     let (path, purged) = case.append(2);
     case.append(1);
     case.machine.submit(Request::Purge(LogId::new(1, 2)));
