@@ -107,11 +107,10 @@ pub async fn open_journal(
                     Some(tls) if tls.identity.is_none() => "; no client certificate is set (--journal-cert-file)",
                     Some(_) => "",
                 };
-                let step = Step::Waiting(format!("{error}{tls_hint}"));
                 if !std::mem::replace(&mut is_logged, true) {
-                    tracing::warn!(trouble = %Trouble::NO_JOURNAL, "{step}");
+                    tracing::warn!(trouble = %Trouble::NO_JOURNAL, "waiting for the journal: {error}{tls_hint}");
                 }
-                progress.enter(step);
+                progress.enter(Step::Waiting(format!("{error}{tls_hint}")));
                 tokio::time::sleep(RETRY).await;
             }
         }
