@@ -119,7 +119,7 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     let older = fill_and_checkpoint(&*journal, "a").await;
     assert_eq!(node.status().await.group(id).unwrap().trim_waits_for, "a second checkpoint");
     let shown = node.tool(&["status"]);
-    assert!(shown.contains("kubernetes is trimmed no further yet: waiting for a second checkpoint"), "{shown}");
+    assert!(shown.contains("the next trim of kubernetes is waiting for a second checkpoint"), "{shown}");
     let pieces = journal.checkpoint(older).trim(Position(2)).await;
     assert!(matches!(&pieces, Err(Error::Refused(why)) if why.message.contains("never trimmed")), "{pieces:?}");
     let ids = [older, fill_and_checkpoint(&*journal, "b").await];

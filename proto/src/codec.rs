@@ -19,14 +19,14 @@ use tonic_prost::ProstEncoder;
 use crate::etcd::TxnRequest;
 
 /// Maximum number of fields that a message may have at its outermost level. Each entry of an append is one such field.
-/// Our own client stays within this limit, because it limits the size of a message, and counts even an empty entry as
+/// Our client sends fewer fields: it limits the bytes in a message, and counts each entry as at least
 /// [`crate::ENTRY_OVERHEAD_BYTES`].
 pub const FIELDS_MAX: usize = 1 << 16;
 
 /// The unknown fields of a message may take this many bytes, or as many bytes as its known fields, whichever is more.
-/// This allowance lets later releases add fields. Without it, their messages would be refused, which ends the stream. A
-/// sender cannot use the allowance to make a tiny payload pin a much larger buffer, because journal-server copies the
-/// payloads out of the buffer if they are small in total.
+/// This allowance lets later releases add fields. Without it, their messages would be refused, which ends the stream.
+/// The allowance alone would let a one-byte payload pin 8 KiB of unknown fields in memory. To prevent that,
+/// journal-server copies an append's payloads out of the buffer if together they take less than 8 KiB.
 const UNKNOWN_BYTES_MIN: usize = 8 << 10;
 
 /// Maximum number of comparisons and operations in a Txn, including nested Txns, regardless of `--max-txn-ops`. An

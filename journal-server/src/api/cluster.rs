@@ -154,7 +154,7 @@ impl ClusterService {
             Trim::WaitsForSecond => "a second checkpoint".to_owned(),
             Trim::WaitsFor { checkpoint, nodes } => {
                 let nodes: Vec<String> = nodes.into_iter().map(name).collect();
-                format!("{} to hold checkpoint {checkpoint} whole", nodes.join(", "))
+                format!("node {} to have all of checkpoint {checkpoint}", nodes.join(" and node "))
             }
         };
         let growth_bytes_per_hour = self.node.history.lock().growth(group.id());

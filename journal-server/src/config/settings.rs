@@ -39,7 +39,7 @@ const DISK: &str = "Disk";
 const TIMES: &str = "Times";
 
 pub const SETTINGS: &[Setting] = &[
-    setting(NODE, "config", "FILE", "", "A TOML file whose keys are these flags without their dashes"),
+    setting(NODE, "config", "FILE", "", "A TOML file of settings; each key is a flag without the leading --"),
     setting(NODE, "name", "NAME", "", "Display name of this node"),
     setting(NODE, "data-dir", "DIR", "", "Directory for all durable data; two nodes must not share it"),
     setting(NODE, "listen", "IP:PORT,...", "127.0.0.1:7400", "Addresses to listen on for clients and other nodes"),
@@ -99,8 +99,8 @@ pub const SETTINGS: &[Setting] = &[
         "LEVEL",
         "info",
         "error, warn, info, debug or trace; or directives for parts of the \
-        program, separated by commas. openraft's own lines are shown only by a \
-        directive of their own, such as openraft=warn",
+        program, separated by commas. The lines of openraft are off at every level \
+        unless a directive names it, such as openraft=warn",
     ),
     setting(LOGS, "log-format", "FORMAT", "text", "text or json"),
     setting(LIMITS, "entry-max", "SIZE", "4MiB", "The largest entry; 16MiB at most"),

@@ -2,8 +2,8 @@
 //! costs a cache miss.
 //!
 //! The keys of a node mostly share a prefix. The search compares the first eight bytes *after* that prefix: the *head*
-//! of each key. The heads are stored as numbers in one array. A key is compared in full only if its head matches, which
-//! usually leaves just the key that is searched for.
+//! of each key. The heads are stored as numbers in one array. The search compares a stored key in full only if it has
+//! the same head as the search key. Usually at most one stored key does.
 //!
 //! `skip` is the length of the prefix. All keys of the node share at least that many bytes. The eight bytes of a head
 //! are read as a big-endian number, padded with zeros if the key ends early, so a smaller key never has a greater head.

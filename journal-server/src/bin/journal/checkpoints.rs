@@ -32,7 +32,7 @@ fn lines_at(journals: &[Journal], now_ms: u64) -> Vec<String> {
         return Vec::new();
     }
     let waiting = journals.iter().filter(|journal| !journal.trim_waits_for.is_empty());
-    let waiting = waiting.map(|it| format!("{} is trimmed no further yet: waiting for {}", it.name, it.trim_waits_for));
+    let waiting = waiting.map(|it| format!("the next trim of {} is waiting for {}", it.name, it.trim_waits_for));
     table.lines().into_iter().chain(waiting).collect()
 }
 
@@ -64,7 +64,7 @@ mod tests {
             "CHECKPOINTS OF  ID   POSITION    AGE     SIZE     TAIL  STATE",
             "k8s             12  1,234,567  2m 0s  5.0 MiB  3.0 MiB  registered",
             "k8s             15          -     1s      0 B        -  being written, 2.0 GiB at most",
-            "k8s is trimmed no further yet: waiting for a second checkpoint",
+            "the next trim of k8s is waiting for a second checkpoint",
         ];
         assert_eq!(lines_at(&[journal], 180_000), expected);
         assert!(lines_at(&[Journal::default()], 0).is_empty());
