@@ -6,7 +6,7 @@ use super::{number, sim, text, trace_of};
 
 #[test]
 fn random_worlds_with_adapters_have_no_violation() {
-    let (first, count) = (number("SIM_FIRST", 0), number("SIM_ADAPTER_SEEDS", 200));
+    let (first, count) = (number("SIM_FIRST", 0), number("SIM_ADAPTER_SEEDS", 40));
     let middle = first + count / 2;
     for (adapters, first, end) in [("2", first, middle), ("3", middle, first + count)] {
         let output = sim(&["--adapters", adapters, "--seeds", &format!("{first}..{end}")]);

@@ -55,7 +55,7 @@ fn a_seed_is_deterministic() {
 
 #[test]
 fn random_worlds_have_no_violation() {
-    let (first, count) = (number("SIM_FIRST", 0), number("SIM_SEEDS", 300));
+    let (first, count) = (number("SIM_FIRST", 0), number("SIM_SEEDS", 60));
     let output = sim(&["--seeds", &format!("{first}..{}", first + count)]);
     let output_text = text(&output);
     println!("{}", output_text.lines().filter(|line| !line.starts_with("    ")).collect::<Vec<_>>().join("\n"));

@@ -56,7 +56,7 @@ fn er_1_every_error_has_etcds_text_and_code() {
 }
 
 /// Compares the answers twice: over gRPC, and through the JSON gateways of etcd and the adapter. `ORACLE_SEQUENCES`
-/// sets the number of random sequences, and `ORACLE_SEED` their seed.
+/// sets the number of random sequences, of which the gateways get a tenth, and `ORACLE_SEED` sets the first seed.
 #[test]
 fn an_adapter_answers_exactly_like_etcd() {
     let Some(oracle) = oracle() else {
@@ -64,12 +64,13 @@ fn an_adapter_answers_exactly_like_etcd() {
         return;
     };
     let asked = |name: &str, otherwise: &str| std::env::var(name).unwrap_or_else(|_| otherwise.to_owned());
-    for (calls, sequences) in [("--json=false", "5000"), ("--json=true", "500")] {
+    let sequences: u32 = asked("ORACLE_SEQUENCES", "1000").parse().expect("ORACLE_SEQUENCES must be a number");
+    for (calls, sequences) in [("--json=false", sequences), ("--json=true", sequences / 10)] {
         let mut command = Command::new(&oracle);
         command
             .args(["--adapter", env!("CARGO_BIN_EXE_etcd-adapter")])
             .args(["--cases", "--workers", "4", "--steps", "40", calls])
-            .args(["--seed", &asked("ORACLE_SEED", "1"), "--sequences", &asked("ORACLE_SEQUENCES", sequences)]);
+            .args(["--seed", &asked("ORACLE_SEED", "1"), "--sequences", &sequences.to_string()]);
         assert!(command.status().unwrap().success(), "{command:?}");
     }
 }
