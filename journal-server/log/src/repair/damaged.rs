@@ -310,6 +310,8 @@ impl Damaged {
             ids: &self.location.ids,
             options: &self.location.options,
             spares: &self.continuation.spares,
+            // If the old file has new damage, the recovery in `reopen` finds the hole.
+            required: 0..0,
         };
         let replay = rewrite(&context, segment, &end, &of_segment.iter().collect::<Vec<_>>())?;
         self.continuation.index.replace(number, &replay.index);

@@ -9,6 +9,7 @@ pub(crate) mod damaged;
 pub(crate) mod rewrite;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use super::format::SegmentHeader;
@@ -242,8 +243,19 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
     let Some(next) = next_header(shared, &segment) else {
         return Err(Error::Refused { why: format!("the header of segment {} cannot be read", number + 1) });
     };
-    let context = RepairContext { ids: &shared.ids, options: &shared.options, spares: &shared.spares };
-    let replay = rewrite(&context, &segment, &End::Followed(next), open_holes)?;
+    // The old file may have been damaged again after its inspection. A new file without those entries must not replace
+    // it, because only the index of the old file shows that the entries belong in this segment.
+    let required = positions_in(shared, number);
+    let context = RepairContext { ids: &shared.ids, options: &shared.options, spares: &shared.spares, required };
+    let replay = match rewrite(&context, &segment, &End::Followed(next), open_holes) {
+        Err(refused @ Error::Refused { .. }) => {
+            if let Ok(replay) = examine(shared, &segment) {
+                shared.remember(&segment, needed(shared, &segment, replay));
+            }
+            return Err(refused);
+        }
+        rewritten => rewritten?,
+    };
     shared.index.write().replace(number, &replay.index);
     shared.forget_holes(|hole| hole.segment == number);
     shared.metrics.repaired.increment(open_holes.len() as u64);
@@ -251,9 +263,16 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
     for open_hole in open_holes {
         tracing::info!(journal = &*shared.options.name, "repaired: {}", open_hole.hole);
     }
-    // The new file may have further holes, if the old file was damaged again after its inspection. Record them.
-    shared.remember(&segment, needed(shared, &segment, replay));
     Ok(())
+}
+
+/// The positions of the current log that the index locates in this segment.
+fn positions_in(shared: &Shared, number: u64) -> Range<u64> {
+    let outline = shared.state.lock().outline.clone();
+    let (first, end) = (next_position(outline.purged()), next_position(outline.last()));
+    let index = shared.index.read();
+    let begin_of = |number| index.spots_from(0).find(|spot| spot.segment >= number).map_or(end, |it| it.place.position);
+    begin_of(number).max(first)..begin_of(number + 1).min(end)
 }
 
 impl Shared {

@@ -5,6 +5,7 @@
 //! keep their handle to the old file. Before the rename, the recovery code reads the new file back, and compares its
 //! chain checksum with the header of the next segment.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ use bytes::{Bytes, BytesMut};
 use crate::disk::File;
 use crate::format::scan::{EntriesFrame, FrameRead, Window, header_at, next_header, read_frame, second_copy};
 use crate::format::{
-    DATA_START, FrameHeader, FrameKind, HeaderState, SegmentHeader, TRAILER_BYTES, encode_trailer, record_of,
+    DATA_START, FrameHeader, FrameKind, HeaderState, SUB_LONG_IDLE, SegmentHeader, TRAILER_BYTES, encode_trailer,
+    record_of,
 };
 use crate::recover::read_header;
 use crate::recover::replay::{BegunSegment, Replay};
@@ -44,6 +46,8 @@ pub(crate) struct RepairContext<'a> {
     pub ids: &'a Ids,
     pub options: &'a Options,
     pub spares: &'a Arc<SpareSegments>,
+    /// Positions that must be readable in the new file, besides those of the holes.
+    pub required: Range<u64>,
 }
 
 /// The state at the end of the segment.
@@ -57,7 +61,7 @@ pub(crate) enum End {
 
 /// Rewrites the segment with the entries offered for `open_holes`, and replaces the old file. Every hole must have all
 /// its entries. Returns the replay of the new segment, whose index has the new file and places. If the replay still has
-/// holes, they cover only entries that the log does not need.
+/// holes, they have no damaged entry in `open_holes` or in `context.required`.
 pub(crate) fn rewrite(
     context: &RepairContext<'_>,
     old: &Segment,
@@ -88,11 +92,12 @@ fn write(
     file: Arc<dyn File>,
 ) -> Result<Replay, Error> {
     let writing = || Error::io(format!("writing {}", path.display()));
-    let header = read_header(&old.file, old.file_bytes).ok();
+    // The read error may be temporary, and a new file without a header would keep the log from ever opening again.
+    let Ok(header) = read_header(&old.file, old.file_bytes) else {
+        return Err(Error::Refused { why: format!("the header of segment {} cannot be read", old.number) });
+    };
     let mut copy = SegmentCopy::new(context, old.number, file.clone());
-    if let Some(header) = &header {
-        copy.open(header);
-    }
+    copy.open(&header);
     let is_sealed = copy.frames(old, end, open_holes)?;
     copy.end(end, is_sealed).map_err(writing())?;
     if let (Some(seal), End::Followed(next)) = (copy.seal, end)
@@ -112,16 +117,15 @@ fn write(
         End::Followed(next) => Some(next),
         End::Last { .. } => None,
     };
-    let header = header.unwrap_or_else(|| SegmentHeader::unknown(context.ids, number));
     let begun = BegunSegment { number, path: old.path.clone(), file: file.clone(), file_bytes: offset, header };
     let mut replay = Replay::for_inspection(*context.ids, context.options.index_step_bytes);
     replay.inspect(&begun, next)?;
-    let is_left =
-        |open_hole: &&OpenHole| replay.open_holes.iter().any(|left| open_hole.offered.keys().any(|at| left.lacks(*at)));
-    if let Some(open_hole) = open_holes.iter().find(|open_hole| is_left(open_hole)) {
-        return Err(Error::Refused {
-            why: format!("the offered entries cannot be read back from the new file ({})", open_hole.hole),
-        });
+    let filled = open_holes.iter().map(|open_hole| open_hole.hole.first..open_hole.hole.last + 1);
+    for positions in filled.chain([context.required.clone()]) {
+        if let Some(left) = replay.open_holes.iter().find(|left| left.has_damage_in(&positions)) {
+            let why = format!("entries cannot be read back from the new file ({})", left.hole);
+            return Err(Error::Refused { why });
+        }
     }
     // Write the trailer only if the new segment is free of holes; it may still have some in trimmed or truncated
     // entries. With a trailer, recovery reads only the footer (the Seal frame and the trailer), which does not record
@@ -264,7 +268,8 @@ impl<'a> SegmentCopy<'a> {
     }
 
     /// Writes the last frame: a Seal if the segment is sealed. Otherwise writes a Vote frame, because the newest vote
-    /// may have been in a frame that was not copied, and no later frame would repeat it.
+    /// may have been in a frame that was not copied, and no later frame would repeat it. A log without a vote gets a
+    /// Mark instead, which proves the sync of the frame before it.
     fn end(&mut self, end: &End, is_sealed: bool) -> std::io::Result<()> {
         let (layout, ops) = (&mut self.layout, &mut self.ops);
         let (last, chain, header_state) = match end {
@@ -287,6 +292,8 @@ impl<'a> SegmentCopy<'a> {
             self.seal = Some(layout.put_seal(ops));
         } else if let Some(vote) = header_state.vote {
             layout.vote(ops, vote)?;
+        } else {
+            layout.mark(ops, SUB_LONG_IDLE)?;
         }
         self.perform(0)
     }

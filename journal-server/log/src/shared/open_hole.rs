@@ -6,6 +6,7 @@
 //! enough, but if both can be checked, both must hold.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use crate::format::scan::EntriesFrame;
 use crate::format::{HeaderState, chain_after};
@@ -26,6 +27,8 @@ pub(crate) struct OpenHole {
     /// If whole frames are lost, the state of the log before and after them. `None` if the hole lies in one readable
     /// frame, in which only the bodies of some entries are damaged.
     pub lost: Option<(Start, HeaderState)>,
+    /// If `lost` is `None`, the positions of the frame's damaged bodies.
+    bad_bodies: Vec<u64>,
     /// Entries offered by peers so far, kept in memory until the whole segment can be rewritten.
     pub offered: BTreeMap<u64, LogEntry>,
 }
@@ -36,7 +39,7 @@ pub(crate) type Refusal = String;
 impl OpenHole {
     /// A hole where whole frames are lost.
     pub(crate) fn frames(hole: Hole, start: Start, header_state: HeaderState) -> Self {
-        OpenHole { hole, lost: Some((start, header_state)), offered: BTreeMap::new() }
+        OpenHole { hole, lost: Some((start, header_state)), bad_bodies: Vec::new(), offered: BTreeMap::new() }
     }
 
     /// A hole in a readable frame that has some damaged bodies. The hole reaches from the first damaged body to the
@@ -59,7 +62,7 @@ impl OpenHole {
             offset: header.offset,
             end: header.end(),
         };
-        OpenHole { hole, lost: None, offered: BTreeMap::new() }
+        OpenHole { hole, lost: None, bad_bodies: bad.to_vec(), offered: BTreeMap::new() }
     }
 
     /// Shortens the hole, because the log was cut after `at`. `chain` is the chain checksum there, if it is known.
@@ -93,9 +96,18 @@ impl OpenHole {
         self.offered.retain(|position, _| *position > mark.position);
     }
 
-    /// True if no position of the hole is needed any more.
+    /// True if none of the damaged entries is needed any more.
     pub(crate) fn is_void(&self) -> bool {
-        self.hole.first > self.hole.last
+        !self.has_damage_in(&(0..u64::MAX))
+    }
+
+    /// Whether the hole has a damaged entry at one of these positions. The good entries in a hole do not count.
+    pub(crate) fn has_damage_in(&self, positions: &Range<u64>) -> bool {
+        let common = positions.start.max(self.hole.first)..positions.end.min(self.hole.last.saturating_add(1));
+        match self.lost {
+            Some(_) => !common.is_empty(),
+            None => self.bad_bodies.iter().any(|position| common.contains(position)),
+        }
     }
 
     /// Accepts entries that may belong in this hole. Once every position has an entry, all entries are verified

@@ -85,6 +85,7 @@ fn two_flips_in_one_segment_lose_nothing_silently() {
         }
     }
     super::print_result(&format!("two flips: {outcomes:?}, logs that did not open: {refused}"));
+    assert_eq!((outcomes.not_repaired, outcomes.not_repaired_at_start), (0, 0), "{outcomes:?}");
     assert!(outcomes.repaired_at_start > 20 && outcomes.repaired > 20, "{outcomes:?}");
 }
 

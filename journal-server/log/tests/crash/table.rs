@@ -30,7 +30,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use journal_log::disk::fault::Loss;
+use journal_log::disk::fault::{Fault, Loss, Op};
 use journal_log::inspect::dump::{Line, dump};
 use journal_log::inspect::verify::verify;
 use journal_log::{self, Damaged, Kind, Log, LogEntry, LogId, Opened, Options, Report, Version, Vote};
@@ -38,7 +38,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use super::machine::{DIR, IDS, Machine};
+use super::machine::{DIR, IDS, Machine, patch};
 use super::model::{Request, body};
 use super::without_bug;
 
@@ -229,6 +229,66 @@ fn a_repair_beside_a_damaged_purged_entry_loses_nothing() {
     assert_eq!(log.last(), Some(LogId::new(1, 6)));
 }
 
+/// If the repair left the newly damaged frame out, the index would lose its position, and no hole would be recorded.
+#[test]
+fn damage_between_inspection_and_repair_becomes_a_hole() {
+    let mut case = default_case();
+    let places = [case.append(1), case.append(3)];
+    case.append(1);
+    case.power_cut();
+    let Ok(Opened::Ready { log, mut writer, .. }) = case.open() else { panic!("the log is not ready") };
+    let original = &case.machine.oracle.requested.entries;
+    case.flip(&places[1]);
+    assert!(log.read_blocking(3, 4, 1 << 20).is_err());
+    case.flip(&places[0]);
+    let _ = patch(&log, &mut writer, original);
+    assert!(log.holes().iter().any(|hole| hole.first == 0), "{:?}", log.holes());
+    patch(&log, &mut writer, original).unwrap();
+    assert!(log.read_blocking(0, u64::MAX, 1 << 20).unwrap() == *original);
+}
+
+#[test]
+fn read_errors_during_a_repair_do_no_lasting_damage() {
+    for (skip, times) in (0..8).flat_map(|skip| (1..12).map(move |times| (skip, times))) {
+        let mut case = default_case();
+        let place = case.append(3);
+        case.append(2);
+        case.power_cut();
+        case.flip(&place);
+        let (mut damaged, original) = (case.damaged(), &case.machine.oracle.requested.entries);
+        case.machine.disk.fail(Fault { op: Op::Read, skip, times, errno: libc::EIO });
+        let _ = damaged.fill(original);
+        case.machine.disk.heal();
+        drop(damaged);
+        if let Opened::Damaged(mut damaged) = case.open().unwrap() {
+            assert!(damaged.fill(original).unwrap(), "{times} reads failed after {skip}");
+        }
+        let read = case.ready().0.read_blocking(0, u64::MAX, 1 << 20).unwrap();
+        assert!(read == *original, "{times} reads failed after {skip}");
+    }
+}
+
+#[test]
+fn good_entries_between_a_purged_and_a_truncated_bad_body_are_no_hole() {
+    let mut case = default_case();
+    case.power_cut();
+    case.machine.options.frame_bytes = 64 << 10;
+    case.machine.open().unwrap();
+    let (path, frame) = case.end();
+    case.submit(8);
+    case.machine.write_queued().unwrap();
+    let end = case.end().1;
+    case.machine.submit(Request::Purge(LogId::new(1, 2)));
+    case.machine.submit(Request::Truncate(Some(LogId::new(1, 4))));
+    case.machine.close().unwrap();
+    case.power_cut();
+    assert!(end - frame > 8 * 500);
+    // The frame ends with eight bodies of 500 bytes. These offsets are in the bodies at positions 1 and 6.
+    case.flip(&(path.clone(), end - 7 * 500 + 200));
+    case.flip(&(path, end - 2 * 500 + 200));
+    assert!(case.ready().0.read_blocking(3, u64::MAX, 1 << 20).unwrap() == case.machine.oracle.requested.entries);
+}
+
 /// A repair rewrites the last segment only once peers have filled all of its holes. Entries for an earlier hole must be
 /// readable before that. The reason is that a later hole may never be filled. The node then cuts the log there, but
 /// first has to look up the voters in the entries below that hole.
@@ -266,6 +326,10 @@ fn damage_proven_by_a_torn_batch_stays_damage() {
     }
     let mut filling = case.damaged();
     assert!(filling.fill(&case.machine.oracle.requested.entries).unwrap());
+    // The new file lacks the torn batch, and must prove the sync by itself.
+    let again = Case { machine: case.machine.fork(), rng: case.rng.clone() };
+    again.flip(&(path, damaged));
+    assert_eq!(again.damaged().holes().len(), 1);
     let Ok(Opened::Ready { log, .. }) = filling.reopen() else { panic!("the repaired log is not ready") };
     assert_eq!(log.last().map(|id| id.position), Some(2), "the repair must not restore the torn batch");
 }
