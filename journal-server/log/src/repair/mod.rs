@@ -169,9 +169,10 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
         return None;
     }
     // A truncation may have removed entries of this hole. The index then locates their positions elsewhere, at the
-    // entries that replaced them. Keep only the positions that the index still locates in the damaged bytes.
+    // entries that replaced them. Those entries were written later, so drop the positions that the index locates after
+    // the damaged bytes.
     let index = shared.index.read();
-    let (first, offset, end) = (open_hole.hole.first, open_hole.hole.offset, open_hole.hole.end);
+    let (first, end) = (open_hole.hole.first, open_hole.hole.end);
     let here =
         index.find(first).is_some_and(|stretch| stretch.segment.number == segment.number && stretch.offset < end);
     if !here {
@@ -179,7 +180,7 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
     }
     let elsewhere = index
         .spots_from(first + 1)
-        .find(|spot| spot.segment != segment.number || spot.place.offset < offset || spot.place.offset >= end)
+        .find(|spot| spot.segment != segment.number || spot.place.offset >= end)
         .map(|spot| spot.place.position);
     let next = elsewhere.unwrap_or(u64::MAX).min(next_position(outline.last()));
     if let Some(last) = next.checked_sub(1).and_then(|last| outline.id_at(last)) {

@@ -247,6 +247,27 @@ fn damage_between_inspection_and_repair_becomes_a_hole() {
     assert!(log.read_blocking(0, u64::MAX, 1 << 20).unwrap() == *original);
 }
 
+/// If a truncation is lost, the hole begins at the segment's lowest truncation, and so includes readable entries.
+#[test]
+fn a_running_log_repairs_a_lost_truncation_after_earlier_ones() {
+    let mut case = default_case();
+    let mut lost = case.append(2);
+    for (kept, count) in [(0, 2), (1, 2), (2, 12)] {
+        lost = case.end();
+        case.machine.submit(Request::Truncate(Some(LogId::new(1, kept))));
+        case.machine.write_queued().unwrap();
+        case.append(count);
+    }
+    let (_, end) = case.append(1);
+    case.power_cut();
+    let Ok(Opened::Ready { log, mut writer, .. }) = case.open() else { panic!("the log is not ready") };
+    (lost.1..end - 20).step_by(64).for_each(|offset| case.flip(&(lost.0.clone(), offset)));
+    assert!(log.read_blocking(3, 4, 1 << 20).is_err());
+    let original = &case.machine.oracle.requested.entries;
+    patch(&log, &mut writer, original).unwrap();
+    assert!(log.read_blocking(0, u64::MAX, 1 << 20).unwrap() == *original);
+}
+
 #[test]
 fn read_errors_during_a_repair_do_no_lasting_damage() {
     for (skip, times) in (0..8).flat_map(|skip| (1..12).map(move |times| (skip, times))) {
