@@ -43,9 +43,9 @@ use etcd_state::command::{Command, StatusReport};
 
 /// At shutdown, connections get this long to finish their calls. Then the background tasks get this long to exit.
 const GRACE: Duration = Duration::from_secs(5);
-/// During a failover, standby adapters serve this adapter's clients. Before it takes them back, this adapter waits at
-/// most this long to catch up with the state that they have seen there. After the timeout, it leaves the clients with a
-/// standby adapter if one is serving them, and otherwise accepts them anyway.
+/// During a failover, standby adapters serve this adapter's clients. Before this adapter takes its clients back, it
+/// waits at most this long to catch up with the state that the clients saw on the standby adapters. After the timeout,
+/// it leaves the clients with a standby adapter if one is serving them, and otherwise accepts them anyway.
 const FOLLOW_MAX: Duration = Duration::from_secs(2);
 /// Timeout at shutdown for appending this adapter's last entry, which ends its producer (its session in the journal).
 const LEAVE_MAX: Duration = Duration::from_secs(1);
@@ -61,9 +61,9 @@ pub struct Adapter {
     pub shared: Arc<Shared>,
     /// The client listeners, each with the `Front` that serves its connections.
     listeners: Vec<(Arc<ClientListener>, Front)>,
-    /// The drain of the current clients' connections. A failover begins it, which ends those connections, and
-    /// [`Adapter::accept`] replaces it with a new one. So while the adapter accepts no clients, this drain has already
-    /// begun.
+    /// The drain of the current clients' connections. A failover begins this drain, and so ends those connections.
+    /// [`Adapter::accept`] replaces it with a new drain that has not begun. So while the adapter accepts no clients,
+    /// this drain has already begun.
     drain: Arc<Mutex<Drain>>,
     /// Cancelled first at shutdown: no new connections, and long streams end.
     closing: CancellationToken,
@@ -475,8 +475,8 @@ async fn begin(
         store_space,
     });
     if let Some(bytes_min) = config.checkpoint_tail_bytes {
-        // The schedule needs the replay speed, to estimate how long a restart would take. The measured rate of apply is
-        // that speed, because so far only the replay has applied entries.
+        // The schedule needs the replay speed, to estimate how long a restart would take. So far only the replay has
+        // applied entries, so the measured rate of apply is the replay speed.
         let entries_per_second = metrics.entries_per_second().unwrap_or(ENTRIES_PER_SECOND);
         let schedule = Schedule::new(bytes_min, entries_per_second, config.checkpoint_idle);
         let writer = Writer {
@@ -560,7 +560,8 @@ async fn begin(
 
 /// The journal may be unable to accept this adapter's `Hello`, for example because its disks are full. This function
 /// returns once the adapter may serve reads without the `Hello`: after `HELLO_MAX`, and only if the state already lists
-/// this adapter as a member. Otherwise a removed member, whose `Hello` is always refused, would serve clients.
+/// this adapter as a member. Without the second condition, a removed member, whose `Hello` is always refused, would
+/// serve clients.
 async fn hello_is_late(shared: &Shared) {
     loop {
         tokio::time::sleep(HELLO_MAX).await;

@@ -112,8 +112,8 @@ pub enum Error {
     /// A node answered something that the protocol forbids.
     #[error("protocol violated: {0}")]
     Protocol(String),
-    /// The journal is shorter than it was. It has lost entries, so nothing that was read from the journal can be
-    /// trusted.
+    /// The journal's tail is below a tail that this client saw earlier. The journal has lost entries, so nothing that
+    /// was read from the journal can be trusted.
     #[error("the journal has lost entries: it ends at position {tail}, but earlier it reached {seen}")]
     Shorter { tail: Position, seen: Position },
 }

@@ -79,10 +79,10 @@ pub trait Journal: Send + Sync + 'static {
     /// The journal's description as the nearest node knows it: not linearizable.
     async fn describe(&self) -> Result<Description, Error>;
 
-    /// Begins a checkpoint of at most `bytes_max` bytes, which is the quota of its pieces. A journal has at most
-    /// one unfinished checkpoint, so if several callers try to begin one, only one succeeds. If an unfinished
-    /// checkpoint exists, the call is refused unless `replaces` names it. The replaced checkpoint is deleted, and its
-    /// writer gets [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal).
+    /// Begins a checkpoint whose pieces may take at most `bytes_max` bytes in total. A journal has at most one
+    /// unfinished checkpoint, so if several callers try to begin one, only one succeeds. If an unfinished checkpoint
+    /// exists, the call is refused unless `replaces` names it. The replaced checkpoint is deleted, and its writer gets
+    /// [`Reason::NoSuchJournal`](crate::Reason::NoSuchJournal).
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error>;
 
     /// Registers a checkpoint whose pieces are all appended. May be repeated. Once two checkpoints are registered, the

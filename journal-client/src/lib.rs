@@ -3,8 +3,8 @@
 //! [`Journal`] is the contract. [`RemoteJournal`] implements it against a cluster, [`MemoryJournal`] within a
 //! process, and the [`conformance`] suite checks that both fulfil the contract.
 //!
-//! Only [`refusal`] and the remote journal use wire types, and only [`transport`] uses sockets. [`tls`] and the log
-//! writer [`stderr`] are here because both `journal-server` and `etcd-adapter` use them.
+//! Only [`refusal`], the remote journal, `checkpoint` and `fuzz` use wire types, and only [`transport`] uses sockets.
+//! [`tls`] and the log writer [`stderr`] are here because both `journal-server` and `etcd-adapter` use them.
 
 mod channel;
 mod checkpoint;

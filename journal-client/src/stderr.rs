@@ -4,9 +4,9 @@
 //! shut down. So a dedicated thread writes the lines, and when too many bytes are queued, new lines are dropped and
 //! counted.
 //!
-//! `tracing-appender` is not a substitute: it limits the number of lines and not their bytes, does not report dropped
-//! lines, and flushes only when a guard is dropped, which `process::exit` never does. Here, the process calls [`flush`]
-//! before it exits (`docs/adr/0027-own-log-writer.md`).
+//! This module does not use the crate `tracing-appender`, because that crate limits the number of lines and not their
+//! bytes, does not report dropped lines, and flushes only when a guard is dropped, which `process::exit` never does.
+//! Here, the process calls [`flush`] before it exits (`docs/adr/0027-own-log-writer.md`).
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -2,9 +2,9 @@
 //!
 //! Each new connection checks the files (a few `stat` calls) and reads them again if one has changed. The new files are
 //! rejected if they are unreadable, if they do not belong together, or if they would replace a valid certificate with
-//! an expired one. The old configuration then stays in use, and the reason is logged. Rejected files are tried again
-//! later, even if they have not changed, because the failure may be temporary. Established connections keep the
-//! certificates they were made with.
+//! one that is expired or not valid yet. The old configuration then stays in use, and the reason is logged. Rejected
+//! files are tried again later, even if they have not changed, because the failure may be temporary. Established
+//! connections keep the certificates they were made with.
 
 mod clients;
 mod refused;

@@ -99,8 +99,8 @@ impl Connector for TcpConnector {
 }
 
 /// Sets the socket options. A peer that lost power does not close its connections, but the user of the socket must
-/// still get an error within seconds. The user timeout ensures that while data is being sent, and TCP keep-alive
-/// ensures it while the connection is idle.
+/// still get an error within seconds. The TCP user timeout raises this error while data is being sent, and TCP
+/// keep-alive raises it while the connection is idle.
 fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;

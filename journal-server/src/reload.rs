@@ -53,8 +53,8 @@ pub(crate) async fn reload_certificates(tls: Arc<Reloading<rustls::ServerConfig>
     loop {
         tokio::time::sleep(every).await;
         let tls = tls.clone();
-        // `export_expiry` does the reloading. Its result is ignored, because the task can fail only by panicking, and
-        // the panic hook then ends the process.
+        // `export_expiry` does the reloading. The blocking task's result is ignored, because the task can fail only by
+        // panicking, and the panic hook then ends the process.
         let _ = tokio::task::spawn_blocking(move || export_expiry(&tls)).await;
     }
 }

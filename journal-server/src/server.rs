@@ -347,8 +347,8 @@ impl Opening {
         {
             let (fatal_error, stop) = (self.fatal_error.clone(), self.stop.clone());
             // This task turns the first failure that a group reports into a fatal error. It must end on `stop`, because
-            // the graceful shutdown waits for it. The channel `failures` would not close in time, because the groups
-            // hold its sender and outlive the shutdown.
+            // the graceful shutdown waits for it. It cannot instead wait for the channel `failures` to close, because
+            // the groups hold its sender and outlive the shutdown.
             self.tasks.spawn(async move {
                 if let Some(Some(failure)) = stop.run_until_cancelled(failures.recv()).await {
                     fatal_error.fail(failure.exit, failure.why);

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-/// The CPU time that the living threads of a process have used, in seconds, with nanosecond resolution. Adds up the
-/// exact times of the threads, because the kernel's total for the process is only sampled: a thread that runs at a
-/// timer tick is charged for the whole tick. That total is too high if threads wake briefly at each tick.
+/// The CPU time that the living threads of a process have used, in seconds, with nanosecond resolution. The kernel's
+/// total for the process is only sampled: a thread that runs at a timer tick is charged for the whole tick. That total
+/// is too high if threads wake briefly at each tick, so this function adds up the exact times of the threads.
 pub fn cpu_seconds(pid: u32) -> Option<f64> {
     let mut nanoseconds = 0u64;
     for task in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {

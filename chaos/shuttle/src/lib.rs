@@ -1,10 +1,11 @@
 //! The source files of `journal-log`, compiled with the locks of `shuttle` in the place of those of `parking_lot`.
 //!
 //! `shuttle` decides at each lock which thread runs next, so `tests/schedules.rs` can try thousands of interleavings,
-//! and replay one that fails. This is a crate of its own because a Cargo feature would reach every user of
-//! `journal-log` in the workspace.
+//! and replay one that fails. A Cargo feature of `journal-log` could swap the locks too, but would swap them for every
+//! user of `journal-log` in the workspace. So this is a crate of its own.
 
-// The engine's own tests use real threads, on which these locks do not work.
+// Compile nothing in a test build of this crate, because the included files contain `journal-log`'s own tests. Those
+// tests use real threads, on which these locks do not work.
 #![cfg(not(any(test, doctest)))]
 
 extern crate self as parking_lot;

@@ -16,9 +16,9 @@ static RANDOM_STATE: AtomicU64 = AtomicU64::new(0);
 pub fn begin(seed: u64) {
     CALIBRATING.store(true, Ordering::Relaxed);
     SIMULATING.store(true, Ordering::Relaxed);
-    // Create the metrics handle now, because its creation calibrates the processor's clock against the system clock.
-    // The calibration waits for the system clock to advance, and would hang on a simulated clock that stands still. So
-    // while `CALIBRATING` is set, each call of `now_ms` advances the simulated clock.
+    // Creating the metrics handle calibrates the processor's clock against the system clock. The calibration waits for
+    // the system clock to advance, and would hang on a simulated clock that stands still. So create the handle now,
+    // while `CALIBRATING` makes each call of `now_ms` advance the simulated clock.
     journal_server::process::metrics::handle();
     CALIBRATING.store(false, Ordering::Relaxed);
     NOW_MS.store(0, Ordering::Relaxed);

@@ -18,7 +18,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 /// The number of random places at which [`anywhere`] tries a flip. It undoes each flip that recovery would take for a
-/// torn write, so in the end no bit may be flipped.
+/// torn write, so it may end up flipping no bit.
 const DRAWS: usize = 16;
 
 /// Flips one bit, either in the node file or in a group's log, and returns the file and the offset. In a log, the bit

@@ -61,7 +61,7 @@ impl Invariants {
         self.0.state.lock().violations.clone()
     }
 
-    /// Checks a run that a reader received.
+    /// Checks a run of entries that a reader received.
     pub fn check_run(&self, reader: &str, run: &Run) {
         let mut violation = None;
         {

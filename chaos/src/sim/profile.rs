@@ -150,9 +150,9 @@ impl Profile {
         self.first = 1;
     }
 
-    /// Adjusts the profile so that the planted bug can be detected. Only `FailuresHidden` needs this. It shows only
-    /// after many disk failures, because the peers repair the damage of a single one, and few random profiles have so
-    /// many. So enable only disk failures and power failures.
+    /// Adjusts the profile so that the planted bug can be detected. Only `FailuresHidden` needs this. That bug shows
+    /// only after many disk failures, because the peers repair the damage of a single one. Few random profiles have
+    /// that many, so enable only disk failures and power failures.
     pub fn expose(&mut self, bug: PlantedBug) {
         if bug == PlantedBug::FailuresHidden {
             self.kinds = vec![Kind::WriteFails, Kind::SyncFails, Kind::Power, Kind::PowerOfAll];

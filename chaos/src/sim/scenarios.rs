@@ -231,8 +231,8 @@ async fn page_cache(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     let starts = node.starts();
     node.stop_within(rng.random_range(0..3), End::Kill);
     // The restarted process may find the entry in the page cache, and a buggy one would acknowledge the entry without
-    // syncing it. Slow down the disk after the restart, so that no later sync can save the entry, and hide the bug,
-    // before the power fails below.
+    // syncing it. A later sync would save the entry and hide that bug. Slow down the disk after the restart, so that no
+    // such sync finishes before the power fails below.
     let slowed = tokio::spawn({
         let node = node.clone();
         async move {
@@ -313,8 +313,8 @@ async fn leader_sync_fails(cluster: &mut TestCluster, rng: &mut StdRng) -> anyho
 
 async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, slow, _] = roles(cluster)?;
-    // Make one follower's disk count as slow. The simulated disk applies this delay twice per sync, so a sync takes
-    // more than a second. After such a sync, the node reports its disk to the leader as slow for ten seconds.
+    // Make one follower's disk count as slow. The simulated disk applies the delay `least` twice per sync, so a sync
+    // takes more than a second. After such a sync, the node reports its disk to the leader as slow for ten seconds.
     cluster.world.node(slow).set_speed(DiskSpeed { least: ms(600), spread: ms(0), spike_in: 0, spike: ms(0) });
     ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the two other nodes refused an entry");
     sleep(ms(2500)).await;
@@ -326,8 +326,9 @@ async fn replaced_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
     eventually("the leader hands over", || !serves(leader)).await?;
     let stopped = Instant::now();
     eventually("another node leads", || cluster.operator.used().into_iter().any(serves)).await?;
-    // A short pause shows that the leader chose the follower with the healthy disk. The follower with the slow disk
-    // would have refused the leadership, and the journal would have stalled until an election.
+    // If the journal was without a leader only briefly, the old leader chose the follower with the healthy disk. The
+    // follower with the slow disk would have refused the leadership, and the journal would have stalled until an
+    // election.
     ensure!(stopped.elapsed() < ms(300), "the journal had no leader for {:?}", stopped.elapsed());
     cluster.recovers().await
 }
@@ -456,7 +457,7 @@ async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
 
 async fn slow_disks(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [leader, a, b] = roles(cluster)?;
-    // The simulated disk applies this delay twice per sync, so a sync takes 0.8 s.
+    // The simulated disk applies the delay `least` twice per sync, so a sync takes 0.8 s.
     let slow = DiskSpeed { least: ms(400), spread: ms(0), spike_in: 0, spike: ms(0) };
     for host in [leader, a, b] {
         cluster.world.node(host).set_speed(slow);
@@ -556,9 +557,9 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let frozen = |host: Host| on(host).is_some_and(|group| group.replica().frozen().is_some());
     eventually("all state machines are frozen", || cluster.operator.used().into_iter().all(frozen)).await?;
 
-    // A leader whose state machine is frozen transfers its leadership. All state machines are frozen here, so the
-    // leadership moves from node to node. The transfers work because Raft keeps running, and each new leader still
-    // commits its first entry.
+    // A state machine that has stopped at such an entry is called frozen. A leader whose state machine is frozen
+    // transfers its leadership. All state machines are frozen here, so the leadership moves from node to node. The
+    // transfers work because Raft keeps running, and each new leader still commits its first entry.
     for host in cluster.operator.used() {
         eventually("every node leads once", || leader() == Some(host)).await?;
     }

@@ -119,9 +119,9 @@ impl Copier {
         let journal = (self.open)().await.context("cannot open the journal")?;
         let timeline = Timeline::of(&journal.describe().await?);
         let (contents, start) = (self.archive.contents(timeline).await?, journal.check_tail().await?.start);
-        // `last` is the last archived checkpoint, but only if the archive has no gap after it, because a replay cannot
-        // cross a gap to reach newer entries. If `last` is `None`, a checkpoint is due at once. A gap that appears
-        // later raises `metrics.gaps`, which also makes a checkpoint due.
+        // `last` is the last archived checkpoint. It is `None` if the archive has a gap after that checkpoint, because
+        // a replay cannot cross a gap to reach newer entries. With `None`, a checkpoint is due at once. A gap that
+        // appears later raises `metrics.gaps`, which also makes a checkpoint due.
         let reaches_end =
             |it: &Registered| contents.end_from(it.position.next()) >= contents.end().unwrap_or(start).max(start);
         let mut last = contents.checkpoints.last().copied().filter(reaches_end);

@@ -5,8 +5,8 @@
 //! stop too early, and an entry stamped by a slow clock must not pull later writes into a restore. So a restore ends at
 //! the position that leaves the fewest entries on the wrong side. An entry is on the wrong side if it is included but
 //! stamped after the moment, or if it is left out but stamped at or before the moment. The correct timestamps thus
-//! outvote the wrong ones. Wrong timestamps affect only a restore that ends near their entries, and they shift its end
-//! by at most twice as many entries as are wrongly stamped.
+//! outvote the wrong ones. Wrong timestamps affect only a restore that ends near their entries, and N wrongly stamped
+//! entries shift that end by at most 2N entries.
 
 use std::fmt;
 use std::str::FromStr;
@@ -24,8 +24,8 @@ use crate::store::{Archive, Contents};
 /// latest entry, so a part with a time after the moment may still begin before the moment. The number is large enough
 /// even if two archivers copy the same journal, and so write twice as many parts.
 const PARTS_READ: usize = 10;
-/// Number of positions that are read to find the last entry before a position. Reading one position is not enough,
-/// because some positions hold Raft's own records instead of an entry. But such positions are rare.
+/// Number of positions that are read to find the last entry before a position. One position is not enough, because some
+/// positions hold Raft's own records instead of an entry. This number is enough, because such positions are rare.
 const POSITIONS_READ: u64 = 100;
 /// The last time that `humantime` can format, in milliseconds since 1970: the end of the year 9999.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
@@ -122,8 +122,8 @@ struct Search {
     next: Position,
     /// Number of entries so far that are stamped at or before the moment, minus the number of those stamped later.
     balance: i64,
-    /// The highest balance so far. The restore ends where the balance is highest. Ending there makes the fewest
-    /// mistakes, where a mistake is to include an entry stamped after the moment, or to leave out any other entry.
+    /// The highest balance so far. The restore ends where the balance is highest. That end leaves the fewest entries on
+    /// the wrong side, as the module's doc defines it.
     highest: i64,
     /// Position and time of the entry with the highest balance.
     last: Option<(Position, u64)>,

@@ -26,8 +26,9 @@ pub async fn restore(journal: Arc<dyn Journal>, history: &Description, work: &Pa
     Content::replay(&config, &env(work), journal, history).await
 }
 
-/// Does a trial restore of the newest state. The replay starts at the second-newest checkpoint, if possible, so that it
-/// passes the newest checkpoint and is compared with it. Returns the positions between which the archive was replayed.
+/// Does a trial restore of the newest state. The replay starts at the second-newest checkpoint, if possible, so that
+/// the replayed state can be compared with the newest checkpoint. Returns the positions between which the archive was
+/// replayed.
 pub async fn verify(archive: &Archive, timeline: Timeline, work: &Path) -> anyhow::Result<(Position, Position)> {
     let contents = archive.contents(timeline).await?;
     let end = contents.end().context("the archive is empty")?;

@@ -146,7 +146,8 @@ impl Archive {
         let opened = object_store::parse_url_opts(&url, variables);
         let (store, root) = opened.with_context(|| format!("cannot open the archive {place}"))?;
         let store: Arc<dyn ObjectStore> = match url.scheme() {
-            // Enable fsync, because the copier never writes a part again, even if a power failure has damaged it.
+            // Enable fsync, because the copier writes each part only once, so a part that a power failure damaged would
+            // stay damaged.
             "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
             _ => store.into(),
         };
@@ -320,8 +321,8 @@ impl Archive {
     }
 }
 
-/// Compresses a part. Enables zstd's checksum, because the checksum of an entry does not cover all its fields, for
-/// example its time.
+/// Compresses a part. Enables zstd's checksum, because an entry's own checksum leaves out some fields, such as the
+/// entry's time.
 fn compress(plain: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?;
     encoder.include_checksum(true)?;
@@ -337,8 +338,8 @@ fn unavailable(error: anyhow::Error) -> TailError {
     Error::Unavailable(format!("{error:#}")).into()
 }
 
-/// Classifies a failure to read a part. An error of the object store may pass, so the reader can retry. Any other error
-/// means that the part is damaged and its entries are lost, so it is reported as a gap.
+/// Classifies a failure to read a part. An error of the object store may be temporary, so the reader can retry. Any
+/// other error means that the part is damaged and its entries are lost, so it is reported as a gap.
 fn read_error(part: &Part, error: anyhow::Error) -> TailError {
     if error.is::<object_store::Error>() {
         return unavailable(error);

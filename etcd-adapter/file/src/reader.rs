@@ -3,8 +3,8 @@
 //! Two things in the file need interpretation:
 //!
 //! - etcd compacts in the background, so the file has two compaction revisions: the *scheduled* one and the *finished*
-//!   one. The reader treats the scheduled compaction as done, because etcd already refuses reads below its revision.
-//!   `etcdutl snapshot restore --bump-revision` relies on that behaviour of etcd, too.
+//!   one. The reader treats the scheduled compaction as done, because etcd already refuses reads below the scheduled
+//!   revision. `etcdutl snapshot restore --bump-revision` relies on that behaviour of etcd, too.
 //! - That `etcdutl` command raises the revision by writing an empty row, with neither key nor value, at the new
 //!   revision. The reader treats this row as a revision in which nothing changed.
 
@@ -153,8 +153,8 @@ fn auth<F: Read + Seek>(database: &mut Database<F>) -> Result<Auth, Unreadable> 
 }
 
 /// Checks the SHA-256 that a snapshot file has at its end. A database from a member's data directory has no such hash,
-/// and passes the check. The length tells the two apart: a database is a multiple of 512 bytes long, so any hash is the
-/// remainder.
+/// and passes the check. The length tells the two apart: a database is a multiple of 512 bytes long, and a snapshot
+/// file is longer by the 32 bytes of the hash.
 fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
     let length = file.seek(SeekFrom::End(0))?;
     if length % 512 != SHA256_OUTPUT_LEN as u64 {

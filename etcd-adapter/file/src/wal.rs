@@ -85,8 +85,8 @@ struct ConfChange {
     member: u64,
 }
 
-/// The commands that a member has in its log but has not yet committed to its database. Entries without an effect on
-/// the data are skipped.
+/// The commands that a member has in its log but has not yet written to its database. Entries without an effect on the
+/// data are skipped.
 pub struct Tail<R> {
     segments: VecDeque<Segment<R>>,
     crc: u32,

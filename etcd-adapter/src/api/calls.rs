@@ -274,10 +274,10 @@ pub struct RunningCall {
 }
 
 impl RunningCall {
-    /// The status code for a call that the client has abandoned. A client also abandons a call when its timeout
-    /// expires. Its timer started before the server's, so at that moment the server has measured a little less than the
-    /// timeout. The call therefore counts as timed out once nine tenths of the timeout have passed, and as cancelled
-    /// before that.
+    /// The status code for a call that the client has abandoned. The client either cancelled the call, or its timeout
+    /// expired. The client's timer started before the server's, so when the timeout expires, the server has measured a
+    /// little less than the timeout. The call therefore counts as timed out once nine tenths of the timeout have
+    /// passed, and as cancelled before that.
     fn abandoned(&self) -> usize {
         match self.timeout {
             Some(timeout) if self.began.elapsed() >= timeout * 9 / 10 => DEADLINE_EXCEEDED,

@@ -74,7 +74,7 @@ impl ClusterService {
 
     /// etcd's rule for adding a voter: the voters that have started must still be a majority after the new voter is
     /// added. As an exception, a second member may always join the first. Adapters need no majority, because they do
-    /// not vote. They keep the rule because it prevents a long list of members that never start.
+    /// not vote. Adapters still enforce the rule, because it prevents a long list of members that never start.
     fn may_add_a_voter(&self) -> bool {
         self.0.view.with_state(|state| {
             let voters = || state.members().filter(|member| !member.learner);

@@ -47,9 +47,9 @@ impl From<ReadError> for Status {
 }
 
 /// Detects the read that a Kubernetes API server sends before it serves a consistent list from its watch cache, and
-/// returns the keys that this cache watches. That read has a limit of 1, and asks for the resource's prefix, such as
-/// `/registry/pods`, as a single key. No such key ever exists. Since Kubernetes 1.37 the prefix ends with a slash; in
-/// earlier versions it does not.
+/// returns the keys that this cache watches. That read has a limit of 1, and asks for a single key that never exists:
+/// the resource's prefix, such as `/registry/pods`. Since Kubernetes 1.37 the prefix ends with a slash; in earlier
+/// versions it does not.
 fn watch_cache_keys(range: &command::Range, page: &Page) -> Option<Keys> {
     if !range.range_end.is_empty() || range.limit != 1 || range.revision != 0 || !page.kvs.is_empty() {
         return None;
@@ -428,8 +428,8 @@ async fn stream_range(
     let mut total = None;
     let mut sent = 0;
     // A request can name a sort target other than the key, as long as it names no sort order. etcd then sorts each
-    // piece by that target, and begins the next piece after the key that was sorted last. That need not be the piece's
-    // highest key, so keys may be skipped or repeated. This function does the same.
+    // piece by that target, and begins the next piece after the key that was sorted last. That key need not be the
+    // piece's highest, so keys may be skipped or repeated. This function does the same.
     let sorted = range.sort_target != SortTarget::Key;
     let mut keys = if sorted && limit < 0 { i64::MAX } else { STREAM_KEYS };
     loop {

@@ -26,8 +26,8 @@ const TTL_MAX: i64 = 9_000_000_000;
 const RENEWALS_MAX: usize = 256;
 /// Polling interval while waiting for apply to finish a half-applied command.
 const APPLY_POLL_EVERY: Duration = Duration::from_millis(20);
-/// Listing all leases, and checking the permissions for their keys, both hold a lock that apply needs. So they work in
-/// steps of at most this many leases, and release the lock between steps.
+/// Maximum number of leases per step when listing all leases, or when checking the permissions for their keys. Both
+/// operations hold a lock that apply needs, so they work in steps and release the lock between steps.
 const LEASES_AT_ONCE: usize = 1000;
 /// Memory per lease in the list of all leases, in bytes. It covers the expiry time and the ID during sorting, and the
 /// copies of the ID in the message and in its encoding.
@@ -202,9 +202,9 @@ type Answers = mpsc::Sender<Result<LeaseKeepAliveResponse, Status>>;
 type ResponseSlot = mpsc::OwnedPermit<Result<LeaseKeepAliveResponse, Status>>;
 
 /// Renews one lease. Reserves a slot in the response channel before proposing, so that a renewal, once proposed, never
-/// waits for a client that has stopped reading. Responses are sent in order, so the stream would deadlock if later
-/// renewals held all slots while an earlier one waited for a slot. That cannot happen, because the channel has as many
-/// slots as there can be concurrent renewals.
+/// waits for a client that has stopped reading. The channel has as many slots as there can be concurrent renewals. With
+/// fewer slots, later renewals could hold them all while an earlier one waited for a slot. The stream would then
+/// deadlock, because responses are sent in order.
 async fn renew(
     shared: Arc<Shared>,
     client: Credentials,

@@ -16,10 +16,10 @@ use crate::auth::Credentials;
 #[derive(Clone)]
 pub struct LockService(pub Arc<Shared>);
 
-/// A guard that deletes a contender's key if the client disconnects before it holds the lock. `Proposer::submit` gives
-/// up on the delete if it cannot send it soon. A late delete could release a held lock, because the client may have
-/// retried with the same lease, possibly through another adapter, and acquired the lock under the same key. A key that
-/// is left behind expires with its lease.
+/// A guard that deletes a contender's key if the client disconnects before it holds the lock. A late delete could
+/// release a held lock, because the client may have retried with the same lease, possibly through another adapter, and
+/// acquired the lock under the same key. So the guard uses `Proposer::submit`, which drops a command that cannot be
+/// sent soon. If the delete is dropped, the key expires with its lease.
 ///
 /// The adapter deletes the key on its own behalf, without checking the client's permissions, because the client had
 /// write permission when it created the key.
@@ -73,8 +73,8 @@ impl Lock for LockService {
         };
         let again = match acquire.await {
             Ok(again) => again.message,
-            // Wait for the delete before returning the error, instead of leaving it to the guard. The client may retry
-            // as soon as it gets the error, and a later delete would remove the key of that retry.
+            // Wait for the delete before returning the error, instead of letting the guard delete the key. The client
+            // may retry as soon as it gets the error, and a later delete would remove the key of that retry.
             Err(status) => {
                 let delete = etcd_state::command::DeleteRange { key, ..Default::default() };
                 let _ = shared.proposer.propose_here(etcd_state::command::Command::DeleteRange(delete)).await;

@@ -225,8 +225,8 @@ impl Attempt {
         let until = *self.until.get_or_insert_with(|| Instant::now() + self.timeout);
         self.claim.wait(until).await.map_err(|no_memory| match no_memory {
             NoMemory::Timeout => Status::from(self.otherwise),
-            // The error must state response lengths, but these numbers are sizes of claims. A response claims twice its
-            // length while it is built, so halve them.
+            // Halve both numbers, because they are sizes of claims, and the error must state lengths of responses. A
+            // response claims twice its length while it is built.
             NoMemory::TooLarge { bytes, bytes_max } => status::answer_too_large(bytes / 2, bytes_max / 2),
         })?;
         Ok(None)

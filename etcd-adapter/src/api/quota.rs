@@ -9,8 +9,9 @@ use etcd_state::mvcc::Alarm;
 
 impl Shared {
     /// Refuses writes over the quota. The first refused write raises the NOSPACE alarm, unless compacted revisions are
-    /// still being deleted. That deletion will free space, so the shortage is temporary and affects only this adapter.
-    /// The alarm would be out of proportion, because it stops writes on all adapters until an operator disarms it.
+    /// still being deleted. In that case the deletion will free space, so the shortage is temporary and affects only
+    /// this adapter. An alarm would then be out of proportion, because it stops writes on all adapters until an
+    /// operator disarms it.
     pub(super) fn check_quota(&self, command: &Command) -> Result<(), Status> {
         let cost = command::quota_cost(command);
         if cost == 0 {

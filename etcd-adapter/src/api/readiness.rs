@@ -14,7 +14,8 @@ const BEHIND_MAX: Duration = Duration::from_secs(5);
 const STALLED: Duration = Duration::from_secs(10);
 /// Apply counts as stuck if it works on one entry and reports no progress for this long. The limit is far above
 /// [`STALLED`], because apply reports no progress while it evaluates a command, even one over millions of keys. A stuck
-/// adapter is restarted, and the new process would only have to evaluate the same command again.
+/// adapter is restarted, which would not help with a slow command, because the new process must evaluate the same
+/// command again.
 const HUNG: Duration = Duration::from_secs(300);
 
 impl Shared {
@@ -48,8 +49,8 @@ impl Shared {
             return Some(progress.advanced.elapsed()).filter(|stalled_for| *stalled_for > HUNG);
         }
         let apply_status = *self.apply_status.lock();
-        // A stuck adapter is restarted. So apply does not count as stuck while the journal has no leader: no entries
-        // arrive then, and a restart would not help.
+        // Apply does not count as stuck while the journal has no leader, because no entries arrive then, and restarting
+        // the adapter would not help.
         let behind = self.has_leader() && self.reads.behind_for().is_some_and(|behind| behind > STALLED);
         let stalled_for = apply_status.since.elapsed();
         // Stopping at an entry that needs a higher feature level does not count as stuck, because apply would stop

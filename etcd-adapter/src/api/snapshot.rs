@@ -5,8 +5,8 @@
 //! stream when other clients need the memory, or when the store needs the disk space that the snapshot pins. A slow
 //! client therefore never delays writes.
 //!
-//! As in etcd, a snapshot is the state of one member, which may be behind. It is sent even if there is no leader,
-//! because a backup may be needed most at such a time.
+//! As in etcd, the file holds the state of one member, which may be behind. The file is sent even if there is no
+//! leader, because a backup may be needed most at such a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +34,8 @@ const BLOB_BYTES: u64 = 32 << 10;
 /// The snapshot's rows are read in pieces. This many pieces are in memory at once: one as rows, one as pages of the
 /// file, and one that is being sent.
 const PIECES: usize = 3;
-/// A client that reads nothing for this long loses its snapshot, because an open snapshot keeps the store from dropping
-/// old rows.
+/// A client that reads nothing for this long loses its stream, because the stream's open snapshot keeps the store from
+/// dropping old rows.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Message = Result<SnapshotResponse, Status>;

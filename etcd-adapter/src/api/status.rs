@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn no_text_makes_a_client_repeat_a_write() {
-        // etcd's client mistakes these two texts for its own errors, and repeats writes after them.
+        // etcd's client mistakes an error with either of these texts for one of its own, and repeats the write.
         for (name, Known(_, text)) in ALL {
             assert!(!text.contains("there is no address available"), "{name}");
             assert!(!text.contains("there is no connection available"), "{name}");

@@ -202,8 +202,8 @@ struct Stream {
     /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`, which counts only
     /// watchers, and `watches`, which counts watchers and events.
     watchers_memory: [PoolShare; 2],
-    /// Number of progress requests that still need an answer. They are collected so that one check, whether all
-    /// watchers of the stream are up to date, serves them all.
+    /// Number of progress requests that still need an answer. Answering needs a check that all watchers of the stream
+    /// are up to date, so the requests are collected and share one check.
     progress_requests: usize,
     leader_required: bool,
     drain: Drain,

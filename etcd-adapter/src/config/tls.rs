@@ -50,8 +50,8 @@ pub fn build(g: &mut GivenValues, needed: bool) -> Option<FrontTls> {
     }
 }
 
-/// TLS between adapters. Both sides always present a certificate, because a connection to the peer listener is
-/// served as a client.
+/// TLS between adapters. Both sides always present a certificate, because the peer listener serves client requests on
+/// its connections.
 pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Option<FrontTls> {
     let (names, common_names) = build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");
     g.get("peer-client-cert-auth", values::boolean);

@@ -39,7 +39,7 @@ const BEGIN_MAX: Duration = Duration::from_secs(30);
 /// Once the drain has begun, a client that has sent nothing yet gets only this long to send its first bytes.
 const PREFACE_MAX: Duration = Duration::from_secs(1);
 /// Calls that are still running this long after the drain began are cut off. The drain itself ends long-lived streams
-/// over the period [`SPREAD`], so this limit is longer, to let the last of them end normally.
+/// over the period [`SPREAD`]. This limit is longer than that period, so that the last stream can end normally.
 const LEAVE_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(5));
 
 /// An accepted socket.

@@ -54,8 +54,9 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
 /// The request body of a gRPC call, translated from a JSON body.
 ///
 /// For a client-streaming method, the body may contain several JSON objects. Each is passed on once it is complete. An
-/// invalid object ends the stream of requests, but the call continues, as in etcd. An object that is too large, or for
-/// which there is no memory, fails the whole call, because the client would otherwise keep waiting for a response.
+/// invalid object ends the stream of requests, but the call keeps sending responses, as in etcd. An object that is too
+/// large, or for which there is no memory, fails the whole call, because the client would otherwise keep waiting for a
+/// response.
 ///
 /// Methods without client streaming use the first object and ignore the rest. For them, an empty body is an empty
 /// request.

@@ -26,12 +26,12 @@ const INPUT_BYTES: usize = 64 << 10;
 const READS_MAX: usize = 2;
 /// Maximum number of rounds (reads, then a write) in one time slice. After them, the task yields to other tasks.
 const ROUNDS_MAX: usize = 2;
-/// The connection normally polls the calls that it has received before it reads more input. This is the longest time
-/// for which it puts off reading, because the unread input may cancel some of those calls.
+/// The connection normally polls the calls that it has received before it reads more input. But the unread input may
+/// cancel some of those calls, so the connection puts off reading for at most this long.
 const READ_WITHIN: Duration = Duration::from_millis(100);
-/// Keepalive interval for clients with calls in progress: after this much silence, the client gets a ping. The ping
-/// detects a client that has vanished. Otherwise its calls would continue until the kernel times out the connection,
-/// and a call that waits for an etcd lock would keep its place in the lock's queue.
+/// Keepalive interval for clients with calls whose responses have not begun: after this much silence, the client gets a
+/// ping. The ping detects a client that has vanished. Otherwise its calls would continue until the kernel times out the
+/// connection, and a call that waits for an etcd lock would keep its place in the lock's queue.
 const CALLS_INTERVAL: Duration = Duration::from_secs(30);
 /// Once all output is written, the output buffer shrinks to at most this many bytes.
 const OUT_BYTES_KEPT: usize = 64 << 10;

@@ -15,8 +15,8 @@ pub enum Place {
     Nowhere,
     /// The stream waits for the connection's window. The number is its key in that queue, where the lowest goes first.
     Turn(u64),
-    /// The stream waits for its own window. That window also opens if the client raises its setting for the initial
-    /// window above this value.
+    /// The stream waits for its own window. That window opens with a WINDOW_UPDATE, or when the client raises its
+    /// setting for the initial window above this value.
     Closed(i64),
 }
 

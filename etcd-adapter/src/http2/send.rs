@@ -46,10 +46,10 @@ impl<C> Stream<C> {
     }
 
     /// The part of [`Stream::unsent`] that counts as "parked". When too many bytes are parked, the connection stops
-    /// polling all its calls. A watch must never cause that stop, because its client may wait for the response to
-    /// another call before it continues to read the watch, and that response would never come. So a gRPC stream counts
-    /// as 0 if the client is still sending on it, or if it has a [`ResponseMemory`], as a watch does. Any other
-    /// streamed gRPC response counts as one frame at most.
+    /// polling all its calls. A client may put off reading a watch until another call is answered. If the watch's
+    /// unread bytes stopped the polling, that answer would never come. So a gRPC stream counts as 0 if the client is
+    /// still sending on it, or if it has a [`ResponseMemory`], as a watch does. Any other streamed gRPC response counts
+    /// as one frame at most.
     pub fn parked(&self) -> usize {
         match &self.work {
             _ if self.is_page => self.unsent(),
@@ -309,7 +309,7 @@ impl<A: Handler> Session<A> {
     }
 
     /// Resets the streams whose responses were dropped for lack of memory. This is separate from polling the calls,
-    /// because no call is polled while the client does not read, and that is when responses get dropped.
+    /// because responses get dropped while the client does not read, and no call is polled then.
     pub(super) fn reset_evicted(&mut self) {
         if !self.eviction.take() {
             return;

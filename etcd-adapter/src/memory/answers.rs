@@ -31,7 +31,7 @@ use crate::metrics::Count;
 const SMALL_SHARE: usize = 4;
 /// A response of up to this many bytes uses the lane for small responses.
 const SMALL_BYTES: usize = 128 << 10;
-/// A single response may take this many times the memory for all responses. It then exceeds its lane, so it is built
+/// A single response may take this many times the memory for all responses. A response that exceeds its lane is built
 /// only while no other large response exists.
 const ALONE_TIMES: usize = 4;
 /// No response may take more bytes than this, however large the budget is. Clients accept messages up to 2 GiB, and a

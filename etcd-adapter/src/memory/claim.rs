@@ -27,8 +27,8 @@ pub enum NoMemory {
 /// the response again.
 pub struct Claim {
     answers: Option<AnswerMemory>,
-    /// Tracks how the client reads the response. Created once the response exceeds [`TINY_BYTES`], unless the response
-    /// is streamed and already has one.
+    /// Tracks how the client reads the response. Created once the response exceeds [`TINY_BYTES`]. A piece of a
+    /// streamed response uses the tracker of its stream instead.
     sending: Option<Arc<Sending>>,
     bytes: usize,
     share: Option<Share>,

@@ -1,6 +1,7 @@
 //! Metrics: the counters and histograms that `/metrics` shows.
 //!
-//! Each task updates the metrics of its own work, without a lock. No decision depends on them.
+//! Each task updates the metrics of its own work. Plain counters and histograms need no lock. The measured speed of
+//! apply also helps to decide when a checkpoint is due.
 
 pub mod certificates;
 pub mod changes;

@@ -18,8 +18,8 @@ const RESERVE_PERCENT: u64 = 15;
 const RESERVE_MAX: u64 = 4 << 30;
 /// The size of the ballast, in percent of the file system.
 const BALLAST_PERCENT: u64 = 5;
-/// Upper limit for the ballast, in bytes. It suffices because a restart replays the entries that the store had not
-/// flushed, and the store is flushed whenever this much is unflushed.
+/// Upper limit for the ballast, in bytes. The ballast must make room for the entries that a restart replays: those that
+/// the store had not flushed. The store is flushed whenever this much is unflushed.
 const BALLAST_MAX: u64 = 64 << 20;
 const BALLAST: &str = "ballast";
 
@@ -105,7 +105,7 @@ impl StoreSpace {
         };
         let mut biggest = 0;
         for entry in entries {
-            // Ignore errors, because a compaction may have deleted the file since it was listed.
+            // Ignore errors, because a RocksDB compaction may have deleted the file since it was listed.
             if let Ok(metadata) = entry?.metadata() {
                 biggest = biggest.max(metadata.len());
             }

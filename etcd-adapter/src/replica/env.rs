@@ -163,7 +163,7 @@ impl Default for WallClock {
 
 /// How many times this process has replayed the journal because its state differed from that of other adapters. Counts
 /// only the replays since all adapters last agreed. Each replay builds the adapter anew within the same process. The
-/// count is part of [`Env`], so it survives that.
+/// count survives a replay, because it is part of [`Env`].
 #[derive(Clone, Debug, Default)]
 pub struct Replays(Arc<AtomicU32>);
 

@@ -2,9 +2,9 @@
 //!
 //! A restore may lose the newest entries, and with them revisions that clients have seen. If the adapters continued
 //! from the last remaining revision, they would reuse revisions, and clients would mistake new objects for old ones. So
-//! each restore raises the journal's generation, and the first entry after it raises the revision far above the old
-//! ones and compacts all earlier revisions ([`Command::Restored`](etcd_state::command::Command::Restored)). Clients
-//! that ask for an old revision get an error, and list their keys again.
+//! each restore raises the journal's generation. The first entry of the new generation raises the revision far above
+//! the old ones, and compacts all earlier revisions ([`Command::Restored`](etcd_state::command::Command::Restored)).
+//! Clients that ask for an old revision get an error, and list their keys again.
 //!
 //! If an adapter's state belongs to an older generation, the adapter appends that entry before it serves. Every such
 //! adapter does so, because it cannot know whether another adapter has appended the entry already. Only the first of
@@ -21,7 +21,8 @@ const RAISE: u64 = 1_000_000_000;
 /// The new revision is also at least this number times the milliseconds since 1970. This matters if the same data is
 /// restored twice, because adding `RAISE` alone would give the same revision both times. No cluster writes this many
 /// revisions per millisecond, so the second restore starts above every revision that clients saw after the first. The
-/// factor is no larger, because the result has 14 digits already, and Lua clients print no more digits exactly.
+/// factor is no larger, because the new revision has 14 digits already, and Lua clients print at most 14 digits
+/// exactly.
 const REVISIONS_PER_MS: u64 = 10;
 
 /// Appends the first entry of a generation. Returns false if the journal did not acknowledge it.

@@ -25,8 +25,8 @@
 //! proposed only for a lease that ends at or before `confirmed`. At an interruption the clock is set back to
 //! `confirmed`, so that no part of the interruption counts (condition 1). The clock then proposes nothing until
 //! `confirmed` has risen by [`GRACE`] (condition 2). Each lease ends at a fixed reading, so setting the clock back can
-//! only make it last longer. A tick counts at most a second, so that time in which the process was paused does not
-//! count, either.
+//! only make it last longer. A tick advances the clock by at most a second, so a pause of the process does not count,
+//! either.
 //!
 //! An idle adapter writes an entry only once a second, so `confirmed` may lag a second behind the clock. If a proposal
 //! is due by the clock's reading, but not yet by `confirmed`, the clock asks for an extra entry, which advances
@@ -52,7 +52,7 @@ const TICK_COUNTS_MAX: Duration = Duration::from_secs(1);
 /// Time after an interruption in which no lease expires. An owner whose renewal was lost repeats it after half a
 /// second, perhaps on a new connection to another adapter.
 pub const GRACE: Duration = Duration::from_secs(5);
-/// How much longer than the leader the other adapters wait before they propose an expiry. So they propose only the
+/// Extra time that an adapter waits before it proposes an expiry, if it is not the leader. So it proposes only the
 /// expiries that the leader missed.
 const OTHERS_WAIT: Duration = Duration::from_secs(1);
 /// Time after which a proposal that had no effect is made again.
@@ -85,7 +85,7 @@ pub struct LeaseClock {
     /// The clock's reading at the last tick. A reading is the time that this clock has counted since it was created.
     now: Duration,
     last_tick: Instant,
-    /// The reading at the moment when this adapter sent the last of its entries that it has applied.
+    /// The reading at the moment when the last applied own entry was sent.
     confirmed: Duration,
     /// The clock is stopped, because this adapter's last applied entry is too old.
     stopped: bool,
@@ -96,8 +96,8 @@ pub struct LeaseClock {
     order: BTreeSet<(Duration, i64)>,
     contacts: BTreeMap<Position, Contact>,
     silent_max: Duration,
-    /// The producer that leads the adapters (`None` if this adapter leads), and the reading at which the clock noticed
-    /// that leader or the last interruption ended.
+    /// The producer that leads the adapters (`None` if this adapter leads), and the later of two readings: when the
+    /// clock noticed this leader, and when the last interruption ended.
     leader: (Option<Position>, Duration),
 }
 

@@ -5,8 +5,8 @@
 //! lists the versions that belong to the snapshot. The list is exact although apply continues, because the walk ignores
 //! newer versions, and the index drops no compacted versions during a walk. The walk ends before the reader gets the
 //! snapshot, so a slow reader cannot delay the index's cleanup. No sweep (deletion of compacted rows) begins while a
-//! snapshot is open. A sweep rewrites the store's files, and the snapshot would keep the old files on disk beside the
-//! new ones.
+//! snapshot is open, because a sweep rewrites the store's files, and the snapshot would keep the old files on disk
+//! beside the new ones.
 //!
 //! An open snapshot keeps disk space in use. So when the store runs short of space, the oldest snapshot is revoked
 //! (closed), and its reader gets an error. Short reads and watchers never hold a snapshot.
@@ -26,9 +26,9 @@ use etcd_state::mvcc::{At, Key, Revision, Row, etcd_row};
 
 /// Number of keys that a walk visits each time it locks the index.
 const STEP_KEYS: usize = 1000;
-/// Limits on one piece, which is what one call of [`Snapshot::rows`] reads. They are small, because a reader rests only
-/// between pieces, and keeps a core busy for some milliseconds with each. Pieces of 4 MiB doubled the 99th percentile
-/// of put latency on a machine with two cores.
+/// Limits on one piece, which is what one call of [`Snapshot::rows`] reads. They are small, because reading a piece
+/// keeps a core busy for some milliseconds, and a reader pauses only between pieces. Pieces of 4 MiB doubled the 99th
+/// percentile of put latency on a machine with two cores.
 const PIECE_ROWS: usize = 1024;
 pub const PIECE_BYTES: usize = 1 << 20;
 

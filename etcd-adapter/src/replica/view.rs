@@ -44,8 +44,8 @@ const PAGE_KEY_BYTES_MAX: usize = 4 << 10;
 /// Interval at which a reader checks whether the applied entries are published yet. Publishing takes one write to the
 /// store.
 const PUBLISHED_EVERY: Duration = Duration::from_millis(1);
-/// Longest wait until applied entries are published. Entries are published in batches, so an entry that is slow to
-/// apply also delays the earlier entries of its batch. Without this limit, the wait could be long.
+/// Longest wait until applied entries are published. Without a limit the wait could be long, because entries are
+/// published in batches: an entry that is slow to apply also delays the earlier entries of its batch.
 const PUBLISHED_MAX: Duration = Duration::from_secs(1);
 
 /// Yields between two steps of a long read, so that other connections of this thread are served.
@@ -132,7 +132,7 @@ struct Inner {
     learners: AtomicBool,
     auth: AtomicBool,
     term: AtomicU64,
-    /// Reads below this revision are unsafe, because the versions that only they can see may be deleted already.
+    /// Reads below this revision are unsafe, because versions that are visible only below it may be deleted already.
     forgotten: AtomicI64,
     /// Cached counts for pagination: the number of keys in the rest of a range, by revision, start key and range end.
     pages: Mutex<Pages>,

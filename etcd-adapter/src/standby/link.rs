@@ -91,9 +91,9 @@ impl<Message: DeserializeOwned> Link<Message> {
         Ok(Link { lines, out, unsent: Vec::new(), message_type: PhantomData })
     }
 
-    /// Sends a message without blocking. What does not fit into the socket's buffer is kept, and the next call sends it
-    /// first. If it still does not fit then, that call drops its own message and returns `WouldBlock`, because a peer
-    /// with that much unread data has stopped reading.
+    /// Sends a message without blocking. Bytes that do not fit into the socket's buffer are kept, and the next call
+    /// sends them first. If they still do not fit, that next call drops its own message and returns `WouldBlock`,
+    /// because a peer with that much unread data has stopped reading.
     pub fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
         self.send_rest()?;
         serde_json::to_writer(&mut self.unsent, message)?;

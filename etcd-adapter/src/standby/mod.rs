@@ -5,9 +5,9 @@
 //! Only one of the two processes accepts clients at a time, except during the handover. The adapter process accepts
 //! them while it is ready. While the adapter process is starting, dead, or cut off from the journal, the supervisor
 //! accepts the clients and forwards them to a standby adapter on another machine. This is the failover; see
-//! [`tunnel`](crate::process::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues. But
-//! if the adapter process is merely cut off from the journal, and no standby adapter is ready, it keeps its clients and
-//! serves the requests that work without the journal. `policy` makes these decisions.
+//! [`tunnel`](crate::process::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues, with
+//! one exception: an adapter process that is merely cut off from the journal then keeps its clients, and serves the
+//! requests that work without the journal. `policy` makes these decisions.
 //!
 //! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although entries
 //! are waiting. It is not killed for a journal outage or for an entry that takes long
@@ -149,7 +149,7 @@ enum Next {
     Stop,
     /// Restart at once, because the end was planned.
     AtOnce,
-    /// Restart after a pause, because the process ended by itself or could not be started.
+    /// Restart after a pause, because the process ended by itself, was killed, or could not be started.
     After(anyhow::Error),
 }
 
@@ -169,9 +169,9 @@ impl Supervisor {
                 Next::After(why) => why,
             };
             let code = why.downcast_ref().map_or(Some(0), |AdapterExited(status)| status.code());
-            // Give up if the exit code forbids a restart. Also give up if the process exited with a code, or could not
-            // be started, before any adapter process has been ready, because an operator has to correct the logged
-            // problem first. A process that was killed by a signal has no exit code, and is restarted.
+            // Give up if the exit code forbids a restart. While no adapter process has been ready yet, also give up
+            // after any other exit code or a failed start, because an operator has to correct the logged problem first.
+            // A process that was killed by a signal has no exit code, and is restarted.
             if code == Some(FOR_GOOD.into()) || (code.is_some() && !self.was_ready) {
                 return Err(why);
             }

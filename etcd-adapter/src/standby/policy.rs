@@ -2,8 +2,8 @@
 //! adapter process and of other adapters. Pure: the caller passes the time.
 //!
 //! When the journal changes its leader, no adapter is ready for some seconds, and then all become ready almost at once.
-//! A single "ready" answer may thus only mean that another adapter recovered a moment earlier. So an adapter fails its
-//! clients over only if it stays unready while other adapters answer "ready" twice, some time apart. Otherwise all
+//! A single "ready" answer may thus mean merely that another adapter recovered a moment earlier. So an adapter fails
+//! its clients over only if it stays unready while other adapters answer "ready" twice, some time apart. Otherwise all
 //! adapters would push their clients to each other.
 
 use std::time::Duration;
@@ -19,12 +19,12 @@ use crate::process::drain::SPREAD;
 /// no checks run either, so the pause does not count as silence.
 const SILENT_CHECKS_MAX: u32 = 20;
 /// How long the adapter process may be unready before its clients are sent to a ready adapter. An adapter that stays
-/// unready ends the streams that require a leader, with the error "no leader". This time is short enough that the
-/// clients leave before then.
+/// unready ends the streams that require a leader, with the error "no leader". The wait is short enough that the
+/// clients leave before they get that error.
 const SEND_AWAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum time between the first and the last "ready" answer from other adapters before the clients are failed over.
-/// After an outage of the journal, all adapters notice within less than this time that it is back. So an adapter that
-/// is still unready by then has a problem of its own.
+/// When the journal is back after an outage, all adapters notice in less than this time. So an adapter that is still
+/// unready by then has a problem of its own.
 const READY_TWICE: Duration = Duration::from_millis(500);
 /// How long the adapter process must be ready after a failover before it gets its clients back. The supervisor waits
 /// because the process may be about to fail again.

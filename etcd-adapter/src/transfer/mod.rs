@@ -6,9 +6,9 @@
 //!    instead, and checks the result against the hashes that the journal's adapters reported. The target is not touched
 //!    until the whole source has been read.
 //! 2. [`Content::write`] writes the result as a checkpoint of the new journal, and registers the checkpoint as its last
-//!    step. The journal begins at [`FIRST`], so its entries alone do not give a state. An adapter that starts before
-//!    the checkpoint is registered therefore finds no initial state, and fails. [`Content::write_file`] writes an etcd
-//!    database instead.
+//!    step. The journal begins at [`FIRST`] and not at 1, so an adapter cannot compute a state from its entries alone.
+//!    An adapter that starts before the checkpoint is registered therefore finds no initial state, and fails.
+//!    [`Content::write_file`] writes an etcd database instead of a checkpoint.
 //!
 //! Memory use is bounded by the size of the index, because the values are kept in a store during the transfer. The
 //! calling task is blocked for milliseconds at a time.

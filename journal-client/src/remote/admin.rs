@@ -135,8 +135,8 @@ impl Admin {
             quota_bytes: new.quota_bytes,
             lineage: new.lineage.map_or(0, |lineage| lineage.0),
             generation: new.generation,
-            // For the default of 1, send 0 (unspecified). With an explicit 1, the node would refuse the request if a
-            // journal of this name exists and began at another position, instead of returning that journal.
+            // For the default of 1, send 0 (unspecified). If a journal of this name exists and began at another
+            // position, the node then returns that journal. With an explicit 1, the node would refuse the request.
             first: if new.first > Position(1) { new.first.0 } else { 0 },
             parent: new.parent.map_or(0, |parent| parent.0),
         };
@@ -263,8 +263,8 @@ impl Admin {
     }
 
     /// Describes the remaining steps of a change; `None` once it is complete. Asks all nodes, but a node's answer
-    /// counts only on two conditions. The node must have applied the catalogue entry that records the change. And it
-    /// must still receive the catalogue's updates, which it does if it is a member or leads the catalogue.
+    /// counts only on two conditions. The node must have applied the catalogue entry that records the change. And the
+    /// node must be a member or lead the catalogue, because only such nodes still receive the catalogue's updates.
     pub async fn remaining(&self, change: &RecordedChange) -> Result<Option<String>, Error> {
         let answers = self.status_of_all().await;
         let answers: Vec<_> = answers.values().flatten().collect();
@@ -390,9 +390,9 @@ fn remaining_of(position: u64, answers: &[&NodeStatus]) -> Option<Option<String>
         let system = status.group(JournalId::SYSTEM);
         status.follows_changes() && system.is_some_and(|system| system.applied > position)
     };
-    // `change_position` is the position of the change that a node is working on, or 0 for none. A position above
-    // `position` also means that our change is over, because the next change begins only after ours has ended or was
-    // replaced.
+    // `change_position` is the position of the change that a node is working on, or 0 for none. Our change is over if
+    // that value is 0. It is also over if the value is above `position`, because the next change begins only after ours
+    // has ended or was replaced.
     let is_over = |status: &NodeStatus| status.change_position == 0 || status.change_position > position;
     let informed_nodes: Vec<_> = answers.iter().filter(|status| informed(status)).collect();
     let first = informed_nodes.first()?;

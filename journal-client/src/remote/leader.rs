@@ -1,9 +1,9 @@
 //! Tracks the leader of a journal, and the newest term and highest tail that this client has seen.
 //!
 //! Nodes name the leader in their replies and refusals; such a name is a *hint*. The client uses the named node until a
-//! call to it fails. The client then marks that node as failed, and avoids it for the rest of the term. It tries the
-//! node again in that term only if a majority of the nodes still name it as the leader, or if no node names another
-//! leader.
+//! call to it fails. The client then marks that node as failed, and avoids it for the rest of the term. The client
+//! tries the failed node again in that term only if a majority of the nodes still name that node as the leader, or if
+//! no node names another leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -189,9 +189,9 @@ impl Leader {
     /// the client adopts that node as the leader. It never adopts a node that is marked as failed.
     pub fn refused(&self, address: &str, refusal: &Refusal) -> bool {
         if refusal.reason == Reason::NotReady && refusal.leader.is_none() && self.may_become_ready(address) {
-            // The node is probably a new leader whose first entry is not committed yet, so keep it as the leader. If it
-            // stays unready for longer than `UNREADY_MAX`, it cannot run the journal at present. The code below then
-            // marks it as failed, so that the client asks the other nodes who leads.
+            // The node is probably a new leader whose first entry is not committed yet, so keep it as the leader. A
+            // node that stays unready for longer than `UNREADY_MAX` cannot run the journal at present. The code below
+            // marks such a node as failed, so that the client asks the other nodes who leads.
             return false;
         }
         self.failed(address);
@@ -226,9 +226,9 @@ impl Leader {
         }
     }
 
-    /// Asks all nodes in parallel who the leader is, and returns the first leader named that is not marked as failed.
-    /// If the nodes name only failed or outdated leaders, it returns the one with the highest term. It stops waiting
-    /// for further replies once a majority has named the same leader.
+    /// Asks all nodes in parallel who the leader is, and returns the first hint that is neither from an older term nor
+    /// marked as failed. If there is no such hint, returns the hint with the highest term. Stops waiting for further
+    /// replies once a majority has named the same leader.
     async fn search(&self) -> Result<String, Error> {
         let addresses = self.nodes.addresses();
         let majority = addresses.len() / 2 + 1;
@@ -285,8 +285,8 @@ impl Leader {
         let reply = self.attempt(client.describe(wire::DescribeRequest { which })).await?;
         self.nodes.check_cluster(&reply.cluster_id)?;
         self.saw_tail(Position(reply.tail));
-        // Record the term only if it has a leader. A newer term makes the client leave the current leader, but a term
-        // without a leader may belong to a candidate that is never elected.
+        // Recording a newer term makes the client leave the current leader. So record the term only if it has a leader,
+        // because a term without one may belong to a candidate that is never elected.
         if reply.leader.is_some() {
             self.saw_term(reply.term);
         }

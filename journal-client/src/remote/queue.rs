@@ -4,11 +4,11 @@
 //!
 //! The queue must never report an uncertain outcome as certain. An entry counts as *sent* from the moment it is put
 //! into a message. Before that, the entry is certainly absent from the journal. Afterwards, only the server can confirm
-//! its absence. So entries are put into a message as late as possible: only when the connection asks for more bytes,
-//! and for a small message only while fewer than [`SMALL_MESSAGES`] messages are unanswered.
+//! its absence. So entries are put into a message as late as possible: only when the connection asks for more bytes. A
+//! small message also waits until fewer than [`SMALL_MESSAGES`] messages are unanswered.
 //!
-//! This is also how batches form (group commit on the client's side): all entries waiting at that moment go into one
-//! message. A single caller never waits, many callers share the cost of one message, and no timer is involved.
+//! This delay also forms batches (group commit on the client's side), because all entries that are waiting by then go
+//! into one message. A single caller never waits, many callers share the cost of one message, and no timer is involved.
 //!
 //! Invariants of [`State`]: The lists `returned`, `sent` and `waiting`, read in that order, hold the entries in the
 //! order of the calls. Every entry is answered exactly once. `sent_bytes` is the total size of `sent`, including the
@@ -296,8 +296,8 @@ impl Queue {
         }
         let entries = state.answered(count)?;
         state.last_position = Position(last);
-        // Any entries in `returned` were sent before the ones just committed. If they were sent again, the journal
-        // would hold them out of order, so the queue counts as broken.
+        // Entries in `returned` were rejected, but come before the ones just committed. Sending them again would put
+        // them into the journal out of order. So the queue counts as broken if there are any.
         state.broken |= !state.returned.is_empty();
         let request_waker = if state.waiting.is_empty() { None } else { state.request_waker.take() };
         drop(state);

@@ -17,7 +17,7 @@ use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
 
 /// After the client learns of a newer term, it waits this long for the remaining answers of the old leader. A short
-/// wait is enough, because those answers are usually in flight already: a leader tells its streams that it steps down
+/// wait is enough, because those answers are usually in flight already: a leader that steps down notifies its streams
 /// before any other node knows the next leader.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -30,8 +30,8 @@ pub(super) struct AppendStream {
     term: u64,
 }
 
-/// Guards a stream while it is being opened. If the guard is dropped before the server has opened the stream, it closes
-/// the request side. Otherwise the server would be left with an abandoned stream.
+/// Guards a stream while it is being opened. If the guard is dropped before the server has opened the stream, the guard
+/// closes the request side, so that the server is not left with an abandoned stream.
 struct OpeningGuard<'a>(&'a Queue);
 
 impl Drop for OpeningGuard<'_> {

@@ -104,9 +104,9 @@ struct Source {
     term: Option<u64>,
     /// A running search for the leader, so that the reader can switch to the leader once it is found.
     search: Option<BoxFuture<'static, String>>,
-    /// The node that failed just before this one was chosen. Even if the search finds that the failed node is the
-    /// leader, the reader does not switch back while this field is set. The first reply from the current node clears
-    /// it.
+    /// The node that the reader left because it failed. While this field is set, the reader does not switch back to
+    /// that node, even if the search finds that it is the leader. The first reply from the current node clears the
+    /// field.
     left: Option<String>,
 }
 

@@ -45,8 +45,8 @@ impl Clients {
         let revoked = self.revoked.as_deref().map(read_revoked).transpose()?.unwrap_or_default();
         let verifier = WebPkiClientVerifier::builder_with_provider(roots(&self.ca)?.into(), provider())
             .with_crls(revoked)
-            // Admit a certificate whose authority has no revocation list. Even if other authorities have lists, one
-            // that has revoked nothing yet may have none.
+            // Admit a certificate whose authority has no revocation list. An authority that has revoked nothing yet may
+            // have no list, even if the other authorities do.
             .allow_unknown_revocation_status()
             .build()
             .map_err(|why| {

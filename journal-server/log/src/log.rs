@@ -278,10 +278,10 @@ impl Log {
         self.shared.state.lock().purged_chain
     }
 
-    /// Records the chain checksum that another node reports for `at`. A purge stores the chain at the new purge mark,
-    /// and normally reads that chain from the entry's frame. If `at` is in a hole, that frame cannot be read, so a
-    /// purge up to `at` uses the reported checksum instead. The part of the hole above `at` remains, and entries
-    /// offered to repair it are accepted only if they continue this chain.
+    /// Records the chain checksum that another node reports for `at`. A purge up to `at` must store the checksum at
+    /// `at`, and normally computes it from the frame of that entry. If `at` is in a hole, the frame cannot be read, so
+    /// the purge uses the reported checksum instead. The part of the hole above `at` remains. Entries offered to repair
+    /// that part are accepted only if they continue the chain from the reported checksum.
     pub fn note_chain(&self, at: LogId, chain: u64) {
         let mut state = self.shared.state.lock();
         if state.outline.contains(at) && !state.reported_chains.contains(&(at, chain)) {

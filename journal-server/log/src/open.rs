@@ -65,9 +65,9 @@ fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>
         })
     };
     let mut continuation = Continuation::on(&location, &mut replay, unused, lookup, true);
-    // Begin the new incarnation with a State frame. (A newly begun segment already starts with one, and `opened` is
-    // then true.) The frame records the recovered state, so the next recovery cannot bring back what this one has
-    // dropped. The frame also proves that all earlier frames were synced.
+    // Begin the new incarnation with a State frame. (If `opened` is true, a new segment was just begun, and already
+    // starts with such a frame.) The frame records the recovered state, so the next recovery cannot bring back what
+    // this recovery has dropped. The frame also proves that all earlier frames were synced.
     let begin_incarnation = |layout: &mut FrameLayout, ops: &mut DiskOps, opened: bool| {
         if opened { Ok(()) } else { layout.state(ops, SUB_INCARNATION) }
     };

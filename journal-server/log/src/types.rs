@@ -77,7 +77,7 @@ impl Kind {
 /// default stamp.
 ///
 /// The time comes from the leader's clock. No decision depends on it, because that clock may run backward from one
-/// entry to the next. The writer is the name of the client's certificate, empty without TLS.
+/// entry to the next. `writer` is the name in the client's certificate, and is empty without TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stamp {
     time_ms: u64,

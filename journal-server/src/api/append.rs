@@ -109,12 +109,12 @@ impl Session {
                 return None;
             }
             if std::mem::take(&mut self.unsent) {
-                // Yield before reading another request, because this poll must start no work. After it gets a reply,
-                // the transport polls once more, and then stops polling until flow control lets it send that reply. So
-                // work that starts now could be suspended for a long time. If the stream were suspended in the queue
-                // for the node's inflight bytes, it would be granted bytes and hold them unused. If it were suspended
-                // halfway through proposing a message to Raft, the message would hold its inflight bytes, and delay any
-                // leadership transfer, until all its entries have an outcome.
+                // Yield before reading another request, because this poll must start no work. The transport has just
+                // taken a reply. It then polls once more (this poll), and stops polling until flow control lets it send
+                // that reply. So work that starts now could be suspended for a long time. If the stream were suspended
+                // in the queue for the node's inflight bytes, it would be granted bytes and hold them unused. If it
+                // were suspended halfway through proposing a message to Raft, the message would hold its inflight
+                // bytes, and delay any leadership transfer, until all its entries have an outcome.
                 tokio::task::yield_now().await;
                 continue;
             }

@@ -131,8 +131,8 @@ impl CatalogueService {
         context.allow(extensions, Action::Administer, name_for_rules.as_deref().unwrap_or(name))?;
         context.groups.caught_up().await?;
         let id = id_of(name).ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?;
-        // Check the rules again, because a child journal has the rules of its parent. Before it caught up, this node
-        // may not have known the journal, and so may have checked the wrong name.
+        // Check the rules again, because the first check may have used the wrong name. A child journal has the rules of
+        // its parent, but this node may not have known the journal and its parent before catching up.
         context.allow(extensions, Action::Administer, &context.name_for_rules(id)?)?;
         Ok(id)
     }
@@ -160,8 +160,8 @@ mod tests {
 
     use super::*;
 
-    /// The node of this test is still starting. A request that passed the check of the policy would be refused for that
-    /// reason instead.
+    /// The node of this test is still starting. So if a request passed the check of the policy, it would get a
+    /// different refusal: that the node is not ready.
     #[tokio::test]
     async fn a_request_with_an_unknown_trim_policy_is_refused() {
         let service = CatalogueService(ServiceGate::new(watch::channel(None).1, watch::channel(false).1));

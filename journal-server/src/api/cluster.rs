@@ -173,7 +173,8 @@ impl ClusterService {
             .groups
             .with_catalogue(|catalogue| healthy_replaced_node(catalogue, node, |it| self.answers(context, it)));
         // Look up the old node's name and address in the catalogue's Raft group (`system`), because the catalogue
-        // itself no longer lists that node. This group still has it, because it is the last group to remove a member.
+        // itself no longer lists that node. The group still has the node, because `system` is the last group to remove
+        // a member.
         let members = context.groups.system().status().nodes;
         let Some(Member { name, address }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
         let back = format!("`journal members replace {} {address}`", NodeId(node));

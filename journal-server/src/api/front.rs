@@ -211,8 +211,8 @@ async fn handshake(tls: Arc<Reloading<rustls::ServerConfig>>, io: BoxedIo) -> Re
 struct Executor {
     client: Arc<Client>,
     /// Set once another node has made a call on this connection. From then on the connection's tasks do not wait for
-    /// the turns of clients. The flag waits for such a call, instead of relying on the caller's name, because without
-    /// TLS every caller passes as a node.
+    /// the turns of clients. The caller's name alone does not set the flag, because without TLS every caller passes as
+    /// a node.
     is_peer_connection: Arc<AtomicBool>,
 }
 

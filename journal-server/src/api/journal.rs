@@ -187,8 +187,8 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
 }
 
 /// Reads the next run, and charges its size to the client's memory budget. If the budget is used up, this drops the
-/// run, waits for budget, and reads the run again. Otherwise each waiting stream would hold a run that no budget
-/// counts.
+/// run, waits for budget, and reads the run again. The run is dropped because each waiting stream would otherwise hold
+/// memory that no budget counts.
 async fn charged(cursor: &mut TailCursor, client: Option<&Arc<Client>>) -> Result<(Run, Option<Charge>), TailEnd> {
     let run = cursor.next().await?;
     let Some(client) = client else { return Ok((run, None)) };

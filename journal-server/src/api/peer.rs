@@ -160,8 +160,9 @@ impl PeerService {
                 control_reply::Kind::PreVote(replica(request.group_id)?.pre_vote(request).await?)
             }
             control_request::Kind::Transfer(_) if self.node.disk.health() >= DiskHealth::Slow => {
-                // Refuse the leadership, because this node's disk is slow or has failed. A leader does not knowingly
-                // choose such a node as its successor, so its information about this disk is out of date.
+                // Refuse the leadership, because this node's disk is slow or has failed. The leader's information about
+                // this disk must be out of date, because a leader does not knowingly choose such a node as its
+                // successor.
                 let why = format!("the disk here is {}", self.node.disk.health());
                 control_reply::Kind::Transfer(wire::TransferReply { accepted: false, why })
             }

@@ -14,8 +14,9 @@
 //!
 //! Every node initialises the catalogue's Raft group (`system`) with exactly the members of the offer. That group can
 //! elect a leader only with a majority of *those node ids*, and each node id accepts only one offer. A wiped node gets
-//! a new id, so it no longer counts for the offer that it accepted earlier. Two offers can therefore never both have a
-//! majority. So one list can never have two working clusters at once, whichever nodes are wiped in between.
+//! a new id, so it no longer counts for the offer that it accepted earlier. Any two majorities of the list have a node
+//! in common, so two offers can never both have a majority. So one list can never have two working clusters at once,
+//! whichever nodes are wiped in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -432,8 +432,8 @@ async fn open_log(
 async fn follow_trims(replica: Arc<Replica>, progress: Arc<ProgressTracker>, stop: CancellationToken) {
     let mut progress_changes = progress.watch();
     let mut done = 0;
-    // Log the same error only once, because a failed purge is retried every second, and damage at the journal's start
-    // can make it fail until the next trim.
+    // Log the same error only once, because a failed purge is retried every second, and damage at the trim point can
+    // make it fail until the next trim.
     let mut last_error = String::new();
     loop {
         let start = progress_changes.borrow_and_update().start;

@@ -29,8 +29,8 @@ use journal_log::Options;
 pub const NODE_INFLIGHT_BYTES: usize = 256 << 20;
 
 /// Each journal keeps its recent entries in memory, in a ring of at most `ring-size` bytes. All rings of a node
-/// together may use this many times `ring-size`. So up to this many busy journals each get a full ring, and more
-/// journals share the total.
+/// together may use this many times `ring-size`. So up to this many busy journals each get a full ring. If more
+/// journals are busy, they share the total.
 pub const RINGS_MAX: usize = 16;
 
 /// The resources that all groups of a node share.

@@ -26,7 +26,7 @@ pub struct Candidates {
 
 impl Candidates {
     /// Chooses the successor, which must be a voter that passes `is_healthy` and is nearly caught up. If a node is
-    /// `requested`, only that node is considered. Otherwise the voter that holds most of the log is chosen.
+    /// `requested`, only that node is considered. Otherwise the one with the longest log is chosen.
     pub fn successor(&self, requested: Option<u64>, is_healthy: impl Fn(u64) -> bool) -> Result<u64, Refusal> {
         let refuse = |why: String| Err(Refusal::new(Reason::Invalid, why));
         if let Some(node) = requested {

@@ -459,8 +459,9 @@ impl Groups {
     }
 
     /// Removes the files of a journal that the catalogue no longer lists. Safe to repeat, even after a crash at any
-    /// moment. The journal is removed from the node file first, so that its missing directory is never mistaken for a
-    /// lost disk. If a crash leaves the directory behind, the next start finds the directory and removes it.
+    /// moment. The node file lists the groups that this node stores, and a listed group without a directory looks like
+    /// a lost disk. So the journal is removed from that list first. If a crash leaves the directory behind, the next
+    /// start finds the directory and removes it.
     async fn remove(&self, id: u64) -> io::Result<()> {
         let identity = &self.shared.identity;
         identity.note_closed(JournalId(id)).await?;
@@ -573,8 +574,8 @@ async fn transfer_frozen(groups: Arc<Groups>) {
 }
 
 /// Waits for the next change of a value that the replica of `system` publishes. If that replica has stopped and dropped
-/// the sender, this function waits for ever instead of failing. The calling loop then keeps running on its other
-/// events, which it must, because the node has to react to that stop.
+/// the sender, this function waits for ever instead of failing. The calling loop must keep running on its other events,
+/// because the node still has to react to the replica's stop.
 pub(super) async fn next_change<T>(watched: &mut watch::Receiver<T>) {
     if watched.changed().await.is_err() {
         std::future::pending::<()>().await;

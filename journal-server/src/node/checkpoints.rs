@@ -5,8 +5,9 @@
 //! of a journal trims it according to its own copy of the catalogue, which is safe because a stale copy only trims
 //! less. Before it trims, the leader waits until a majority of the voters, including itself, holds the checkpoint that
 //! replaces the trimmed entries. It also waits for every other voter that still sends health reports, so that any one
-//! of them can restore the journal if the others are lost. It does not wait for silent or fenced voters beyond that
-//! majority. While a voter's disk is short of space, the majority alone is enough (see `PeerDisks::lack_checkpoint`).
+//! of them can restore the journal if the others are lost. Once a majority holds the checkpoint, it does not wait for
+//! silent or fenced voters. While a voter's disk is short of space, the majority alone is enough (see
+//! `PeerDisks::lack_checkpoint`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,9 +33,9 @@ const STEP_MAX: Duration = Duration::from_secs(5);
 /// Number of journals that are trimmed at the same time.
 const TRIMS: usize = 32;
 
-/// A client registers a checkpoint after it has seen the checkpoint's entries committed, but this node may learn of
-/// that commit later. This is the longest time to wait for it. Leaders announce a commit with their next heartbeat at
-/// the latest.
+/// Longest time that a registration waits for this node to learn that the checkpoint's entries are committed. The
+/// client that registers the checkpoint has seen the commit, but this node may learn of it later. Leaders announce a
+/// commit with their next heartbeat at the latest.
 const COMMIT_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a journal's checkpoints allow a trim now, or what the trim waits for.

@@ -44,8 +44,9 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
                 if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE_INTERVAL * 2).await {
                     node.removal.on_report(&health);
                     // If a peer reports that this node is fenced, believe it, provided that the peer has applied at
-                    // least as much of the catalogue as this node. It does not matter whether other peers have applied
-                    // more, because this peer may be the only one to know that this node lost acknowledged entries.
+                    // least as much of the catalogue as this node. Believe it even if other peers have applied more and
+                    // report no fencing, because this peer may be the only one to know that this node lost acknowledged
+                    // entries.
                     if health.you_are_fenced && health.catalogue_applied >= own_groups.system().progress().applied {
                         own_groups.shared().peers.fenced().on_report();
                     }
@@ -59,9 +60,9 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         let fenced = |id: &u64| groups.shared().peers.fenced().contains(*id);
         node.peer_disks.lock().set_fenced(status.nodes.keys().copied().filter(fenced).collect());
         node.transfer_when_short_of_space(&groups).await;
-        // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that moment no other node
-        // may be fit to lead, and the monitor repeats its request only rarely. So keep the request pending for as long
-        // as the disk stays slow.
+        // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that moment there may be no
+        // other node that is fit to lead, and the monitor repeats its request only rarely. So keep the request pending
+        // for as long as the disk stays slow.
         let health = disk.health();
         transfer_requested &= health >= DiskHealth::Slow;
         if transfer_requested && node.peer_disks.lock().should_transfer(health) {

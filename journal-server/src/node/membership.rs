@@ -196,10 +196,10 @@ async fn steps(groups: &Arc<Groups>, group: &Arc<Group>, catalogue: &Catalogue) 
         let view = replica.view();
         let step = state::next_step(catalogue, &view);
         // A node is removed from `system` (the catalogue's group) after all other groups, because a node that has left
-        // `system` can no longer change the members of the groups that it leads. This wait does not apply if `system`
-        // is already half-way through a change of voters (a joint configuration, with two voter sets). It then finishes
-        // that change, whatever was requested since. This is safe because the other groups removed the leaving nodes
-        // before `system` began the change.
+        // `system` can no longer change the members of the groups that it leads. But `system` does not wait for the
+        // other groups if it is already half-way through a change of voters (a joint configuration, with two voter
+        // sets). It finishes that change, whatever was requested since. Finishing is safe because the other groups
+        // removed the leaving nodes before `system` began the change.
         let begins = view.configs.len() < 2;
         if group.id() == JournalId::SYSTEM.0 && begins && removes_node(&step, &view) && other_groups_pending(catalogue)
         {

@@ -65,7 +65,7 @@ struct Handover {
 
 /// Whether this node was removed from its cluster. Its own copy of the catalogue cannot tell, because a removed node
 /// may never receive the entries that remove it. So each peer, when it answers a health report, says whether this node
-/// was removed. This node trusts the peer that has applied most of the catalogue.
+/// was removed. This node trusts the peer that has applied the catalogue furthest.
 #[derive(Debug, Default)]
 struct RemovalStatus {
     /// How far the trusted peer had applied the catalogue when it answered.

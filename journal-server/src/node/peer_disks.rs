@@ -1,8 +1,8 @@
 //! Keeps what the other members report of their disks, checkpoints and feature levels, and decides from these reports
 //! whether this node may admit entries, trim, transfer leaderships, or exit when its disk hangs. It does no I/O.
 //!
-//! Reports of learners and of fenced nodes are kept but not counted, because these nodes do not count towards a
-//! majority.
+//! Decisions about disks and checkpoints ignore the reports of learners and of fenced nodes, because these nodes do not
+//! count towards a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -101,9 +101,9 @@ impl PeerDisks {
     /// node's space level.
     ///
     /// While all reporting members have enough space, silent members count as having enough, too, because detecting
-    /// dead members is Raft's job. Once a member is short of space, silent members count as full. The reason is that
-    /// they may be dead. A commit may then need the member that is short of space, and if that member cannot store an
-    /// admitted entry, the entry would wait for ever.
+    /// dead members is Raft's job. Once a member is short of space, silent members count as full. If they are dead, a
+    /// commit may need the member that is short of space. An admitted entry that this member cannot store would then
+    /// wait for ever.
     pub fn admit(&self, own: SpaceLevel, urgent: bool) -> bool {
         let others = self.voters.iter().map(|node| self.space_level(*node));
         let space_levels: Vec<Option<SpaceLevel>> = others.chain([Some(own)]).collect();

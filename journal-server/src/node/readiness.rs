@@ -19,8 +19,8 @@ const STARTING_MAX: Duration = Duration::from_secs(10);
 /// enough, because a cause that affects hundreds of journals is rarely in the journals themselves.
 const REASONS_MAX: usize = 3;
 
-/// Holds one health check for each current trouble. A check can report only one trouble, and every trouble must appear
-/// in the metrics and raise its alert.
+/// Holds a separate health check for each current trouble, because a check can report only one trouble, and every
+/// trouble must appear in the metrics and raise its alert.
 pub struct Readiness {
     checks: BTreeMap<Trouble, Check>,
     unready_since: Option<Instant>,

@@ -1,12 +1,12 @@
 //! Fencing: nodes that hold less than they once acknowledged take no part in elections.
 //!
-//! **Why.** An entry is acknowledged once a majority holds it, and a later leader needs the votes of a majority. The
-//! two majorities share at least one node, and that node refuses its vote to any candidate that lacks the entry. A node
+//! **Why.** An entry is committed once a majority holds it, and a later leader needs the votes of a majority. The two
+//! majorities share at least one node, and that node refuses its vote to any candidate that lacks the entry. A node
 //! that lost the entry would vote for such a candidate. That node may also have lost the record of its own vote, and
 //! could then vote twice in the same term. Therefore votes are neither requested nor granted between a fenced node and
-//! any other node, in either direction. It is enough that either the candidate or the voter knows of the fencing. Nodes
-//! learn of a fencing from the catalogue. In addition, the node that detected the loss notifies the fenced node within
-//! a second.
+//! any other node, in either direction. A vote is blocked as soon as either the candidate or the voter knows of the
+//! fencing. Nodes learn of a fencing from the catalogue. In addition, the node that detected the loss notifies the
+//! fenced node within a second.
 //!
 //! **Detection is limited.** A leader detects only the loss of entries that were acknowledged to it in its current term
 //! (`acknowledged.rs`).
@@ -24,8 +24,9 @@
 //!   at every start.
 //! - The memory of the node that detected the loss. That node forgets the loss once the fenced node has left the
 //!   cluster.
-//! - A peer's report to a node that the node is fenced. The node believes the report only if the peer has applied at
-//!   least as much of the catalogue as the node itself, so it ignores a peer that has not yet applied the removal.
+//! - A peer's health report, which tells the node that it is fenced. The node believes the report only if the peer has
+//!   applied at least as much of the catalogue as the node itself. So the node ignores a peer that has not yet applied
+//!   the removal.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -15,8 +15,8 @@ use super::types::{self, TypeConfig};
 /// phase of a contact lasts that timeout divided by this number.
 ///
 /// In the initial phase, the follower counts as behind until it has reached the latest commit index that the leader has
-/// sent. The index in the first request is not enough, because the leader may have built its first requests before a
-/// retry delay, so that their commit index is old.
+/// sent. The index in the first request is not enough, because it may be old: the leader may have built its first
+/// requests, and then waited for a retry delay before sending them.
 const INITIAL_SHARE: u32 = 4;
 
 /// Contact with the leader of one group, as this node observes it.

@@ -95,9 +95,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     /// Streams the entries to apply. This replaces openraft's default implementation, which holds all of them in memory
-    /// at once, although they may amount to gigabytes. That many entries wait when a new leader needs a lagging
-    /// follower for its majority. The leader can commit nothing until the follower holds the first entry of the new
-    /// term. So the follower receives its whole backlog first, and then has to apply all of it in one go.
+    /// at once, although they may amount to gigabytes. Such a backlog occurs when a new leader needs a lagging follower
+    /// for its majority. The leader can commit nothing until the follower holds the first entry of the new term. So the
+    /// follower receives its whole backlog first, and then has to apply all of it in one go.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -110,9 +110,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     /// Reads entries to replicate. Returns an empty list if they were purged meanwhile. Returning an error would stop
-    /// this replica, because openraft would treat it as a failed disk. The empty list is harmless. openraft never
-    /// purges entries that an open replication stream still needs. So the caller must be a stream that openraft has
-    /// already closed, and such a stream ends by itself.
+    /// this replica, because openraft would treat it as a failed disk. The empty list is harmless, because only a
+    /// replication stream that openraft has already closed can get it, and such a stream ends by itself. openraft never
+    /// purges entries that an open stream still needs.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         match self.read(start, end, REPLICATE_BYTES_MAX).await {
             Err(_) if start < self.log.first_position() => Ok(Vec::new()),

@@ -46,8 +46,8 @@ impl SenderIdentity {
 const CONTROL_QUEUE: usize = 1024;
 /// Limits how long opening a control stream may take. After a timeout, the next call tries to open the stream again.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limits the size of a message between nodes, in bytes. Messages carry runs of entries, so the largest entry and its
-/// frame must fit.
+/// Limits the size of a message between nodes, in bytes. Messages carry entries, so the largest entry must fit,
+/// together with the message's other fields.
 pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 
 /// All peers of this node, by id. If a peer's address changes, the peer gets new connections.
@@ -65,7 +65,7 @@ pub struct Peer {
     control: mpsc::Sender<ControlCall>,
     /// Votes have a stream of their own, so that they cannot delay heartbeats. The peer answers a vote only after
     /// writing it to disk, and handles only a limited number of calls per stream at a time. So on a shared stream,
-    /// votes that wait for a slow disk could use up that number.
+    /// votes that wait for a slow disk could reach that limit, and block the heartbeats.
     votes: mpsc::Sender<ControlCall>,
     sender_identity: SenderIdentity,
 }

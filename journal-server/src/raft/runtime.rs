@@ -41,8 +41,8 @@ fn next_seed() -> u64 {
 }
 
 /// How long a candidate waits for a vote. The timeout is long because a vote is written to disk before it is granted,
-/// and all disks may be slow at the same time. A late vote is worth waiting for, because it counts until the candidate
-/// begins another campaign. Slow disks delay that campaign too: it needs a majority of pre-votes, and a node answers a
+/// and all disks may be slow at the same time. A late vote still counts until the candidate begins its next campaign.
+/// With slow disks, that campaign begins late too, because it needs a majority of pre-votes, and a node answers a
 /// pre-vote only after it has finished writing its vote.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A sleep whose deadline is at least this far ahead counts as a Raft tick, and is aligned by `on_grid`.

@@ -40,7 +40,7 @@ use journal_log::{self, Kind, Log, Version};
 /// After a trim, the state is saved as a version only once the last version is at least this many positions old.
 /// Without this limit, a program that trims after each append would fill memory and disks with versions, because the
 /// log keeps each version above the trim point in memory, and writes it again with every segment. The cost is that a
-/// restart applies the entries from the unsaved trim on again, which are at most this many.
+/// restart must reapply the unsaved trim and the entries after it: at most this many entries.
 const TRIM_VERSION_DISTANCE: u64 = 1024;
 
 /// The content of a snapshot: one version, and the chain checksum at its position.
@@ -267,8 +267,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<openraft::storage::EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        // Saving a new version may wait only after a trim. A journal has no command other than trim, so saving may wait
-        // after any of its entries except a membership (`may_wait`).
+        // Saving a new version may be deferred (`may_wait`) only if the change is a trim. In a journal, the only
+        // changes are trims and memberships, so `may_wait` is set for all of a journal's entries except memberships.
         let is_journal = matches!(**self.state.borrow(), GroupState::Journal(_));
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;

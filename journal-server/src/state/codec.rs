@@ -409,7 +409,7 @@ mod tests {
         }
     }
 
-    /// Reading such a policy as `free` would let clients trim entries that a stricter policy protects.
+    /// Reading an unknown policy as `free` would let clients trim entries that a stricter policy protects.
     #[test]
     fn a_record_with_an_unknown_trim_policy_is_malformed() {
         for policy in [0, 3, u32::MAX] {

@@ -1,6 +1,6 @@
 //! Membership reconciler: computes the next step that brings one group's members to those of the catalogue. A group's
-//! leader calls the reconciler when it is elected and then every few seconds, so a new leader continues where the last
-//! one stopped.
+//! leader calls the reconciler whenever the catalogue changes, and also on a timer (`node/membership.rs`). So a new
+//! leader continues where the last one stopped.
 //!
 //! This module does no I/O. The steps are small, and the group can work after each of them. First, new nodes are added
 //! as learners. Once they hold the whole log, one joint-consensus change sets the voters. Finally, the remaining former

@@ -2,8 +2,8 @@
 //! chooses the storage of the API servers, such as adapters or etcd. This module also runs the driver: the Go program
 //! in `chaos/peers/kubernetes`, which sends requests to the API servers and checks the responses.
 //!
-//! This module owns the keys, ports, logs and processes of these components, and kills each process when its handle is
-//! dropped. The module uses the storage only through its etcd client endpoints.
+//! This module owns the private keys, ports, logs and processes of these components, and kills each process when its
+//! handle is dropped. The module uses the storage only through its etcd client endpoints.
 
 mod component;
 

@@ -25,8 +25,8 @@ pub struct Plan {
     /// Number of leaders to kill, and number of leadership transfers.
     pub kills: usize,
     pub idle_s: u64,
-    /// The duration of each load on adapters. It is separate from `duration_s`, so that these loads can be shorter,
-    /// because there are many of them.
+    /// The duration of each load on adapters. There are many such loads, so they have their own setting, which can be
+    /// shorter than `duration_s`.
     pub adapter_duration_s: u64,
     /// Size of the journal for the restart figures.
     pub restart_bytes: u64,

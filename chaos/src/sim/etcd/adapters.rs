@@ -300,8 +300,8 @@ impl Adapters {
         let mut client = self.client(PROBE);
         let deadline = Instant::now() + RECOVERY;
         let mut goal = 0;
-        // Make one last write. Each watcher stops once it has reached the revision of that write, its goal. The write
-        // goes to `key(0)`, because every watcher watches that key.
+        // Make one last write. Its revision becomes the watchers' goal, and each watcher stops once it has reached that
+        // revision. The write goes to `key(0)`, because every watcher watches that key.
         while goal == 0 {
             if let Outcome::Done { revision } = client.put(key(0), 0).await {
                 goal = revision;
@@ -339,10 +339,10 @@ fn machine(
     host: Host,
     rng: &mut StdRng,
 ) -> Arc<Machine> {
-    // To test deduplication, make some adapters resend commands that are already committed. Half of the adapters also
-    // get the addresses of spare machines, where no node runs yet. After a connection breaks, such an adapter loses
-    // time on these addresses before its tail stream is back. Meanwhile it cannot see that its unanswered commands were
-    // committed, so it resends them.
+    // To test deduplication, make some adapters resend commands that are already committed. For that purpose, half of
+    // the adapters get the addresses of spare machines, where no node runs yet, besides those of the nodes. After a
+    // connection breaks, such an adapter loses time on these addresses before its tail stream is back. Meanwhile it
+    // cannot see that its unanswered commands were committed, so it resends them.
     let endpoints = if rng.random_bool(0.5) {
         world.nodes.iter().map(|node| node.host.address()).collect()
     } else {

@@ -112,8 +112,8 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
 pub async fn diverged_uploader(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
     adapters.history.allow_exit("differs from that of other adapters");
     if rng.random_bool(0.7) {
-        // With a third adapter, a majority has the correct state. In the other runs there are only two adapters, so
-        // neither state has a majority, and each adapter drops its store in turn.
+        // Add a third adapter, so that a majority has the correct state. In the runs with only two adapters, neither
+        // state has a majority, and each adapter drops its store in turn.
         start(adapters, "a3").await?;
     }
     let mut writer = adapters.client(100);
@@ -212,7 +212,8 @@ pub async fn lost_majority(cluster: &TestCluster, adapters: &mut Adapters, rng: 
     let journal = adapters.journal.id().0;
     let nodes = &cluster.world.nodes[..cluster.world.profile.nodes];
     let survivor = nodes.choose(rng).expect("a cluster has nodes").clone();
-    // In some runs, slow down the survivor's disk, so that it may store a checkpoint later than the other nodes do.
+    // In some runs, slow down the survivor's disk, so that the survivor may store a checkpoint later than the other
+    // nodes do.
     let least = ms(*[0, 0, 100, 400].choose(rng).expect("not empty"));
     survivor.set_speed(DiskSpeed { least, ..cluster.world.profile.disk });
     let before = start_of(adapters);

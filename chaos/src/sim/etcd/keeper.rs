@@ -1,5 +1,5 @@
 //! A keeper is a client that holds one lease and renews it at any adapter that answers. The lease must survive all
-//! faults of the journal.
+//! faults of the journal. (This is not the keeper thread of `journal-log`.)
 
 use std::time::Duration;
 

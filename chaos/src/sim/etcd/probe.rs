@@ -84,8 +84,8 @@ const PROPOSAL_DELAY: Duration = Duration::from_secs(2);
 /// If a process receives none of its own entries for longer than this, that gap must not count towards a lease's TTL.
 ///
 /// The adapter's lease clock stops when the last applied entry of its own is 2 s old. The adapter checks that age every
-/// 0.1 s, and the remaining 0.5 s are a margin. A lease whose TTL ran out before the gap still expires, but the adapter
-/// may delay that proposal for as long as its lease clock is stopped.
+/// 0.1 s. This value is the sum of the two, plus a margin of 0.5 s. A lease whose TTL ran out before the gap still
+/// expires, but the adapter may delay proposing that expiry for as long as its lease clock is stopped.
 const CLOCK_GAP_MAX: Duration = Duration::from_millis(2600);
 
 impl JournalProbe {
@@ -311,7 +311,7 @@ impl EntryChecks {
         sent
     }
 
-    /// Records a run that the adapter receives.
+    /// Records a run of entries that the adapter receives.
     fn record_run(&self, mut run: Run) -> Run {
         let now = Instant::now();
         let mut state = self.state.lock();

@@ -205,8 +205,8 @@ impl Page {
                 _ => [flags_or_child as u32, at, key_length, value_length],
             };
             words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
-            // An offset is relative to its own element. The next key is `key + value` bytes further on, and the next
-            // element `ELEMENT` bytes.
+            // An offset is relative to its own element. The next key starts `key + value` bytes after this key, and the
+            // next element starts `ELEMENT` bytes after this element.
             offset = offset + key + value - ELEMENT;
         }
         out.append(&mut self.data);

@@ -38,7 +38,7 @@ const LONG_APPLY: Duration = Duration::from_secs(1);
 /// Runs the adapter until the supervisor stops it.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor died before
-    // this call, this process notices that from the closed link.
+    // this call, this process finds the link to the supervisor closed instead.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     // A terminal or systemd sends signals to all processes of the group, but only the supervisor should act on them. So
     // install handlers that are never read, which makes this process ignore the signals.
@@ -153,7 +153,7 @@ struct AdapterProcess {
 }
 
 impl AdapterProcess {
-    /// Runs one adapter. Returns true if the adapter's store was dropped, so that this process must start a new
+    /// Runs one adapter. Returns true if the adapter's store must be rebuilt. This process must then start a new
     /// adapter, which replays the journal. Returns false if the supervisor stopped the adapter.
     async fn run_adapter(&mut self, config: &Config, sockets: &[(OwnedFd, Url)]) -> anyhow::Result<bool> {
         let listeners: io::Result<OpenListeners> =

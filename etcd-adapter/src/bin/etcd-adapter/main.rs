@@ -1,8 +1,8 @@
 //! The entry point: reads the configuration, starts logging and a runtime, and runs in one of three roles. As the
 //! supervisor, it starts a second copy of this program, the adapter process. As the adapter process, it serves clients.
-//! With `--ephemeral`, it runs as an adapter without a supervisor. Restarting an adapter process would be useless
-//! there, because the journal is in that process's memory and would be lost. The subcommands `hash` and `usage` print
-//! the state of running adapters, and `import` and `restore` create a journal from etcd's files.
+//! With `--ephemeral`, it runs as an adapter without a supervisor, because the journal is then in the adapter's memory,
+//! and a supervisor's restart would lose it. The subcommands `hash` and `usage` print the state of running adapters,
+//! and `import` and `restore` create a journal from etcd's files.
 
 mod adapter_process;
 mod alone;
@@ -63,8 +63,8 @@ fn main() -> ExitCode {
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
         tracing::warn!("the limit of open files cannot be raised: {error}");
     }
-    // A single-threaded runtime is enough. In an adapter process it runs apply and the journal client, while client
-    // connections go to serving threads with their own runtimes.
+    // A single-threaded runtime is enough. In an adapter process it runs the journal client and the background tasks.
+    // Apply, the catch-up reader and client connections run on threads with their own runtimes.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

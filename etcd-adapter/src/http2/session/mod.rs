@@ -29,7 +29,8 @@ use windows::{CONNECTION_WINDOW, STREAM_WINDOW};
 
 /// Limit on pending output, in bytes. At the limit, the session stops polling calls and growing its receive windows.
 /// This is the backpressure for a client that does not read its responses. The session still reads the client's input,
-/// because some clients read nothing while their own write is blocked, so both sides would wait forever.
+/// because some clients read nothing while their own write is blocked. If the session stopped reading, too, both sides
+/// would wait forever.
 pub const OUT_BYTES_MAX: usize = 256 << 10;
 /// Limit on pending output, in bytes, at which reading stops. Responses already stop at [`OUT_BYTES_MAX`], so only
 /// replies to pings, settings and stream errors can grow the output that far.
@@ -274,7 +275,8 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Whether a call is in progress. It walks over all streams, so it is for rare checks only.
+    /// Whether a call is running whose response has not begun. This walks over all streams, so it is for rare checks
+    /// only.
     pub fn has_calls(&self) -> bool {
         self.streams.iter().any(|stream| matches!(stream.work, Work::Answering(_) | Work::Serving(_)))
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Length of a time slice ([`Round`]), after which other connections on the thread get their turn. It is long enough
-/// that a brief preemption of the thread does not use it up, which would split a batch of responses into several
+/// Length of a time slice ([`Round`]), after which other connections on the thread get their turn. With a shorter
+/// slice, a brief preemption of the thread could end the slice early, and so split a batch of responses into several
 /// writes.
 const ROUND_MAX: Duration = Duration::from_millis(4);
 /// Maximum number of steps (frames or polls) between two reads of the clock. The gap begins at one step and doubles up

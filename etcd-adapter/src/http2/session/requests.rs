@@ -166,8 +166,8 @@ impl<A: Handler> Session<A> {
         }
         let content = header.content(payload)?;
         // Count the whole frame as consumed, so that even bytes that no handler reads are added back to the
-        // connection's window. Bytes that go into a handler's inbox are subtracted again below, because they count when
-        // the handler reads them.
+        // connection's window. Bytes that go into a handler's inbox are subtracted again below, because they count as
+        // consumed only when the handler reads them.
         self.unreported += length;
         let Some(slot) = self.streams.find(id) else {
             return if id > self.last_id { Err(Reason::Protocol.into()) } else { Ok(()) };

@@ -27,7 +27,7 @@ use etcd_state::mvcc::State;
 const FLUSH_BYTES: u64 = 64 << 20;
 /// The store is also flushed when the last flush is longer ago than this.
 const FLUSH_EVERY: Duration = Duration::from_secs(60);
-/// Maximum number of keys that forgetting visits while it holds the index lock once. Each visit (a step) forgets about
+/// Maximum number of keys that forgetting visits before it releases the index lock. Each visit (a step) forgets about
 /// one version.
 pub(super) const FORGET_STEPS: usize = 256;
 /// Interval between two rounds of background maintenance.
@@ -127,8 +127,8 @@ impl Applier {
             // revisions readable whose rows are gone.
             let flushed = self.store.flushed()?.map_or(0, |flushed| flushed.compact_revision);
             let ready = self.compactions.partition_point(|(applied, floor)| is_due(applied) && *floor <= flushed);
-            // Take only the newest ready compaction, because it covers all earlier ones. If none is ready, a flush is
-            // missing, so backdate `last_flush` to make the next round flush.
+            // Take only the newest ready compaction, because it covers all earlier ones. If none is ready, the oldest
+            // one is due but not flushed yet, so backdate `last_flush` to make the next round flush.
             match self.compactions.drain(..ready).next_back() {
                 Some((_, floor)) => self.forgetting = Some((Instant::now(), floor)),
                 None => self.last_flush = self.last_flush.checked_sub(FLUSH_EVERY).unwrap_or(self.last_flush),

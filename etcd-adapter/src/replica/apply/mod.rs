@@ -244,8 +244,8 @@ impl Applier {
         while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
             self.follow(journal, Some(target)).await?;
         }
-        // A long replay calls `clear` from time to time, which shows as a swept revision above 0. In that case, call it
-        // once more, so that the adapter begins to serve with no compacted data left in its store.
+        // A long replay calls `clear` from time to time, which leaves the store's swept revision above 0. In that case,
+        // call `clear` once more, so that the adapter begins to serve with no compacted data left in its store.
         if self.store.swept() > 0 {
             self.clear().await?;
         }
@@ -357,8 +357,8 @@ impl Applier {
         let Some(subscribers) = &self.subscribers else { return false };
         let quiet = self.apply_status.lock().since.elapsed().min(opened.elapsed());
         // The next run may be large and the network slow, so the timeout must grow from one stream to the next.
-        // `behind` spans all streams since the adapter fell behind. Waiting for half of it gives this stream as much
-        // time as all earlier ones together.
+        // `behind` is the time since the adapter fell behind, spent on this stream and on earlier ones. Once `quiet` is
+        // half of `behind`, this stream has had as much time as all earlier ones together.
         subscribers
             .reads
             .behind_for()

@@ -29,7 +29,7 @@ impl DataDirectory for Directory {
         if !exists(&self.store) && exists(&self.new) {
             self.replace()?;
         }
-        // A new store that still exists at this point is incomplete.
+        // A new store that still exists at this point may be incomplete.
         remove(&self.new)?;
         open(&self.store)
     }

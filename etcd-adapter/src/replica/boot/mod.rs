@@ -118,8 +118,8 @@ pub async fn open_journal(
 }
 
 /// Checks that the journal is trimmed only up to its checkpoints. A journal that its users may trim freely is unsafe:
-/// it holds the only copy of the data, and after such a trim it cannot fill a new store. On such a journal, this
-/// returns an error for a new cluster, and only logs an error for an existing one.
+/// it holds the only copy of the data, and after such a trim it cannot fill a new store. For such a journal, this
+/// function fails if the etcd cluster is new, and otherwise only logs an error.
 pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<()> {
     let name = &description.name;
     if description.policy == TrimPolicy::Checkpointed {
@@ -192,8 +192,8 @@ pub fn cluster_id(description: &Description) -> u64 {
 }
 
 /// A hash of the journal cluster's id and the journal's id. Adapters, supervisors and stores compare it to check that
-/// they belong to the same journal. A restored journal gets a different key, so that it accepts no store of the old
-/// journal: such a store may reflect entries that the restore lost.
+/// they belong to the same journal. A restored journal gets a different key, so adapters reject the stores of the old
+/// journal. Such a store may reflect entries that the restore lost.
 pub fn journal_key(description: &Description) -> u64 {
     xxh3_64(format!("{}/{}", description.cluster_id, description.id.0).as_bytes())
 }
@@ -220,7 +220,7 @@ pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> an
     Ok(())
 }
 
-/// The identity, which distinguishes a restart of this adapter from another process with its name.
+/// The identity, which distinguishes this adapter after a restart from a different adapter with the same name.
 pub fn identity(config: &Config, env: &Env) -> std::io::Result<Identity> {
     let drawn = Identity(env.random.next() as u32);
     match &config.source {

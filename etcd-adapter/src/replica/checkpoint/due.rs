@@ -5,9 +5,9 @@
 //! usage stays within a fixed multiple of the state's size. A checkpoint is also due when replaying these entries at a
 //! start would take long, because many small entries take little space but much time to apply.
 //!
-//! After a checkpoint has been uploaded, the next one waits three times as long as the upload took. Newer checkpoints
-//! allow the journal to be trimmed further, so the pause gives a starting adapter time to load the newest checkpoint
-//! and still find the entries after it. This avoids having to track which adapters are loading. There is no pause while
+//! After a checkpoint has been uploaded, the next one waits three times as long as the upload took. Each new checkpoint
+//! lets the journal be trimmed further. So without the pause, a starting adapter might load a checkpoint and then find
+//! the entries after it trimmed. The pause avoids having to track which adapters are loading. There is no pause while
 //! the journal's disks are full.
 //!
 //! This module does no I/O and reads no clock: the checkpoint task passes in the journal's description and the time.
@@ -127,9 +127,9 @@ impl Schedule {
                 Some((begun, before)) if begun == newest => before,
                 _ => self.last_check,
             };
-            // `since.upload` comes from the clocks of two nodes, which may differ by hours, and the journal would fill
-            // the disks during a pause of that length. So cap it at the time since `before`, this adapter's last check
-            // before the upload began.
+            // `since.upload` comes from the clocks of two nodes, which may differ by hours. During a pause of hours,
+            // the journal would fill the disks. So cap the duration at the time since `before`, this adapter's last
+            // check before the upload began.
             let upload = before.map_or(since.upload, |before| since.upload.min(now - before));
             self.newest = Some((newest, now + PAUSE_FACTOR * upload));
         }

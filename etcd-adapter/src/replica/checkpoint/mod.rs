@@ -13,9 +13,9 @@
 //!    winner gives the checkpoint up. If the winner is the only live adapter, it reads the checkpoint back before it
 //!    registers it.
 //!
-//! An attempt may end at any of these steps without harm. The next attempt deletes the journal that holds its pieces.
-//! Its marker has no effect, because the checkpoint that it names is never registered. If its writer later sends a
-//! piece or a registration, the nodes refuse it.
+//! An attempt may end at any of these steps without harm. The next attempt deletes the journal that holds the failed
+//! attempt's pieces. The failed attempt's marker has no effect, because the checkpoint that it names is never
+//! registered. If the old winner later sends a piece or a registration, the nodes refuse it.
 
 pub mod due;
 pub mod note;

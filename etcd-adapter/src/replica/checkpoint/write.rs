@@ -25,8 +25,8 @@ use crate::replica::view::{ReadError, View};
 use etcd_state::mvcc::State;
 
 /// Time within which the adapters must report their content hashes. It is longer than the silence after which an
-/// adapter is declared gone, so that a dead adapter stops counting towards the majority in time. It is shorter than the
-/// time after which another adapter replaces an unfinished checkpoint.
+/// adapter is declared gone, so that a dead adapter no longer counts as live when the time is up. It is shorter than
+/// the time after which another adapter replaces an unfinished checkpoint.
 const REPORTS_MAX: Duration = Duration::from_secs(45);
 const REPORTS_EVERY: Duration = Duration::from_millis(100);
 /// How long to keep retrying a registration that gets no answer.

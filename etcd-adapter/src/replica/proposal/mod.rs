@@ -5,8 +5,8 @@
 //! adapter applies it, and not when the journal acknowledges the append. A command takes effect at most once, whatever
 //! happens to connections, leaders and processes.
 //!
-//! Backpressure: commands that wait for their replies share a budget of 64 MiB. Further commands, up to 256 MiB, queue
-//! for that budget until their request timeout. A command beyond that limit or that timeout is refused with
+//! Backpressure: commands that wait for their replies share a budget of 64 MiB. Up to 256 MiB of further commands queue
+//! for that budget. A command that finds the queue full, or whose request timeout ends in the queue, is refused with
 //! [`ProposeError::TooMany`].
 
 mod outbox;
@@ -269,9 +269,9 @@ impl Proposer {
         self.shared.wake.notify_one();
     }
 
-    /// Of this adapter's own entries, takes the one that was applied last, and returns when it was first sent. The
-    /// journal accepted entries at least until then. The time of applying would not prove this, because the journal may
-    /// deliver the entry long after it stopped accepting new entries.
+    /// The time at which this adapter first sent the latest of its own entries that it has applied. The journal
+    /// accepted entries at least until then. The time of applying would not prove this, because the journal may deliver
+    /// the entry long after it stopped accepting new entries.
     pub fn last_applied(&self) -> Option<Instant> {
         self.shared.inbox.lock().last_applied
     }

@@ -61,7 +61,7 @@ pub struct SentEntry {
     pub entry: journal_client::Entry,
     pub commands: Vec<PendingCommand>,
     /// Reads that arrived before this entry was first sent, and are confirmed by it. If the entry is sent again, these
-    /// reads are dropped and send a request of their own.
+    /// reads stop waiting for it, and ask the journal for its tail instead.
     pub readers: Vec<oneshot::Sender<()>>,
     pub first_sent: Instant,
 }

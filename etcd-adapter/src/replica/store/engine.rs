@@ -53,8 +53,8 @@ const KEYS_AT_ONCE: usize = 256;
 /// knows.
 pub trait KnownRows: Send + Sync {
     /// The places (revision and sub-revision) of all versions in the index up to `floor`, in any order. The result
-    /// stays safe to use later: new versions are added only above `floor`, so the index never gains a place that the
-    /// result lacks.
+    /// stays safe to use later: new versions are added only above `floor`, so up to `floor` the index never gains a
+    /// place that the result lacks.
     fn known(&self, floor: Revision) -> Vec<At>;
 }
 

@@ -1,12 +1,11 @@
-//! The adapter's store (MVCC storage): `log` holds the versions of all keys by their place (revision and sub-revision).
-//! `meta` holds the records of the state: leases, members and everything else that has no revisions.
+//! The adapter's store (MVCC storage) has two tables. `log` holds the versions of all keys by their place (revision and
+//! sub-revision). `meta` holds the records of the state: leases, members and everything else that has no revisions.
 //!
-//! A batch holds the rows and records that some entries changed. It takes effect when its records are written. The
-//! records are written in one write, and never before the rows. The journal serves as the write-ahead log: when the
-//! process dies, the writes that were not flushed are lost, and the entries are replayed from the journal. The lost
-//! writes are always the most recent ones, and `log` and `meta` are cut at the same point. If a batch's rows survive
-//! without its records, the rows lie above the revision in `meta`, so loading ignores them, and the replay writes them
-//! again.
+//! A batch holds the rows and records that some entries changed. It takes effect when its records are written. They are
+//! written atomically, and never before the rows. The journal serves as the write-ahead log: when the process dies, the
+//! writes that were not flushed are lost, and the entries are replayed from the journal. The lost writes are always the
+//! most recent ones, and `log` and `meta` are cut at the same point. If a batch's rows survive without its records, the
+//! rows lie above the revision in `meta`, so loading ignores them, and the replay writes them again.
 //!
 //! The index, which is in memory, lists the places of each key's versions. Values are read by place, so the store must
 //! hold every version that the index knows. At a restart, the index is rebuilt from `log`.
@@ -295,8 +294,8 @@ impl Store {
         Ok(self.sweeps.swept() < floor)
     }
 
-    /// The floor of the last complete sweep. The values up to this revision that the index had forgotten when that
-    /// sweep began are dropped.
+    /// The floor of the last complete sweep. Up to this revision, that sweep has dropped all values that the index had
+    /// forgotten before the sweep began.
     pub fn swept(&self) -> Revision {
         self.sweeps.swept()
     }

@@ -1,10 +1,10 @@
 //! The production engine: RocksDB, on tmpfs.
 //!
-//! There are two column families: `log` for rows and `meta` for records. `log` is written in the order of its keys and
-//! its rows never change, so the key ranges of its memtables and files hardly overlap. `meta` is small, and its records
-//! are overwritten often. There is no write-ahead log; `atomic_flush` makes both column families survive a crash
-//! together or not at all. Files are read through mmap, because on tmpfs they are in memory already, and mmap avoids a
-//! copy.
+//! There are two column families: `log` for rows and `meta` for records. `log` is written in the order of its RocksDB
+//! keys (the places), and its rows never change, so the key ranges of its memtables and files hardly overlap. `meta` is
+//! small, and its records are overwritten often. There is no write-ahead log; `atomic_flush` makes both column families
+//! survive a crash together or not at all. Files are read through mmap, because on tmpfs they are in memory already,
+//! and mmap avoids a copy.
 //!
 //! RocksDB's own snapshots are never used. Ordinary reads need none, because rows do not change. [`Engine::hold`]
 //! cannot use one, because the compaction filter drops rows even if a snapshot includes them. It uses iterators

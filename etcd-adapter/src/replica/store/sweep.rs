@@ -108,8 +108,8 @@ impl Sweeps {
         Some(sweep.piece())
     }
 
-    /// The floor of the last complete sweep. The values up to this revision that the index had forgotten when that
-    /// sweep began are dropped.
+    /// The floor of the last complete sweep. Up to this revision, that sweep has dropped all values that the index had
+    /// forgotten before the sweep began.
     pub fn swept(&self) -> Revision {
         self.swept.load(Ordering::Acquire)
     }

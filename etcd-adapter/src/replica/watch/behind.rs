@@ -13,9 +13,9 @@ use etcd_state::mvcc::{At, Revision};
 /// For each group, the most revisions that its watchers may be behind. A watcher belongs to the first group that fits.
 const GROUPS: [Revision; 5] = [1 << 16, 1 << 20, 1 << 24, 1 << 28, Revision::MAX];
 
-/// The number of a session (a client's watch stream) whose queue has space for more events. The second field is set if
-/// a watcher of the session is receiving a large revision in parts, and holds that watcher's ID. Until it has all
-/// parts, no other watcher of the session may be served.
+/// A session (a client's watch stream) whose queue has space for more events. The first field is the session's number.
+/// The second is the ID of the session's watcher that is receiving a large revision in parts, if there is one. Until
+/// that watcher has all parts, no other watcher of the session may be served.
 pub type Ready = (u64, Option<i64>);
 
 #[derive(Debug, Default)]

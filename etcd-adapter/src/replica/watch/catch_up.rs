@@ -7,8 +7,9 @@
 //! # Why there is no gap and no repetition
 //!
 //! Each watcher that is behind has a place (revision and sub-revision). Of the events that the watcher wants, all
-//! before this place have been queued for it, and none from there on. Only three steps move a place. Each step moves
-//! the place and queues the events together, under the lock of the hub (the registry of all watchers).
+//! before this place have been queued for it, and none from there on. A place moves back only if queued events are
+//! dropped, and then to the first of them. Only three steps advance a place. Each step moves the place and queues the
+//! events together, under the lock of the hub (the registry of all watchers).
 //!
 //! 1. *From the log.* Apply writes a revision to the store before it publishes the revision to the hub. So the store
 //!    has every row up to the hub's revision, and the reader reads no row above that revision. The watcher gets the

@@ -15,7 +15,7 @@ pub struct Keys {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
-    /// The one key.
+    /// Only the start key.
     Single,
     /// Up to this key, exclusive.
     Before(Bytes),

@@ -40,8 +40,8 @@ use crate::replica::view::{ReadError, View};
 use etcd_state::mvcc::{At, Key, Revision, Row};
 
 /// The ring keeps at most this many bytes of recent events, for watchers that are a little behind. It also keeps at
-/// most a quarter of the memory budget of watches. An event doubles in size once it is encoded, so that quarter may
-/// come to use half of the budget.
+/// most a quarter of the memory budget of watches. These events may come to use half of the budget, because an event
+/// doubles in size once it is encoded.
 const RING_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum number of changes in a revision that is queued for watchers directly. The catch-up reader reads a larger

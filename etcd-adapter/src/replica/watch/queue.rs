@@ -116,8 +116,8 @@ impl Queue {
                 *revision = upto;
             }
         }
-        // Count the new notifications against the queue's limit. If the client reads nothing, they still pile up,
-        // because more can be added after each event.
+        // Count the new notifications against the queue's limit, because they can still pile up if the client reads
+        // nothing: more can be added after each event.
         self.bytes.fetch_add(of.len() * size_of::<Item>(), Ordering::Relaxed);
         items.extend(of.into_iter().map(|watcher| Item::Progress { watcher, revision: upto }));
     }

@@ -180,7 +180,7 @@ pub struct Hello {
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
     /// A number that is new for each `Hello`. A `Hello` whose nonce was used before is refused, so a repeated `Hello`
-    /// has no effect. The lower half is random. The upper half identifies the adapter's data directory, so that half
+    /// has no effect. The lower half is random. The upper half identifies the adapter's data directory, and therefore
     /// stays the same across restarts.
     pub nonce: u64,
     /// The current producer of the member `name`, as far as the adapter knows; [`Position::NONE`] if the member has no

@@ -25,8 +25,9 @@ use super::types::{Alarm, Answer, Lease, Refusal, Reply, Revision, Row, ValueLos
 use super::{alarms, auth, compaction, lease};
 use crate::command::{AlarmAction, Caller, Command, EntryBody, StatusReport};
 
-/// A lease revocation is quick to decide if the lease has at most this many keys. So is a Txn that has no ranges and at
-/// most this many operations. A quick command is decided under the write lock, without a separate [`Step::Decide`].
+/// A lease revocation is quick to decide if the lease has at most this many keys. A Txn is quick if it has no ranges
+/// and at most this many operations. A quick command is decided under the write lock, without a separate
+/// [`Step::Decide`].
 const FEW_KEYS: usize = 100;
 
 /// A restore must keep the revision below this value, so that enough revisions remain for later writes.

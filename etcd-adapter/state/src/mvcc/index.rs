@@ -178,7 +178,8 @@ pub struct Index {
     /// The keys from which garbage collection may have something to remove: those that have several versions or are
     /// deleted. Each key is listed once.
     prunable: VecDeque<Key>,
-    /// The floor of the latest garbage collection, which removes the versions that only a read below it could see.
+    /// The floor of the latest garbage collection. That collection removes the versions that only a read below the
+    /// floor could see.
     floor: Revision,
     /// Number of keys that the latest garbage collection has not visited yet. They are at the front of `prunable`.
     unvisited: usize,

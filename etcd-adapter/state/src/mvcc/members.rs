@@ -5,7 +5,7 @@
 //! is the position of its `Hello`. Each entry has a sequence number. From each live producer, the state machine accepts
 //! only the entry with the next sequence number. It skips all other entries (`admit` in `apply.rs`), so an entry that
 //! is sent twice or delayed takes effect at most once. A `Hello` names the producer that it replaces, and is refused
-//! unless that is still the adapter's current producer (a compare-and-set). An accepted `Hello` ends the replaced
+//! unless that producer is still the adapter's current one (a compare-and-set). An accepted `Hello` ends the replaced
 //! producer, so all adapters see that producer end at the same position.
 //!
 //! A **member** is an item of MemberList. A member is created when an adapter sends a `Hello` under a new name, or when
@@ -52,8 +52,8 @@ pub struct Producer {
 const NONCES_MAX: usize = 256;
 
 /// Limit on the number of stopped members. A member counts as stopped if a `Hello` (not an operator) created it and its
-/// producer has ended. At the limit, the next `Hello` that creates a member also removes all stopped members.
-/// Otherwise, adapters whose names change at each start would fill the member list.
+/// producer has ended. At the limit, the next `Hello` that creates a member also removes all stopped members. Without
+/// this limit, adapters whose names change at each start would fill the member list.
 const STOPPED_MAX: usize = 100;
 
 /// Producers, members, and the leader. Also holds the facts needed to refuse a `Hello` of a removed member, or a

@@ -1,10 +1,10 @@
 //! Encodes the state as the store's `meta` records, and rebuilds a state from these records. The state hash has an
 //! encoding of its own ([`super::hash`]), so the encoding of the records may change between releases.
 //!
-//! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). Each of these records is encoded
-//! only when a batch of entries is written to the store ([`super::State::record`]), so once per batch, however often it
-//! changed. The index and the key list of each lease have no record, because they are rebuilt from `log`, the store's
-//! table of all versions.
+//! Applying an entry returns the keys of the records that it changed ([`MetaKey`]). These records are encoded only when
+//! a batch of entries is written to the store ([`super::State::record`]). So each record is encoded once per batch,
+//! however often it changed. The key index and the leases' key lists have no record, because they are rebuilt from
+//! `log`, the store's table of all versions.
 
 use bytes::Bytes;
 use proto::Position;

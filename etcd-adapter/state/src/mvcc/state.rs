@@ -79,15 +79,15 @@ impl State {
     }
 
     /// False while a command is partly applied. During that time, keys can still be read at earlier revisions. But the
-    /// key list of a lease must not be returned to clients, because it has no revisions, and so may show only some of
-    /// the command's changes.
+    /// key list of a lease has no earlier revisions, and may show only some of the command's changes. So that list must
+    /// not be returned to clients.
     pub fn is_whole(&self) -> bool {
         self.whole
     }
 
-    /// Sets the newest revision that readers may see, which may be behind the applied revision. The index then
-    /// remembers which keys were created or deleted after that revision, because it counts the keys of a range at that
-    /// revision by undoing these changes from the present count.
+    /// Sets the newest revision that readers may see, which may be behind the applied revision. To count the keys of a
+    /// range at `revision`, the index starts from the present count and undoes all later creations and deletions. So
+    /// the index remembers these changes.
     pub fn set_published(&mut self, revision: Revision) {
         self.index.set_published(revision);
     }

@@ -21,9 +21,9 @@ use crate::command::{Compare, DeleteRange, Op, Put, Range, Txn};
 
 /// Number of keys that a comparison visits before it fetches their values from the store in one batch.
 const COMPARED_AT_ONCE: usize = 1000;
-/// A put's value is a slice of its journal entry, so it keeps that whole entry in memory. A value shorter than this
-/// many bytes is therefore copied into its row. Otherwise, the very many small rows that the adapter holds for a while
-/// would keep all their entries in memory.
+/// A put's value is copied into its row if it is shorter than this many bytes. Without the copy, the value is a slice
+/// of its journal entry, and keeps that whole entry in memory. The adapter holds very many small rows for a while, so
+/// they would keep very many entries in memory.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Why a decision ended early.

@@ -126,7 +126,7 @@ pub trait Values {
 }
 
 /// The store could not return a value that the index knows. The process must then exit. The error must never become a
-/// command's result, because other adapters can read the value, and would get a different result.
+/// command's result, because the adapters would then diverge: the others can read the value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value at {at} cannot be read: {why}")]
 pub struct ValueLost {

@@ -88,9 +88,9 @@ impl FrameKind {
     /// True if the frame is written twice, in two different blocks, before the same sync. One good copy is enough.
     ///
     /// A Mark frame proves that the frames before it are synced, but it may share a block with them. If that block were
-    /// lost, the proof would be lost too, and recovery would mistake the damage for the end of the log. The mark's
-    /// second copy prevents that. Only the mark for a short idle time (`SUB_IDLE`) has no second copy, because such a
-    /// mark may follow every entry, and each second copy costs up to a block of disk space.
+    /// lost, the proof would be lost too, and recovery would mistake the damage for the end of the log. So a Mark frame
+    /// has a second copy. The exception is the mark written after a short idle time (`SUB_IDLE`), because such a mark
+    /// may follow every entry, and each second copy costs up to a block of disk space.
     pub(crate) fn is_double(self, sub: u8) -> bool {
         use FrameKind::*;
         matches!(self, State | Vote | Truncate | Purge | Version | Snapshot) || (self == Mark && sub != SUB_IDLE)

@@ -125,7 +125,7 @@ impl Outline {
         self.term_starts.truncate(keep);
         // The last remaining term may be too high: recovery cannot read the entries in a hole, so it gives them all the
         // term of the hole's last entry. `before` has the true term, because it comes from the Truncate frame. So if
-        // that term is lower, it replaces the guess.
+        // the term of `before` is lower, it replaces the guessed term.
         let stated = before.filter(|before| before.position + 1 == first_removed);
         if let (Some(stated), Some(start)) = (stated, self.term_starts.last_mut())
             && stated.term < start.term
@@ -148,7 +148,7 @@ impl Outline {
             self.purge(mark);
         }
         // If the last id is above the mark, keep it, even if `term_starts` is empty. The entries up to that id may lie
-        // before the oldest segment, and then recovery knows no other id of them.
+        // before the oldest segment, and then recovery knows only the last of their ids.
         self.purged = Some(mark);
         self.last = last.or(Some(mark));
         if last.is_none() {

@@ -62,7 +62,8 @@ impl Window {
 
     /// After a read of `piece` has failed with `error`, reads the piece block by block and skips the bad blocks. If
     /// every block is unreadable, the cause may be an outage of the whole device, perhaps a brief one, and not damage.
-    /// To find out, this reads the first block of the file, and returns `error` if that read fails too.
+    /// To tell the two apart, this function reads the first block of the file. If that read fails too, it assumes an
+    /// outage and returns `error`.
     fn read_around(&mut self, piece: &mut [u8], offset: u64, error: io::Error) -> io::Result<()> {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return Err(error);

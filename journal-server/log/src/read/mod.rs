@@ -77,9 +77,9 @@ impl<'a> SegmentScan<'a> {
 }
 
 /// Runs `read` for `position`. If the read hits damage, the segment is inspected once. If the inspection finds a hole
-/// at `position`, returns that hole as an error. Otherwise the entry itself is readable, so this runs `read` again. The
-/// second read avoids the damage: either the inspection has added an offset after the damage to the index, or a repair
-/// has replaced the file in the meantime.
+/// at `position`, returns that hole as an error. If it finds no hole there, the entry itself is readable, so `read`
+/// runs again. The second read avoids the damage: either the inspection has added an offset after the damage to the
+/// index, or a repair has replaced the file in the meantime.
 fn read_at<T>(shared: &Shared, position: u64, mut read: impl FnMut() -> Result<T, Stop>) -> Result<T, Error> {
     let segment = match read() {
         Ok(value) => return Ok(value),

@@ -16,8 +16,8 @@ pub(crate) enum BadFrame {
 /// `at`. `followed` is true if another segment was begun after the frame's segment.
 ///
 /// The writer syncs one write batch before it lays out the next. So the headers of every batch prove that all earlier
-/// batches were synced. Only the last batch has no such proof: it may never have been acknowledged, or it may have been
-/// synced with no later frame to record the sync.
+/// batches were synced. Only the last batch has no such proof. Recovery cannot tell whether that batch was never
+/// acknowledged, or was synced with no later frame to record the sync.
 ///
 /// To supply the proof for the last batch, the writer adds a Mark frame (the idle mark) ten milliseconds after the last
 /// write. That mark may share a disk block with the batch, so one bad block can destroy both the batch and its proof.
@@ -26,8 +26,9 @@ pub(crate) enum BadFrame {
 /// A following segment is a proof too, because a segment is sealed and synced before the first write to the next
 /// segment.
 ///
-/// The caller checks one more proof. Segments are deleted only after the frame with their purge mark is synced. So if
-/// segments are gone and no frame before `at` holds their purge mark, then a frame at or after `at` was synced.
+/// The caller checks one more proof. A segment is deleted only after a purge mark that covers it is synced. So if
+/// segments are gone and no frame before `at` holds such a purge mark, then the mark is in a frame at or after `at`,
+/// and that frame was synced.
 pub(crate) fn classify(at: u64, synced_offsets: impl IntoIterator<Item = u64>, followed: bool) -> BadFrame {
     let is_proven = synced_offsets.into_iter().any(|synced_upto| synced_upto > at);
     if is_proven || followed { BadFrame::Damaged } else { BadFrame::Torn }

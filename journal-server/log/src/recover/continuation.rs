@@ -42,8 +42,8 @@ impl Continuation {
     /// Moves the state of the log, the index and the last segment out of `replay`.
     ///
     /// With `seals = false`, the last segment has no size limit, so it is never sealed. A log with holes needs this,
-    /// because recovery normally reads only the footer of a sealed segment. The next start would then skip the frames,
-    /// and miss the holes.
+    /// because recovery normally reads only the footer of a sealed segment. If the segment were sealed, the next start
+    /// would skip its frames and miss the holes.
     pub(crate) fn on(
         location: &LogLocation,
         replay: &mut Replay,

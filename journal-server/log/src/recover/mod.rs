@@ -89,8 +89,8 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
     }
     // Find the last segment that has a header. The segments before it are sealed, and were synced before that header
     // was written. The segment with that header may hold unsynced bytes. So may all later files, because one write
-    // batch may begin several segments. The loop below syncs all these files and, as a precaution, one segment before
-    // them.
+    // batch may begin several segments. So the loop below syncs that segment, all later files and, as a precaution, the
+    // segment just before.
     let last_begun = opened.iter().rposition(|(_, _, file, bytes)| read_header(file, *bytes).is_ok());
     let maybe_unsynced = last_begun.unwrap_or(0).saturating_sub(1);
     let mut begun: Vec<BegunSegment> = Vec::new();

@@ -310,7 +310,7 @@ impl Damaged {
             ids: &self.location.ids,
             options: &self.location.options,
             spares: &self.continuation.spares,
-            // If the old file has new damage, the recovery in `reopen` finds the hole.
+            // Require no other positions. If the old file has new damage, the recovery in `reopen` finds that hole.
             required: 0..0,
         };
         let replay = rewrite(&context, segment, &end, &of_segment.iter().collect::<Vec<_>>())?;

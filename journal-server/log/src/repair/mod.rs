@@ -244,8 +244,9 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
     let Some(next) = next_header(shared, &segment) else {
         return Err(Error::Refused { why: format!("the header of segment {} cannot be read", number + 1) });
     };
-    // The old file may have been damaged again after its inspection. A new file without those entries must not replace
-    // it, because only the index of the old file shows that the entries belong in this segment.
+    // The old file may have been damaged again after its inspection. The new file would then lack the newly damaged
+    // entries. It must not replace the old file in that case, because only the old file's index shows that these
+    // entries belong in this segment.
     let required = positions_in(shared, number);
     let context = RepairContext { ids: &shared.ids, options: &shared.options, spares: &shared.spares, required };
     let replay = match rewrite(&context, &segment, &End::Followed(next), open_holes) {

@@ -60,8 +60,8 @@ pub(crate) enum End {
 }
 
 /// Rewrites the segment with the entries offered for `open_holes`, and replaces the old file. Every hole must have all
-/// its entries. Returns the replay of the new segment, whose index has the new file and places. If the replay still has
-/// holes, they have no damaged entry in `open_holes` or in `context.required`.
+/// its entries. Returns the replay of the new segment, whose index has the new file and places. The new segment may
+/// still have holes, but all entries at the positions of `open_holes` and `context.required` are readable.
 pub(crate) fn rewrite(
     context: &RepairContext<'_>,
     old: &Segment,
@@ -127,9 +127,9 @@ fn write(
             return Err(Error::Refused { why });
         }
     }
-    // Write the trailer only if the new segment is free of holes; it may still have some in trimmed or truncated
-    // entries. With a trailer, recovery reads only the footer (the Seal frame and the trailer), which does not record
-    // holes. Without a trailer, recovery reads the segment frame by frame.
+    // The new segment may still have holes, in trimmed or truncated entries. Write the trailer only if it has none.
+    // With a trailer, recovery reads only the footer (the Seal frame and the trailer), which does not record holes.
+    // Without a trailer, recovery reads the segment frame by frame.
     if let Some(seal) = copy.seal.filter(|_| replay.open_holes.is_empty()) {
         let trailer = encode_trailer(context.ids, number, seal);
         file.write_all_at(&[std::io::IoSlice::new(&trailer)], offset).and_then(|()| file.sync()).map_err(writing())?;
@@ -153,8 +153,8 @@ struct SegmentCopy<'a> {
 
 impl<'a> SegmentCopy<'a> {
     fn new(context: &'a RepairContext<'a>, number: u64, file: Arc<dyn File>) -> Self {
-        // `FrameLayout` requires a function that looks up chain checksums. A repair never calls it, so it can always
-        // fail.
+        // `FrameLayout` requires a function that looks up chain checksums. A repair never calls that function, so a
+        // stub that returns an error is enough.
         let lookup = Box::new(|position| Err(Error::Refused { why: format!("{position} is being repaired") }));
         // Use few, large frames, so that the repaired entries need no more bytes than the lost ones. Also lift the size
         // limit of the segment, so that the layout never begins another one.

@@ -34,8 +34,8 @@ pub(crate) struct Index {
     /// Sorted by position, and therefore also by segment number.
     spots: VecDeque<Spot>,
     segments: BTreeMap<u64, Segment>,
-    /// The position of the purge mark *as written*. Only synced purges count, because a crash may undo an unsynced
-    /// purge, and the log then still needs its old segments.
+    /// The position of the purge mark as of the newest sync. Only synced purges count, because a crash may undo an
+    /// unsynced purge, and the log then still needs its old segments.
     purged: Option<u64>,
     /// The last position of the log, also as of the newest sync.
     last: Option<u64>,

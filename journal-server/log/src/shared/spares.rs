@@ -87,7 +87,8 @@ impl SpareSegments {
     }
 
     /// Syncs the directory. A failed sync must be fatal, because a later sync does not make the lost changes durable.
-    /// Callers retry after an error that looks like a full disk, so this returns the error with the kind `Other`.
+    /// But callers retry after an error that looks like a full disk. To prevent that retry, this changes the error's
+    /// kind to `Other`.
     ///
     /// One error keeps its kind: `QuotaExceeded` without an OS error number. `Fs` returns it when the process has run
     /// out of file descriptors. The sync has then not started, so a retry is safe.

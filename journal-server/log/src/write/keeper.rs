@@ -64,8 +64,8 @@ impl Keeper {
     }
 
     /// Deletes, oldest first, the segments whose entries are all purged. Only a *durable* purge counts, because a crash
-    /// could undo any other. Each deletion must be durable before the next one begins, because a log opens only if its
-    /// segment numbers are consecutive.
+    /// could undo an unsynced one. Each deletion must be durable before the next one begins, because a log opens only
+    /// if its segment numbers are consecutive.
     fn remove_purged(&mut self) -> io::Result<()> {
         loop {
             // Wait for a running repair. A repair renames a rewritten copy over the segment's file, which would bring a

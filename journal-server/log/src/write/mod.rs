@@ -29,8 +29,8 @@ use crate::write::ops::{DiskOps, apply_effect};
 const KEEP_STAGED_BYTES: usize = 1 << 20;
 
 /// After this time without requests, the writer frees its buffers, so that idle journals use little memory. It also
-/// writes a Mark frame, which proves that the last batch was synced, with a second copy in another block. A shorter
-/// time would waste disk space, because each such mark uses up to a block.
+/// writes a Mark frame, which proves that the last batch was synced. This mark has a second copy in another block. A
+/// shorter time would waste disk space, because each such mark uses up to a block.
 const LONG_IDLE: Duration = Duration::from_secs(2);
 
 /// The writer's next step.

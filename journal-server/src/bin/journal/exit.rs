@@ -34,7 +34,8 @@ pub struct Damage(pub String);
 pub struct Usage(pub String);
 
 /// Prints the error, if there is one, and returns the exit code. `hint` is printed too if no node answered. `is_check`
-/// means that exit code 0 reports a clean result, which a command that ended early must not claim.
+/// is true for commands such as `verify`, whose exit code 0 means that no problem was found. Such a command must not
+/// return 0 if a closed pipe ended it early.
 pub fn code(done: anyhow::Result<()>, hint: Option<&str>, is_check: bool) -> ExitCode {
     let Err(error) = done else { return ExitCode::SUCCESS };
     if is_closed_pipe(&error) && !is_check {

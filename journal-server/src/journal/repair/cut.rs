@@ -1,9 +1,9 @@
 //! Decides whether a node may cut a damaged entry that no peer can return. To cut an entry is to truncate the log
 //! before it. This module does no I/O.
 //!
-//! This node may have acknowledged the damaged entry E. If a leader counted that acknowledgement, E may be committed,
-//! and cutting E could lose it. So E is cut only if it is certain that no leader has counted, or can ever count, this
-//! node's copy.
+//! Let E be the first entry of the hole. This node may have acknowledged E. If a leader counted that acknowledgement, E
+//! may be committed, and cutting E could lose it. So E is cut only if it is certain that no leader has counted, or can
+//! ever count, this node's copy.
 //!
 //! # The rule
 //!
@@ -31,9 +31,10 @@
 //! - Case `t` > `b`. By the definition of `b`, this node has not acknowledged E in term `t`, and it will not do so
 //!   before it has stored E again. So the leader did not count the damaged copy.
 //! - Case `t` <= `b`.
-//!   1. A majority of at least one voter set has acknowledged E in term `t`. (If E itself ends a change of voters, the
-//!      new set decides alone, but the new set is one of the two voter sets. Any other set takes over only through a
-//!      joint membership, whose entry also needs a majority of the older set.)
+//!   1. A majority of at least one voter set has acknowledged E in term `t`. (This holds even if the voters change. If
+//!      E is the entry that ends a joint membership, the new set decides alone, but that set is one of the two voter
+//!      sets. Any other set takes over only through a joint membership, and committing that membership also needs a
+//!      majority of the older set.)
 //!   2. By the rule, this majority contains a voter V that rules E out.
 //!   3. V has voted in a term above `b`, and so above `t`. After that vote V can never acknowledge anything in term
 //!      `t`. So V acknowledged E before that vote.

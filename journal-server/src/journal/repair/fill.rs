@@ -128,11 +128,11 @@ impl HoleFiller {
         }
     }
 
-    /// Whether the entries of any hole may still be read. Only such a hole stops the group. A follower does not need a
-    /// hole below the journal's start. The other members have purged those entries, so they cannot fill the hole, but
-    /// the next trim removes it, provided that the log is undamaged at that trim's position. On a leader every hole
-    /// counts, because a leader may have to send even trimmed entries to a follower that is far behind. That read would
-    /// fail, and would stop the replica without reporting the damage as the cause.
+    /// Whether the entries of any hole may still be read. Only such a hole stops the group. On a follower, a hole below
+    /// the journal's start does not count. The other members cannot fill it, because they have purged those entries.
+    /// But the next trim removes the hole, provided that the log is undamaged at that trim's position. On a leader
+    /// every hole counts, because a leader may have to send even trimmed entries to a follower that is far behind. That
+    /// read would fail, and would stop the replica without reporting the damage as the cause.
     fn is_needed(&self) -> bool {
         let start = self.progress.get().start;
         let follows = self.replica.get().is_some_and(|replica| replica.status().role != Role::Leader);

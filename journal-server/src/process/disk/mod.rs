@@ -2,8 +2,8 @@
 //!
 //! [`Disk`] is the one handle for space and health. A leader consults it before admitting an entry, and a follower
 //! before accepting an entry. The logs' writers report every sync to it. The decision logic is in `space_level` and
-//! `slow`. This file takes the samples, publishes the results and updates the metrics. This file only reports a slow
-//! disk. Another task watches [`Disk::transfers`], and moves this node's leaderships to other nodes.
+//! `slow`. This file takes the samples, publishes the results and updates the metrics. It does not move leaderships
+//! away from a slow disk. The maintenance loop, which watches [`Disk::transfers`], does that.
 
 mod checkpoint_space;
 pub mod mounts;
@@ -161,9 +161,9 @@ impl Disk {
     }
 
     /// Keeps space free for the next checkpoints of these journals, by refusing ordinary entries that much earlier.
-    /// Call it periodically. An increase of the amount takes effect one call later. This is because the amount rises
-    /// when a checkpoint is registered, but the oldest checkpoint is deleted only a moment afterwards. In between,
-    /// ordinary entries would be refused needlessly.
+    /// Call it periodically. An increase of the amount takes effect one call later. The amount rises when a checkpoint
+    /// is registered, but deleting the oldest checkpoint frees space only a moment afterwards. Without the delay,
+    /// ordinary entries would be refused needlessly in between.
     pub fn keep_free_for(&self, journals: impl IntoIterator<Item = CheckpointSizes>) {
         let total_bytes = self.space().total_bytes;
         let usable_bytes = self.0.quota.unwrap_or(total_bytes).min(total_bytes).saturating_sub(self.0.thresholds.low());

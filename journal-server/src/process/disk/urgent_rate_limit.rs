@@ -13,8 +13,8 @@ use tokio::time::Instant;
 /// Growth of the allowance, in bytes per second. Enough for one status report per second from every adapter, and for as
 /// many deletes as compactions can keep up with.
 pub const BYTES_PER_SECOND: u64 = 1 << 20;
-/// Largest allowance, in bytes. It is smaller than the distance between any two thresholds of free space, so a burst of
-/// urgent entries cannot skip a space level.
+/// Largest allowance, in bytes. It is smaller than the distance between any two default thresholds of free space, so a
+/// burst of urgent entries cannot skip a space level.
 pub const BYTES_MAX: u64 = 8 << 20;
 /// Bytes added to the cost of each entry, because an entry takes more disk space than its payload.
 const ENTRY_OVERHEAD: u64 = 256;

@@ -220,8 +220,8 @@ async fn run_all(
 
 /// Whether any figure of the plan needs this load.
 fn needs(plan: &Plan, load: &Load) -> bool {
-    // A load also runs for the figures of any load that names it in `half_of`, because that other load derives its rate
-    // from this one's result.
+    // If another load names `load` in `half_of`, it derives its rate from the result of `load`. So the figures of that
+    // other load need `load` too.
     let halves = LOADS.iter().filter(|half| half.half_of == Some(load.name)).map(|half| half.name);
     let loads: Vec<_> = halves.chain([load.name]).collect();
     let of_load = |target: &&Target| loads.contains(&target.load);

@@ -15,8 +15,9 @@ use local_cluster::etcd;
 pub const NAMES: [&str; 2] = ["tool_put_256_rate", "tool_put_1000_rate"];
 
 const CLIENTS: [usize; 2] = [256, 1000];
-/// `benchmark` takes a number of puts instead of a duration, so the configured duration is multiplied by this rate. The
-/// value is about the rate that adapters reach, so that a run lasts much longer than the program's startup.
+/// `benchmark` takes a number of puts instead of a duration, so the configured duration is multiplied by this rate.
+/// Adapters reach about this rate, so a run lasts about the configured duration, which is much longer than the
+/// program's startup.
 const PUTS_PER_SECOND: u64 = 20_000;
 
 /// The puts per second of each repetition. The key is (number of adapters or 0 for etcd, number of clients).

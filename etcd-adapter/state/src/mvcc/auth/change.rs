@@ -170,7 +170,7 @@ fn is_valid_range(Permission { key, range_end, .. }: &Permission) -> bool {
 /// Adds a permission, in place of an earlier one for the same range.
 ///
 /// This differs from etcd if the role also has a permission with the same first key but another end. etcd then
-/// overlooks the earlier permission, and keeps both the earlier and the new one. This function always replaces, so it
+/// overlooks the permission for the same range, and keeps it beside the new one. This function always replaces, so it
 /// may grant less than etcd: when an operator replaces a write permission by a read permission, the write permission is
 /// gone.
 fn with_permission(mut permissions: Vec<Permission>, new: &Permission) -> Vec<Permission> {

@@ -8,8 +8,8 @@ use crate::command::Caller;
 use crate::mvcc::Key;
 
 impl Auth {
-    /// Checks that the client is authenticated. A caller's revision is 0 if the client presented neither a token nor a
-    /// certificate.
+    /// Checks that the client is authenticated. A caller's auth revision is 0 if the client presented neither a token
+    /// nor a certificate.
     pub fn check_known(&self, caller: &Caller) -> Result<(), AuthRefusal> {
         if self.enabled && caller.revision == 0 { Err(AuthRefusal::UserEmpty) } else { Ok(()) }
     }

@@ -13,9 +13,9 @@ const TOKENS_MAX: usize = 100_000;
 /// Maximum number of expired logins that a new login removes. The limit is above one, so that expired logins are
 /// removed faster than new logins are added.
 const REMOVED_MAX: usize = 100;
-/// A login counts as from the future if it expires more than this many milliseconds after a login that is made now. The
-/// value is far above the skew between synchronised clocks, so that ordinary logins never count. It is below the error
-/// of a clock that was set in the wrong time zone, so that logins from such a clock do count.
+/// A login counts as from the future if it expires more than this many milliseconds later than a login made now would.
+/// The value is far above the skew between synchronised clocks, so that ordinary logins never count. It is below the
+/// error of a clock that was set in the wrong time zone, so that logins from such a clock do count.
 const AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

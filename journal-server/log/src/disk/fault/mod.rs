@@ -9,7 +9,7 @@
 //!
 //! The disk gives the guarantees of a journaled file system on a device that honours syncs: synced data survives, bytes
 //! next to a torn write keep their value, and a rename is atomic. It guarantees nothing more: unsynced sectors reach
-//! the device in any order. So do unsynced changes of a directory, unless they concern the same name.
+//! the device in any order. Unsynced changes of a directory are also unordered, unless they concern the same name.
 
 mod names;
 mod pages;

@@ -112,7 +112,7 @@ impl Replay {
     }
 
     /// Compares the state in a readable header with the state replayed from the earlier frames. A difference means that
-    /// frames were lost, so this records what they held: versions, a purge mark, a truncation or entries.
+    /// frames were lost, so this function records what they held: versions, a purge mark, a truncation or entries.
     pub(super) fn compare_with_header(&mut self, tail: &mut Tail, header: &FrameHeader) -> Result<(), Error> {
         if header.versions != tail.versions {
             self.lose_versions(tail.number, header.offset);

@@ -192,8 +192,8 @@ impl Replay {
         self.tail.as_ref().filter(|tail| tail.has_seal).map(|tail| tail.number + 1)
     }
 
-    /// Finishes the replay; call it once, after the last segment. Drops the holes below the purge mark. Also drops
-    /// hints and versions whose exact id is not in the log. It never substitutes the log's last id for such an id.
+    /// Finishes the replay; call it once, after the last segment. Drops the holes below the purge mark. A hint or
+    /// version whose exact id is not in the log is dropped too, instead of being moved to the log's last id.
     pub(crate) fn settle(&mut self, dir: &std::path::Path) -> Result<(), Error> {
         let outline = &self.registers.outline;
         if !outline.is_complete() {
@@ -367,10 +367,10 @@ impl Replay {
             }
             let (mut verdict, next) =
                 self.classify_at(&mut window, begun, at, incarnation, known_end).map_err(reading)?;
-            // There is one more proof of a sync. If the outline is incomplete, segments were deleted that held entries
-            // above the purge mark replayed so far. A segment is deleted only after a purge mark that covers it is
-            // synced. Replay has not seen that newer mark yet, so the mark is in this frame or a later one. Either way
-            // this frame was synced.
+            // Deleted segments can also prove that this frame was synced. If the outline is incomplete, some entries
+            // above the purge mark replayed so far were in segments that are deleted now. A segment is deleted only
+            // after a purge mark that covers it is synced. Replay has not seen that newer mark yet, so the mark is in
+            // this frame or a later one. Either way this frame was synced.
             if !self.registers.outline.is_complete() {
                 verdict = BadFrame::Damaged;
             }
@@ -411,8 +411,8 @@ impl Replay {
                 }
             }
         }
-        // If the segment ends with a gap, the lost frames may have included a vote. The frame header after the gap
-        // repeats that vote; it belongs to the Seal, or to a leftover of a torn write batch. Take the vote from there,
+        // If the segment ends with a gap, the lost frames may have included a vote. The frame after the gap is the
+        // Seal, or a leftover of a torn write batch, and its header repeats that vote. Take the vote from this header,
         // because the next segment may have no frame yet that repeats it.
         if self.gap.is_some()
             && known_end == Some(tail.offset)
@@ -552,7 +552,7 @@ impl Replay {
             self.findings.push(Finding::Torn { segment: begun.number, offset: at, bytes: upto - at });
         }
         // While there is a hole, keep the torn bytes: they may hold the only proof that the damaged frame before them
-        // was synced. The first opening after the repair clears the torn bytes.
+        // was synced. They are cleared when the log is reopened after the repair.
         if self.clears_torn_bytes && writer_continues && self.gap.is_none() && self.open_holes.is_empty() {
             tracing::info!(
                 journal = self.ids.group,

@@ -1,7 +1,7 @@
 //! Generates load for any target, in a closed or an open loop.
 //!
-//! The generator shares the machine with what it measures, so it must be cheap: single-threaded runtimes, one
-//! task per appender, one histogram per thread, and no allocation per entry except the task's answer.
+//! The generator shares the machine with what it measures, so it must be cheap. It uses single-threaded runtimes and
+//! one histogram per load. A closed loop has one task per appender, and an open loop has one task per entry.
 
 use std::future::Future;
 use std::ops::Range;

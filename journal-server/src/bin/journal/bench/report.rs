@@ -133,7 +133,7 @@ impl Latency {
     }
 }
 
-/// Formats with three significant digits and a unit.
+/// Formats a time in µs, ms or s, depending on its size.
 fn time(micros: f64) -> String {
     match micros {
         micros if micros < 1_000.0 => format!("{micros:.0} µs"),
