@@ -88,7 +88,8 @@ pub struct DiskSpeed {
     pub spike: Duration,
 }
 
-/// Size limits of a node. They are small, so that the in-memory rings, segments and batches fill up within seconds.
+/// Size limits of a node. They are small, so that a segment and a journal's ring (its recent entries, kept in memory)
+/// fill up within seconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
     pub segment_bytes: u64,

@@ -96,7 +96,7 @@ fn errors(has_leader: bool, alarms: &[Alarm]) -> Vec<String> {
     no_leader.into_iter().chain(alarms.iter().map(alarm_text)).collect()
 }
 
-/// Major and minor version of `3.7` or `3.7.x`. `None` for any other text.
+/// The major and minor number of a version such as `3.6` or `3.6.0`. `None` if the text is no version.
 fn minor_of(version: &str) -> Option<(u64, u64)> {
     let mut parts = version.split('.').map(|part| part.parse::<u64>().ok());
     let (major, minor) = (parts.next()??, parts.next()??);

@@ -94,7 +94,7 @@ impl Nodes {
         if *state.cluster.get_or_insert_with(|| cluster.clone()) == cluster {
             return Ok(());
         }
-        let message = format!("the node belongs to cluster {id}; the call is for another cluster");
+        let message = format!("the node belongs to cluster {id}, but this client first reached another cluster");
         Err(Error::Refused(Refusal::new(Reason::WrongCluster, message)))
     }
 

@@ -17,8 +17,8 @@ use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
 
 /// After the client learns of a newer term, it waits this long for the remaining answers of the old leader. A short
-/// wait is enough, because those answers are usually in flight already: a leader that steps down notifies its streams
-/// before any other node knows the next leader.
+/// wait is enough, because a leader that steps down ends its streams at once and answers their remaining entries. So
+/// those answers are usually in flight by the time the client learns of the newer term.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// An append stream that the server has opened.
@@ -113,8 +113,9 @@ impl AppendStream {
         tokio::pin!(newer);
         let leave_timeout = futures::future::Fuse::terminated();
         tokio::pin!(leave_timeout);
-        // To end a stream cleanly, a server sends a rejection as its last message. That rejection also covers all
-        // entries that are still unanswered.
+        // To end a stream cleanly, a server sends a rejection as its last message. The server has by then answered
+        // every entry that it gave to Raft. So the entries that are still unanswered never reached Raft, and count as
+        // rejected too.
         let mut last_rejection = None;
         loop {
             tokio::select! {
