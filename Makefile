@@ -24,13 +24,11 @@ ARGS ?=
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-run: ## build, start three nodes and an adapter on this machine, stop them with Ctrl-C
-	@.ci/prepare quick
+run: prepare ## build, start three nodes and an adapter on this machine, stop them with Ctrl-C
 	@echo "==> building journal-server, journal, etcd-adapter and local-cluster (the first time takes some minutes)"
-	@$(CARGO) build --profile quick --config .cargo/quick.toml --locked \
-		--bin journal-server --bin journal --bin etcd-adapter --bin local-cluster
+	@$(CARGO) build --workspace --locked --bin journal-server --bin journal --bin etcd-adapter --bin local-cluster
 	@echo "==> starting a cluster of three nodes, and an adapter on port 2379; its data stays in $(DIR)"
-	@exec "$(TARGET)/quick/local-cluster" --adapters 1 --dir "$(DIR)" $(ARGS)
+	@exec "$(TARGET)/debug/local-cluster" --adapters 1 --dir "$(DIR)" $(ARGS)
 
 release: prepare ## build the optimised programs, to install them on other machines
 	@echo "==> building the optimised programs in $(TARGET)/release"
