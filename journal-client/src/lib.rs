@@ -4,7 +4,7 @@
 //! process, and the [`conformance`] suite checks that both fulfil the contract.
 //!
 //! Only [`refusal`], the remote journal, `checkpoint` and `fuzz` use wire types, and only [`transport`] uses sockets.
-//! [`tls`] and the log writer [`stderr`] are here because both `journal-server` and `etcd-adapter` use them.
+//! [`tls`] is here because both `journal-server` and `etcd-adapter` use it.
 
 mod channel;
 mod checkpoint;
@@ -17,7 +17,6 @@ mod memory;
 mod metrics;
 pub mod refusal;
 mod remote;
-pub mod stderr;
 pub mod tls;
 pub mod transport;
 

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use journal_client::TcpConnector;
-use journal_client::stderr::{self, Lines};
 use journal_log::disk::real::RealFs;
 use journal_server::config::{Config, LoadError, Log};
 use journal_server::process::address_override::AddressOverrides;
@@ -13,6 +12,7 @@ use journal_server::process::env::Env;
 use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
 use journal_server::reload;
 use journal_server::server::Server;
+use journal_service::stderr::{self, Lines};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[global_allocator]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use journal_client::stderr;
+use journal_service::stderr;
 use parking_lot::Mutex;
 use proto::{Position, Trouble};
 use tokio::time::{Instant, timeout};

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use journal_client::stderr;
+use journal_service::stderr;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

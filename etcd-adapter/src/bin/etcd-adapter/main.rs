@@ -17,7 +17,7 @@ use etcd_adapter::adapter::is_for_good;
 use etcd_adapter::config::{Config, LoadError, Log, Output, Source, VERSION};
 use etcd_adapter::process::log_format::EtcdJson;
 use etcd_adapter::standby::{self, CHILD, Launch};
-use journal_client::stderr::{self, Lines};
+use journal_service::stderr::{self, Lines};
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, Tee};
 
 #[global_allocator]
