@@ -1,5 +1,5 @@
 # An adapter as a static pod: /etc/kubernetes/manifests/etcd-adapter.yaml. Set this machine's name and addresses, the
-# journal's nodes, and an image that has the program; there is no published one. See operations/kubeadm.md.
+# journal's nodes, and an image that has the program; there is no published one. See docs/operations/kubeadm.md.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,5 +1,5 @@
 # A journal node as a static pod: /etc/kubernetes/manifests/journal-server.yaml. It uses the same configuration,
-# certificates and data as the systemd service (operations/install.md). Set an image that has the program; there is no
+# certificates and data as the systemd service (docs/operations/install.md). Set an image that has the program; there is no
 # published one.
 apiVersion: v1
 kind: Pod

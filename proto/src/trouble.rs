@@ -3,7 +3,7 @@
 //!
 //! In `journal-server`, `process/health.rs` reports a node's own troubles, and `view.rs` derives the troubles of the
 //! cluster from the reports of all nodes. Some troubles, such as `trim-waits`, `no-adapter` and `adapter-down`, are
-//! raised only by the rules in `docs/operations/alerts.yaml`.
+//! raised only by the rules in each program's `deploy/alerts.yaml`.
 
 use std::fmt;
 
@@ -75,8 +75,8 @@ mod tests {
 
     use super::*;
 
-    fn docs(name: &str) -> String {
-        std::fs::read_to_string(format!("{}/../docs/operations/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+    fn read(path: &str) -> String {
+        std::fs::read_to_string(format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
     }
 
     /// Converts `JournalDiskLow` to `journal-disk-low`.
@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn troubles_and_alerts_are_documented_and_share_names() {
-        let (page, rules) = (docs("troubles.md"), docs("alerts.yaml"));
+        let page = read("docs/operations/troubles.md");
+        let rules = read("journal-server/deploy/alerts.yaml") + &read("etcd-adapter/deploy/alerts.yaml");
         let names = page.lines().filter_map(|line| line.strip_prefix("| `")?.split(" | ").next());
         let explained: BTreeSet<&str> = names.flat_map(|names| names.split('`')).filter(|name| *name != ", ").collect();
         for trouble in Trouble::ALL {

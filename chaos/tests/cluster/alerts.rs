@@ -1,4 +1,4 @@
-//! The alert rules and dashboards of docs/operations, in a real Prometheus that scrapes a cluster with faults.
+//! The alert rules and dashboards of the `deploy` folders, in a real Prometheus that scrapes a cluster with faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,7 +21,11 @@ use crate::disk_full::{OnSmallDisks, on_small_disks};
 use crate::file_flipped::{find, flip};
 use crate::support::{append, eventually, skipped};
 
-const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations");
+/// The folders that have alert rules, their tests and a dashboard.
+const DEPLOY: [&str; 2] = [
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../journal-server/deploy"),
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../etcd-adapter/deploy"),
+];
 
 /// Alerts about events of the last minutes or hours. Once they fire, they keep firing until this test ends.
 const LASTING: [&str; 3] = ["EtcdAdapterRestarts", "JournalDiskLosesData", "JournalLeaderChanges"];
@@ -135,18 +139,20 @@ fn is_leader(line: &str) -> bool {
 #[test]
 fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
     let Some(programs) = programs() else { return };
-    for args in [["check", "rules", "alerts.yaml"], ["test", "rules", "alerts.test.yaml"]] {
-        let checked = Command::new(programs.join("promtool")).args(args).current_dir(DOCS).output().unwrap();
-        let (out, err) = (String::from_utf8_lossy(&checked.stdout), String::from_utf8_lossy(&checked.stderr));
-        assert!(checked.status.success(), "promtool {args:?}:\n{out}{err}");
+    for folder in DEPLOY {
+        for args in [["check", "rules", "alerts.yaml"], ["test", "rules", "alerts.test.yaml"]] {
+            let checked = Command::new(programs.join("promtool")).args(args).current_dir(folder).output().unwrap();
+            let (out, err) = (String::from_utf8_lossy(&checked.stdout), String::from_utf8_lossy(&checked.stderr));
+            assert!(checked.status.success(), "promtool {args:?} in {folder}:\n{out}{err}");
+        }
     }
-    let cases = docs("alerts.test.yaml");
+    let cases = deployed("alerts.test.yaml").concat();
     let mut tested: BTreeMap<&str, BTreeSet<bool>> = BTreeMap::new();
     for case in cases.lines().filter(|line| line.contains("eval_time:")) {
         let alert = case.split("alertname: ").nth(1).unwrap().split([',', '}']).next().unwrap();
         tested.entry(alert).or_default().insert(case.contains("exp_alerts: []"));
     }
-    let rules = docs("alerts.yaml");
+    let rules = deployed("alerts.yaml").concat();
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let untested: Vec<_> = alerts.filter(|alert| tested.get(alert).is_none_or(|cases| cases.len() < 2)).collect();
     assert!(untested.is_empty(), "these alerts lack a firing case or a quiet case: {untested:?}");
@@ -164,8 +170,9 @@ fn programs() -> Option<PathBuf> {
     Some(found.trim().into())
 }
 
-fn docs(name: &str) -> String {
-    std::fs::read_to_string(Path::new(DOCS).join(name)).unwrap()
+/// The text of the file with this name in each folder of `DEPLOY`.
+fn deployed(name: &str) -> [String; 2] {
+    DEPLOY.map(|folder| std::fs::read_to_string(Path::new(folder).join(name)).unwrap())
 }
 
 fn adapter(cluster: &Cluster, dir: &Path, number: usize) -> Adapter {
@@ -229,14 +236,16 @@ struct Prometheus {
 impl Prometheus {
     fn start(programs: &Path, dir: &Path, cluster: &Cluster, adapters: &[Adapter]) -> Prometheus {
         // Shorten each rule's `for` to one second. The expressions and their windows stay as shipped.
-        let rules = docs("alerts.yaml");
-        let rules = rules.lines().map(|line| if line.trim().starts_with("for: ") { "        for: 1s" } else { line });
-        std::fs::write(dir.join("alerts.yaml"), rules.collect::<Vec<_>>().join("\n")).unwrap();
+        for (number, rules) in deployed("alerts.yaml").iter().enumerate() {
+            let rules =
+                rules.lines().map(|line| if line.trim().starts_with("for: ") { "        for: 1s" } else { line });
+            std::fs::write(dir.join(format!("alerts-{number}.yaml")), rules.collect::<Vec<_>>().join("\n")).unwrap();
+        }
         let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.metrics_endpoint().to_string()).collect();
         let adapters: Vec<_> = adapters.iter().map(|adapter| adapter.metrics_endpoint().to_string()).collect();
         let config = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n\
-             rule_files: [alerts.yaml]\n\
+             rule_files: [alerts-*.yaml]\n\
              scrape_configs:\n\
              - {{job_name: journal, static_configs: [{{targets: {nodes:?}}}]}}\n\
              - {{job_name: etcd-adapter, static_configs: [{{targets: {adapters:?}}}]}}\n"
@@ -298,8 +307,8 @@ impl Prometheus {
         let (start, end) = (self.started.to_string(), now().to_string());
         let mut empty = Vec::new();
         let mut queries = Vec::new();
-        for dashboard in ["grafana/journal.json", "grafana/etcd-adapter.json"] {
-            queries_of(&serde_json::from_str(&docs(dashboard)).unwrap(), &mut queries);
+        for dashboard in deployed("dashboard.json") {
+            queries_of(&serde_json::from_str(&dashboard).unwrap(), &mut queries);
         }
         assert!(queries.len() > 20, "too few queries: {queries:?}");
         for query in &queries {

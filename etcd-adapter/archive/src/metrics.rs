@@ -96,8 +96,8 @@ mod tests {
         for (name, ..) in Metrics::default().all() {
             assert!(handbook.contains(&format!("`{name}`")), "{name}");
         }
-        for word in
-            read("operations/alerts.yaml").split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
+        for word in read("../etcd-adapter/deploy/alerts.yaml")
+            .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
         {
             assert!(!word.starts_with("archive_") || page.contains(&format!("\n{word} ")), "{word}");
         }

@@ -91,7 +91,7 @@ fn the_flags_of_kubeadm_are_understood() {
 #[test]
 fn the_examples_of_the_docs_are_valid() {
     for name in ["etcd-adapter.service", "etcd-adapter.pod.yaml"] {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(name);
         let text = std::fs::read_to_string(path).unwrap();
         let flags: Vec<_> = text.split_whitespace().filter(|word| word.starts_with("--")).collect();
         let config = load(&flags).unwrap_or_else(|error| panic!("{name}: {error}"));

@@ -183,9 +183,8 @@ async fn srv_3_metrics_of_the_stock_dashboards_exist() {
     assert!(unlisted.is_empty(), "not in docs/OPERATIONS.md: {unlisted:?}");
     // Adapters must export every metric that our alerts and panels use. Otherwise the alert would never fire, or the
     // panel would stay empty.
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations");
-    let texts =
-        ["alerts.yaml", "grafana/etcd-adapter.json"].map(|text| std::fs::read_to_string(docs.join(text)).unwrap());
+    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
+    let texts = ["alerts.yaml", "dashboard.json"].map(|text| std::fs::read_to_string(deploy.join(text)).unwrap());
     let words = texts.iter().flat_map(|text| text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_'));
     let words = words.map(|word| word.trim_end_matches("_bucket"));
     let named = words.filter(|word| word.starts_with("adapter_") || word.starts_with("etcd_"));

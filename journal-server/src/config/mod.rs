@@ -621,7 +621,7 @@ mod tests {
     /// The documented file must name every setting, with its default, and be a configuration that works.
     #[test]
     fn the_example_file_names_every_setting_and_is_valid() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/journal.example.toml");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/journal.example.toml");
         let text = std::fs::read_to_string(&path).unwrap();
         let mut uncommented = String::new();
         for line in text.lines() {

@@ -230,9 +230,8 @@ mod tests {
     /// An alert on a metric that no node exports would never fire.
     #[test]
     fn alerts_and_dashboards_name_only_metrics_that_exist() {
-        let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations");
-        let pages =
-            ["alerts.yaml", "grafana/journal.json"].map(|page| std::fs::read_to_string(docs.join(page)).unwrap());
+        let deploy = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
+        let pages = ["alerts.yaml", "dashboard.json"].map(|page| std::fs::read_to_string(deploy.join(page)).unwrap());
         let words = pages.iter().flat_map(|page| page.split(|it: char| !it.is_ascii_alphanumeric() && it != '_'));
         let words = words.map(|word| word.trim_end_matches("_bucket").trim_end_matches("_count"));
         let named: Vec<_> = words.filter(|word| word.starts_with("journal_")).collect();

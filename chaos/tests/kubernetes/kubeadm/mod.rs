@@ -121,9 +121,10 @@ fn with_addresses(text: &str, machine: &Machine) -> String {
     text.replace("urls=https://10.0.0.11", &format!("urls=https://{}", machine.address))
 }
 
-/// A unit or manifest of `docs`.
+/// A unit or manifest from the `deploy` folder of the program that it is named for.
 fn document(name: &str) -> String {
-    std::fs::read_to_string(repository().join("docs").join(name)).unwrap()
+    let (program, _) = name.split_once('.').unwrap();
+    std::fs::read_to_string(repository().join(program).join("deploy").join(name)).unwrap()
 }
 
 /// Three machines with journal nodes, set up as `install.md` describes.

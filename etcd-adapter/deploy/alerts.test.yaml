@@ -1,0 +1,181 @@
+# Tests of the rules in alerts.yaml, with metrics as they are during such faults:
+#
+#     promtool test rules alerts.test.yaml
+#
+# Every alert has a case in which it fires, and one in which it does not. `1x10` is a value and ten repetitions, 30 s apart.
+rule_files: [alerts.yaml]
+evaluation_interval: 30s
+tests:
+  - name: the journal has no majority from 5m on
+    interval: 30s
+    input_series:
+      - {series: 'etcd_server_has_leader{job="etcd-adapter",instance="a1:2381"}', values: 1x9 0x40}
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a1:2381",trouble="no-journal"}', values: _x10 1x40}
+      - {series: 'adapter_view_age_seconds{job="etcd-adapter",instance="a1:2381"}', values: 0.9x9 28.6+30x40}
+      - {series: 'adapter_standby_adapters{job="etcd-adapter",instance="a1:2381"}', values: 1x9 0x40}
+    alert_rule_test:
+      - {eval_time: 5m30s, alertname: EtcdAdapterNoJournal, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdAdapterNoJournal, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: no-journal, severity: critical},
+           exp_annotations: {summary: "a1:2381: the journal does not answer"}}]}
+      - {eval_time: 5m30s, alertname: EtcdAdapterStale, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdAdapterStale, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
+           exp_annotations: {summary: "a1:2381: serializable reads are 1m 28s old"}}]}
+      - {eval_time: 20m, alertname: EtcdAdapterNoStandby, exp_alerts: []}
+
+  - name: the first of two adapters is down from 5m on, and the second from 15m on; the archiver is no adapter
+    interval: 30s
+    input_series:
+      - {series: 'up{job="etcd-archive",instance="backup:2384"}', values: 1x50}
+      - {series: 'up{job="etcd-adapter",instance="a1:2381"}', values: 1x9 0x40}
+      - {series: 'up{job="etcd-adapter",instance="a2:2381"}', values: 1x29 0x20}
+      - {series: 'adapter_standby_adapters{job="etcd-adapter",instance="a1:2381"}', values: 1x9 stale}
+      - {series: 'adapter_standby_adapters{job="etcd-adapter",instance="a2:2381"}', values: 1x9 0x19 stale}
+      - {series: 'etcd_server_has_leader{job="etcd-adapter",instance="a1:2381"}', values: 1x9 stale}
+      - {series: 'etcd_server_has_leader{job="etcd-adapter",instance="a2:2381"}', values: 1x29 stale}
+    alert_rule_test:
+      - {eval_time: 6m30s, alertname: EtcdAdapterDown, exp_alerts: []}
+      - {eval_time: 7m, alertname: EtcdAdapterDown, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
+           exp_annotations: {summary: "adapter a1:2381 does not answer"}}]}
+      - {eval_time: 9m30s, alertname: EtcdAdapterNoStandby, exp_alerts: []}
+      - {eval_time: 10m, alertname: EtcdAdapterNoStandby, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a2:2381", severity: warning},
+           exp_annotations: {summary: "a2:2381: no other adapter could take over its clients"}}]}
+      # One adapter of two is enough, whereas etcd would have lost its majority.
+      - {eval_time: 15m30s, alertname: EtcdNoAdapter, exp_alerts: []}
+      - {eval_time: 16m, alertname: EtcdNoAdapter, exp_alerts: [
+          {exp_labels: {severity: critical},
+           exp_annotations: {summary: "no adapter answers: clients can neither read nor write"}}]}
+
+  - name: the quota of 2 MiB fills up from 5m on; the second adapter has none
+    interval: 30s
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd-adapter",instance="a1:2381"}', values: 46112x9 1946234x40 13953x10}
+      - {series: 'etcd_server_quota_backend_bytes{job="etcd-adapter",instance="a1:2381"}', values: 2097152x60}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd-adapter",instance="a2:2381"}', values: 1946234x60}
+      - {series: 'etcd_server_quota_backend_bytes{job="etcd-adapter",instance="a2:2381"}', values: -1x60}
+    alert_rule_test:
+      - {eval_time: 14m30s, alertname: EtcdAdapterQuota, exp_alerts: []}
+      - {eval_time: 15m, alertname: EtcdAdapterQuota, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
+           exp_annotations: {summary: "a1:2381: 80 % of the quota is used"}}]}
+      - {eval_time: 26m, alertname: EtcdAdapterQuota, exp_alerts: []}
+
+  - name: an adapter process ends at one entry again and again, until it gets past it at 7m
+    interval: 30s
+    input_series:
+      - {series: 'adapter_starts_total{job="etcd-adapter",instance="a1:2381"}', values: 1x9 2 3 4 5x200}
+      - {series: 'adapter_ends_at_one_position{job="etcd-adapter",instance="a1:2381"}', values: 0x9 1 2 3 3 0x200}
+    alert_rule_test:
+      - {eval_time: 4m30s, alertname: EtcdAdapterRestarts, exp_alerts: []}
+      - {eval_time: 5m, alertname: EtcdAdapterRestarts, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
+           exp_annotations: {summary: "a1:2381: the adapter process was restarted"}}]}
+      - {eval_time: 1h10m, alertname: EtcdAdapterRestarts, exp_alerts: []}
+      - {eval_time: 5m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
+           exp_annotations: {summary: "a1:2381: the adapter process ended 3 times at one position"}}]}
+      - {eval_time: 8m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: []}
+
+  - name: an adapter differs from the others from 5m on, and rebuilds its store
+    interval: 1m
+    input_series:
+      - {series: 'adapter_disagrees{job="etcd-adapter",instance="a1:2381"}', values: 0x4 1 0x60}
+      - {series: 'adapter_replays_total{job="etcd-adapter",instance="a1:2381"}', values: 0x5 1x60}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: EtcdAdapterDisagrees, exp_alerts: []}
+      - {eval_time: 5m, alertname: EtcdAdapterDisagrees, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
+           exp_annotations: {summary: "a1:2381: its state differs from another adapter's"}}]}
+      - {eval_time: 1h, alertname: EtcdAdapterDisagrees, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
+           exp_annotations: {summary: "a1:2381: its state differs from another adapter's"}}]}
+
+  - name: an adapter's certificate for the journal ends in two weeks and 10 minutes, and its successor cannot be used
+    interval: 1m
+    input_series:
+      - {series: 'adapter_tls_certificate_expiry_seconds{job="etcd-adapter",instance="a1:2381",certificate="journal-cert-file"}', values: 1210200x40}
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a1:2381",trouble="reload-failed"}', values: _x15 1x9 stale}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: EtcdAdapterCertificateExpires, exp_alerts: []}
+      - {eval_time: 11m, alertname: EtcdAdapterCertificateExpires, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", certificate: journal-cert-file, severity: warning},
+           exp_annotations: {summary: "a1:2381: the certificate of --journal-cert-file ends within two weeks"}}]}
+      - {eval_time: 14m, alertname: EtcdAdapterReloadFailed, exp_alerts: []}
+      - {eval_time: 15m, alertname: EtcdAdapterReloadFailed, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: reload-failed, severity: warning},
+           exp_annotations: {summary: "a1:2381: changed certificates cannot be used"}}]}
+      - {eval_time: 26m, alertname: EtcdAdapterReloadFailed, exp_alerts: []}
+
+  - name: the supervisor of an adapter hangs, and another adapter needs a newer release
+    interval: 30s
+    input_series:
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a1:2381",trouble="supervisor-hangs"}', values: _x9 1x20 stale}
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a2:2381",trouble="upgrade-needed"}', values: _x9 1x20 stale}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: EtcdAdapterSupervisorHangs, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdAdapterSupervisorHangs, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: supervisor-hangs, severity: warning},
+           exp_annotations: {summary: "a1:2381: the supervisor hangs, so nothing would restart the adapter"}}]}
+      - {eval_time: 6m, alertname: EtcdAdapterUpgradeNeeded, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a2:2381", trouble: upgrade-needed, severity: critical},
+           exp_annotations: {summary: "a2:2381: an entry needs a newer release"}}]}
+      - {eval_time: 16m, alertname: EtcdAdapterUpgradeNeeded, exp_alerts: []}
+
+  - name: a command fails because of a bug, and an answer is dropped
+    interval: 30s
+    input_series:
+      - {series: 'adapter_command_panics_total{job="etcd-adapter",instance="a1:2381"}', values: 0x9 1x200}
+      - {series: 'adapter_answers_lost_total{job="etcd-adapter",instance="a1:2381"}', values: 0x9 1x200}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: EtcdAdapterBug, exp_alerts: []}
+      - {eval_time: 5m, alertname: EtcdAdapterBug, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
+           exp_annotations: {summary: "a1:2381: a command failed because of a bug"}}]}
+      - {eval_time: 5m, alertname: EtcdAdapterAnswersDropped, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
+           exp_annotations: {summary: "a1:2381: clients read too slowly or ask for too much at once"}}]}
+      - {eval_time: 16m, alertname: EtcdAdapterAnswersDropped, exp_alerts: []}
+
+  - name: the archiver cannot write from 10m on, and is down from 40m on
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd-archive",instance="backup:2384"}', values: 1x39 0x30}
+      - {series: 'archive_last_entry_timestamp_seconds{job="etcd-archive",instance="backup:2384"}', values: 0+60x10 600x28 stale}
+      - {series: 'archive_failures_total{job="etcd-archive",instance="backup:2384"}', values: 0x9 0+1x29 stale}
+    alert_rule_test:
+      - {eval_time: 24m, alertname: ArchiveBehind, exp_alerts: []}
+      - {eval_time: 26m, alertname: ArchiveBehind, exp_alerts: [
+          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
+           exp_annotations: {summary: "backup:2384: the last archived moment is 16m 0s old"}}]}
+      - {eval_time: 11m, alertname: ArchiveFails, exp_alerts: []}
+      - {eval_time: 20m, alertname: ArchiveFails, exp_alerts: [
+          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
+           exp_annotations: {summary: "backup:2384: archiving fails again and again"}}]}
+      - {eval_time: 44m, alertname: ArchiverDown, exp_alerts: []}
+      - {eval_time: 45m, alertname: ArchiverDown, exp_alerts: [
+          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
+           exp_annotations: {summary: "archiver backup:2384 does not answer: nothing is archived"}}]}
+
+  - name: the first trial restore of an archive, a day after the start, fails
+    interval: 1h
+    input_series:
+      - {series: 'archive_verify_failures_total{job="etcd-archive",instance="backup:2384"}', values: 0x23 1x5}
+    alert_rule_test:
+      - {eval_time: 23h, alertname: ArchiveTrialFailed, exp_alerts: []}
+      - {eval_time: 25h, alertname: ArchiveTrialFailed, exp_alerts: [
+          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
+           exp_annotations: {summary: "backup:2384: a trial restore of the archive failed"}}]}
+
+  - name: an archiver was down for days, starts at 3m, and finds that entries were trimmed meanwhile
+    interval: 30s
+    input_series:
+      - {series: 'archive_gaps_total{job="etcd-archive",instance="backup:2384"}', values: _x6 1x20}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: ArchiveGap, exp_alerts: []}
+      - {eval_time: 4m, alertname: ArchiveGap, exp_alerts: [
+          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
+           exp_annotations: {summary: "backup:2384: entries were trimmed before they were archived"}}]}

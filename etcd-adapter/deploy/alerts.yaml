@@ -1,0 +1,104 @@
+# Alert rules for Prometheus. docs/operations/troubles.md says what each alert means and what to do.
+# They expect the scrape jobs `etcd-adapter` (--listen-metrics-urls) and, if there is an archive, `etcd-archive`
+# (--listen-metrics).
+#
+# `increase(x[1d]) > 0` needs a sample from before the event. A process that was down for long, or that exports a
+# counter only after its first increment, has no such sample. So some rules also have `x > 0 unless x offset 1d`: the
+# counter is new, and not 0.
+groups:
+  - name: etcd-adapter
+    rules:
+      - alert: EtcdAdapterDown
+        expr: up{job="etcd-adapter"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "adapter {{ $labels.instance }} does not answer"}
+      - alert: EtcdNoAdapter
+        expr: sum(up{job="etcd-adapter"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "no adapter answers: clients can neither read nor write"}
+      - alert: EtcdAdapterNoJournal
+        # Uses the adapter's own metric, because etcd's metrics do not exist yet while an adapter starts.
+        expr: adapter_trouble{trouble="no-journal"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: the journal does not answer"}
+      - alert: EtcdAdapterStale
+        expr: adapter_view_age_seconds > 10
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: serializable reads are {{ $value | humanizeDuration }} old"}
+      - alert: EtcdAdapterQuota
+        expr: etcd_mvcc_db_total_size_in_bytes{job="etcd-adapter"} / (etcd_server_quota_backend_bytes > 0) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: 80 % of the quota is used"}
+      - alert: EtcdAdapterNoStandby
+        # Silent while the journal is unreachable: then no adapter can be a standby, and EtcdAdapterNoJournal fires.
+        expr: adapter_standby_adapters == 0 and etcd_server_has_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: no other adapter could take over its clients"}
+      - alert: EtcdAdapterSupervisorHangs
+        expr: adapter_trouble{trouble="supervisor-hangs"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: the supervisor hangs, so nothing would restart the adapter"}
+      - alert: EtcdAdapterRestarts
+        expr: increase(adapter_starts_total[1h]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: the adapter process was restarted"}
+      - alert: EtcdAdapterEndsAtOnePosition
+        expr: adapter_ends_at_one_position > 1
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: the adapter process ended {{ $value }} times at one position"}
+      - alert: EtcdAdapterDisagrees
+        expr: adapter_disagrees == 1 or increase(adapter_replays_total[1d]) > 0
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: its state differs from another adapter's"}
+      - alert: EtcdAdapterUpgradeNeeded
+        expr: adapter_trouble{trouble="upgrade-needed"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: an entry needs a newer release"}
+      - alert: EtcdAdapterCertificateExpires
+        expr: adapter_tls_certificate_expiry_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: the certificate of --{{ $labels.certificate }} ends within two weeks"}
+      - alert: EtcdAdapterReloadFailed
+        expr: adapter_trouble{trouble="reload-failed"} > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: changed certificates cannot be used"}
+      - alert: EtcdAdapterBug
+        expr: increase(adapter_command_panics_total[1h]) > 0
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: a command failed because of a bug"}
+      - alert: EtcdAdapterAnswersDropped
+        expr: increase(adapter_answers_lost_total[10m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: clients read too slowly or ask for too much at once"}
+  - name: etcd-archive
+    rules:
+      - alert: ArchiverDown
+        expr: up{job="etcd-archive"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "archiver {{ $labels.instance }} does not answer: nothing is archived"}
+      - alert: ArchiveBehind
+        expr: time() - archive_last_entry_timestamp_seconds > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: the last archived moment is {{ $value | humanizeDuration }} old"}
+      - alert: ArchiveFails
+        expr: increase(archive_failures_total[1h]) > 3
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: archiving fails again and again"}
+      - alert: ArchiveTrialFailed
+        expr: increase(archive_verify_failures_total[2d]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: a trial restore of the archive failed"}
+      - alert: ArchiveGap
+        expr: increase(archive_gaps_total[1d]) > 0 or (archive_gaps_total > 0 unless archive_gaps_total offset 1d)
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: entries were trimmed before they were archived"}
