@@ -23,7 +23,7 @@ const PUTS: u64 = 1000;
 /// Timeout of the slow steps. It is long enough for ten million keys on two cores.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// The number of keys to delete; `HUGE_KEYS` overrides it. docs/TESTING.md has results for millions of keys.
+/// The number of keys to delete; `HUGE_KEYS` overrides it. docs/performance/tuning.md has results for millions.
 fn keys() -> u64 {
     std::env::var("HUGE_KEYS").map_or(100_000, |keys| keys.parse().unwrap())
 }

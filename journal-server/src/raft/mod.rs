@@ -2,7 +2,7 @@
 //!
 //! openraft runs the protocol; this module gives it a log (`log_store`, over `journal-log`), a state machine
 //! (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a runtime. Many of openraft's
-//! defaults do not suit this server. `docs/TESTING.md` lists these pitfalls and their tests.
+//! defaults do not suit this server. `traps.rs` lists these pitfalls and their tests.
 
 mod acknowledged;
 mod confirm;
@@ -22,6 +22,7 @@ pub mod reading;
 mod responder;
 mod runtime;
 mod state_machine;
+mod traps;
 mod types;
 
 pub use crate::raft::fenced::FencedNodes;

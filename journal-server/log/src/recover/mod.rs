@@ -11,6 +11,54 @@
 //! **Stale frames.** Each opening of a log has a higher number than the one before: its incarnation. Every frame
 //! carries the number of the opening that wrote it. If a frame has a lower number than a frame before it, it is a
 //! leftover of an earlier opening, and is never accepted.
+//!
+//! # The recovery table
+//!
+//! What recovery can find in a log when a node starts, how it classifies each finding, and what it does then.
+//! `tests/crash/table.rs` has a case for each item. The positions of a damaged frame are a *hole* until peers repair
+//! them.
+//!
+//! - Bad frame, a later segment follows: damaged. Then: hole, repaired from peers.
+//! - Bad frame, and a later frame's header says that the log was synced beyond it (`synced_upto`): damaged. Then: hole,
+//!   never cut.
+//! - Bad frame, and the only proof that it was synced is in a torn write batch: damaged. Then: hole; the torn batch is
+//!   kept until the repair, so that the proof survives any number of restarts.
+//! - Bad frame, after it only frames of its own write batch: torn. Then: cut together with those frames, without asking
+//!   peers.
+//! - The process was killed, but the machine kept running: data in the page cache, perhaps unsynced. Then: synced
+//!   first, then read.
+//! - Bad last frame, nothing after it: torn. Then: cut, and the leader sends its entries again; if that leader had
+//!   received this node's acknowledgement of them, it fences the node instead.
+//! - Bad last frame, followed by a Mark frame (which an idle log writes as proof of its last sync): damaged. Then:
+//!   hole.
+//! - Bad last frame, a clean stop after it: damaged. Then: hole.
+//! - The log was idle for two seconds or stopped cleanly, and then its last block of entries is lost, together with the
+//!   Mark frames in that block: damaged. Then: hole.
+//! - Bad frames, and a later segment truncates some of them: damaged. Then: hole up to the truncation point; the later
+//!   segment is read frame by frame, because the repair needs a checksum from the frame that records the truncation.
+//! - Bad frame in the last write batch, which also holds a purge, and the purged segments are already deleted: damaged,
+//!   because segments are deleted only after their purge is synced. Then: skipped if the frame's entries are purged;
+//!   otherwise a hole.
+//! - A hint names an entry that is not in the log: the entry was lost in a crash. Then: the hint is dropped, not moved
+//!   to another entry.
+//! - The log ends before what was acknowledged: lost data. Then: the leader fences the node.
+//! - A frame was written twice, and one copy is bad: harmless. Then: the other copy is read.
+//! - Both copies of a vote are bad, a frame follows: recoverable, because that frame's header repeats the vote. Then:
+//!   skipped.
+//! - Both copies of a vote are bad, nothing follows: torn: the vote counts as never synced, and a node sends a vote
+//!   only after syncing it. Then: cut.
+//! - Both copies of a segment's header are bad, its frames were synced: beyond repair. Then: refused, untouched.
+//! - Leftovers of cut frames, after the end of the log: data from an earlier opening of the log (an older incarnation).
+//!   Then: zeroed before anything is appended.
+//! - Blocks that cannot be read, after the end of the log or in a spare segment: never used. Then: the blocks are
+//!   zeroed, or the whole spare segment is replaced.
+//! - The last segment ends with its Seal (the frame that closes a segment), and the next file does not exist: a lost
+//!   segment, because the next file's name is synced before the Seal is written. Then: refused.
+//! - The log has no segment that was ever written to, although the node file says that this node holds the journal: a
+//!   lost log. Then: refused.
+//!
+//! As an exception, a hole may be cut instead of repaired, but only if its entries cannot have been committed.
+//! `journal/repair/cut.rs` of `journal-server` makes this decision, and argues why that rule is safe.
 
 pub(crate) mod classify;
 pub(crate) mod continuation;

@@ -1,28 +1,5 @@
-//! What crash recovery finds and what it does about it: one test for each row. The cases are laid out by hand on a
-//! disk, without randomness: what was synced, what is bad, and what proves it.
-//!
-//! | found | verdict | then |
-//! |---|---|---|
-//! | bad frame, a later segment exists | damaged | hole, repaired from peers |
-//! | bad frame, and a later frame's header (`synced_upto`) proves its sync | damaged | hole, never cut |
-//! | bad frame, only frames of the same write batch after it | torn | cut there, without asking other nodes |
-//! | unsynced frames, left by a kill without a power cut | decided after a sync at startup | kept if good, else cut |
-//! | bad frame, only a torn frame proves its sync | damaged | hole; the torn end is cut only after the repair |
-//! | bad last frame, nothing after it | torn | cut; its entries come back from peers |
-//! | bad last frame, an idle mark or a clean stop after it | damaged | hole |
-//! | the last block of entries is lost, after a long idle time or a clean stop | damaged | hole |
-//! | bad frames, and a later segment truncates some of them | damaged | hole up to the truncation |
-//! | bad last batch, but deleted segments prove that its purge was synced | damaged | skipped if purged, else a hole |
-//! | a hint to an entry that is not in the log | lost in the crash | dropped, never lowered to the last entry |
-//! | the log ends before the last acknowledged entry | lost data | the leader fences the node (`raft/network.rs`) |
-//! | one copy of a doubled frame (a frame written twice) is bad | good | read from the other copy |
-//! | both copies of a vote are bad, a frame follows | harmless: every later frame repeats the vote | skipped |
-//! | both copies of a vote are bad, nothing after them | torn: never acknowledged | cut |
-//! | both copies of a segment's header are bad, the segment has synced frames | damaged beyond repair | refused |
-//! | old frames behind the point of a cut | from an older incarnation | zeroed, and never read again |
-//! | unreadable blocks after the end or in a spare segment | never used | zeroed, or the spare is replaced |
-//! | the last segment ends with its Seal, and no next one exists | lost | refused |
-//! | the log was opened before, but no segment has a header | lost | refused |
+//! One test for each item of the recovery table in `src/recover/mod.rs`. The cases are laid out by hand on a disk,
+//! without randomness: what was synced, what is bad, and what proves it.
 
 // A failed `unwrap` fails the test, and says why.
 #![allow(clippy::unwrap_used)]
