@@ -111,6 +111,12 @@ impl Table {
         if !self.missing.is_empty() {
             text.push_str(&format!("\nNot measured: {}.\n", self.missing.join("; ")));
         }
+        text
+    }
+
+    /// The output of every run, as plain text.
+    pub fn runs(&self) -> String {
+        let mut text = String::new();
         for (title, lines) in &self.appendix {
             text.push_str(&format!("\n{title}:\n\n"));
             lines.iter().for_each(|line| text.push_str(&format!("    {line}\n")));

@@ -62,6 +62,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let table = runtime.block_on(figures::measure(&plan));
+    eprintln!("{}", table.runs());
     if !args.dry {
         let commit = git(&args.repository, &["rev-parse", "--short=12", "HEAD"]);
         figures::write_into(&document, &table.markdown(&procfs::machine(), &commit, &plan.lengths()))?;
