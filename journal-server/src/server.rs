@@ -434,6 +434,7 @@ impl crate::raft::ReplicationAdmission for Disk {
         let ordinary = entries.iter().filter(|entry| entry.kind == journal_log::Kind::Entry as u32);
         let ordinary_bytes: u64 = ordinary.map(|entry| entry.body.len() as u64).sum();
         if entries.is_empty() || self.has_space_for(ordinary_bytes) {
+            self.count(entries.iter().map(|entry| (entry.body.len() + proto::ENTRY_OVERHEAD_BYTES) as u64).sum());
             Ok(())
         } else {
             Err(self.space_level().to_string())

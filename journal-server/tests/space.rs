@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use journal_client::{Cluster, Entry, Journal, Settings, TcpConnector, TrimPolicy};
+use journal_client::{AppendError, Cluster, Entry, Journal, Reason, Settings, TcpConnector, TrimPolicy};
 
 /// Space thresholds that suit the small quotas of these tests.
 const SPACE_FLAGS: [&str; 6] = [
@@ -103,4 +103,23 @@ async fn a_leader_short_of_space_hands_over_first() {
         journal.append(Entry::new(vec![7; 64 << 10])).await.expect("the others have space");
         more -= i32::from(!leads().await);
     }
+}
+
+/// The writer could fill the disks many times over between two samples of their free space. The space below `low` must
+/// remain for the checkpoint that frees the disks.
+#[tokio::test]
+async fn a_fast_writer_is_stopped_at_the_low_threshold() {
+    let nodes = Nodes::start(&["20MiB"; 3]);
+    let journal = nodes.journal().await;
+    let mut written = 0;
+    loop {
+        match journal.append(Entry::new(vec![7; 250 << 10])).await {
+            Ok(_) => written += 250 << 10,
+            Err(AppendError::Rejected(why)) if why.reason == Reason::OutOfSpace => break,
+            Err(error) => panic!("{error}"),
+        }
+        // The quota minus `low`, and one segment, because the size of a journal is measured in whole segments.
+        assert!(written <= 11 << 20, "{written} bytes were admitted");
+    }
+    assert!(written > 1 << 20, "only {written} bytes were admitted");
 }

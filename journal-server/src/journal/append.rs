@@ -230,6 +230,7 @@ impl AppendStream {
                 refused = Some(why);
                 break;
             }
+            self.group.shared.admission.on_admitted(entry.weight());
             let slot = self.outcomes.issue(entry.weight(), message.clone());
             let kind = if entry.urgent { Kind::Urgent } else { Kind::Entry };
             feed.push((slot, kind, entry.crc, entry.payload));

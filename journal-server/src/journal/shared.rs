@@ -90,6 +90,9 @@ pub trait Admission: Send + Sync + 'static {
     /// Whether a piece of a checkpoint is admitted. Pieces are admitted as long as there is disk space for urgent
     /// entries, but have no rate limit.
     fn admit_piece(&self) -> Result<(), Refusal>;
+
+    /// Reports that an entry of this size was admitted, so that the next decision takes its disk space into account.
+    fn on_admitted(&self, _bytes: usize) {}
 }
 
 #[derive(Debug, Clone, Copy)]

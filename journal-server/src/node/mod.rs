@@ -319,4 +319,8 @@ impl Admission for Node {
     fn admit_piece(&self) -> Result<(), Refusal> {
         self.lacks_space(true).map_or(Ok(()), Err)
     }
+
+    fn on_admitted(&self, bytes: usize) {
+        self.disk.count(bytes as u64);
+    }
 }

@@ -6,6 +6,7 @@
 //! away from a slow disk. The maintenance loop, which watches [`Disk::transfers`], does that.
 
 mod checkpoint_space;
+mod estimate;
 pub mod mounts;
 mod slow;
 mod space_level;
@@ -29,16 +30,16 @@ use crate::process::fatal::{ExitReason, FatalError};
 use crate::process::health::Check;
 use crate::process::latencies::{Latencies, RecentLatencies};
 pub use checkpoint_space::CheckpointSizes;
+use estimate::{Measured, SpaceEstimate};
 use journal_log::disk::{Fs, Space};
 pub use slow::{DiskAction, DiskHealth, LatencyMonitor, SLOW_SYNC_WINDOW, TRANSFER_PAUSE};
 use space_level::ReserveUse;
-pub use space_level::{SpaceLevel, SpaceThresholds, available};
+pub use space_level::{SpaceLevel, SpaceThresholds};
 pub use urgent_rate_limit::UrgentRateLimit;
 
 /// Bounds of the interval between two samples of the free space. Within these bounds, the interval is the time in which
 /// writes at `FAST_DISK_BYTES_PER_SECOND` would reach the `low` threshold, where ordinary entries are refused. The
-/// shortest interval is short enough that a disk which writes 500 MB/s skips no space level: it writes 100 MB between
-/// two samples, and the default thresholds are further apart than that.
+/// node counts its own entries between two samples (see `estimate`), so samples mainly detect other users of the disk.
 const SAMPLE_MIN: Duration = Duration::from_millis(200);
 const SAMPLE_MAX: Duration = Duration::from_secs(2);
 const FAST_DISK_BYTES_PER_SECOND: u64 = 2_000_000_000;
@@ -69,8 +70,7 @@ struct Inner {
     space_levels: watch::Sender<SpaceLevel>,
     reserve_use: Mutex<ReserveUse>,
     total_bytes: AtomicU64,
-    free_bytes: AtomicU64,
-    journal_bytes: AtomicU64,
+    estimate: Mutex<SpaceEstimate>,
     /// Bytes that ordinary entries must now leave free for checkpoints.
     kept_free: AtomicU64,
     /// The amount that [`Disk::keep_free_for`] computed last. It may exceed `kept_free`, because an increase takes
@@ -106,8 +106,7 @@ impl Disk {
             space_levels: watch::Sender::new(SpaceLevel::Ok),
             reserve_use: Mutex::default(),
             total_bytes: AtomicU64::new(0),
-            free_bytes: AtomicU64::new(0),
-            journal_bytes: AtomicU64::new(0),
+            estimate: Mutex::default(),
             kept_free: AtomicU64::new(0),
             kept_free_next: AtomicU64::new(0),
             health: AtomicU8::new(DiskHealth::Ok as u8),
@@ -120,7 +119,7 @@ impl Disk {
                 recent: RecentLatencies::default(),
             }),
         }));
-        disk.sampled(space);
+        disk.sampled(space, 0);
         Ok(disk)
     }
 
@@ -139,25 +138,28 @@ impl Disk {
         self.0.reserve_use.lock().takes(self.space_level(), ordinary_bytes)
     }
 
+    /// Counts entries that this node is about to write, so that the space level follows them without a new sample.
+    pub fn count(&self, bytes: u64) {
+        self.update(|estimate| estimate.taken += bytes);
+    }
+
     /// The space level, published whenever it changes.
     pub fn space_levels(&self) -> watch::Receiver<SpaceLevel> {
         self.0.space_levels.subscribe()
     }
 
     pub fn space(&self) -> Space {
-        Space {
-            total_bytes: self.0.total_bytes.load(Ordering::Relaxed),
-            free_bytes: self.0.free_bytes.load(Ordering::Relaxed),
-        }
+        Space { total_bytes: self.0.total_bytes.load(Ordering::Relaxed), free_bytes: self.0.estimate.lock().free.bytes }
     }
 
     /// Sets how many bytes the journals of this node hold on disk. They count against the quota.
     pub fn set_journal_bytes(&self, bytes: u64) {
-        self.0.journal_bytes.store(bytes, Ordering::Relaxed);
+        let mut estimate = self.0.estimate.lock();
+        estimate.journals = Measured { bytes, taken: estimate.taken };
     }
 
     pub fn journal_bytes(&self) -> u64 {
-        self.0.journal_bytes.load(Ordering::Relaxed)
+        self.0.estimate.lock().journals.bytes
     }
 
     /// Keeps space free for the next checkpoints of these journals, by refusing ordinary entries that much earlier.
@@ -220,10 +222,11 @@ impl Disk {
             }
             tokio::time::sleep(self.until_next_sample()).await;
             let (fs, dir) = (self.0.fs.clone(), self.0.dir.clone());
+            let taken = self.0.estimate.lock().taken;
             match env.blocking(move || fs.space(&dir)).await {
                 Ok(space) => {
                     warned = false;
-                    self.sampled(space);
+                    self.sampled(space, taken);
                 }
                 // A warning is enough, because if the disk is gone, the next write fails. The last space level stays in
                 // force.
@@ -285,18 +288,27 @@ impl Disk {
         (syncs.watch.evaluate(now, waiting, peers_healthy), waiting)
     }
 
-    fn sampled(&self, space: Space) {
+    /// Records a sample, which began when the node had taken `taken` bytes.
+    fn sampled(&self, space: Space, taken: u64) {
+        self.0.total_bytes.store(space.total_bytes, Ordering::Relaxed);
+        self.update(|estimate| estimate.free = Measured { bytes: space.free_bytes, taken });
+    }
+
+    /// Changes the estimate, and publishes the resulting space level. The lock keeps the levels in order.
+    fn update(&self, change: impl FnOnce(&mut SpaceEstimate)) {
         let inner = &*self.0;
-        inner.total_bytes.store(space.total_bytes, Ordering::Relaxed);
-        inner.free_bytes.store(space.free_bytes, Ordering::Relaxed);
-        let free = available(space.free_bytes, self.journal_bytes(), inner.quota);
-        let space_level = inner.thresholds.evaluate(free, self.kept_free(), self.space_level());
-        inner.space_level.store(space_level as u8, Ordering::Relaxed);
-        inner.space_levels.send_if_modified(|current| std::mem::replace(current, space_level) != space_level);
+        let mut estimate = inner.estimate.lock();
+        change(&mut estimate);
+        let before = self.space_level();
+        let space_level = inner.thresholds.evaluate(estimate.available(inner.quota), self.kept_free(), before);
+        if space_level != before {
+            inner.space_level.store(space_level as u8, Ordering::Relaxed);
+            inner.space_levels.send_replace(space_level);
+        }
     }
 
     fn until_next_sample(&self) -> Duration {
-        let free = available(self.space().free_bytes, self.journal_bytes(), self.0.quota);
+        let free = self.0.estimate.lock().available(self.0.quota);
         let spare = free.saturating_sub(self.0.thresholds.low().saturating_add(self.kept_free()));
         let fills_in = Duration::from_millis(spare / (FAST_DISK_BYTES_PER_SECOND / 1000));
         fills_in.clamp(SAMPLE_MIN, SAMPLE_MAX)

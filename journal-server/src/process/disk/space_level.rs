@@ -147,14 +147,6 @@ fn margin(threshold: u64) -> u64 {
     (threshold / 10).min(256 << 20)
 }
 
-/// Bytes that the node may still write: its free space or the rest of its quota, whichever is less.
-pub fn available(free_bytes: u64, used_bytes: u64, quota: Option<u64>) -> u64 {
-    match quota {
-        Some(quota) => free_bytes.min(quota.saturating_sub(used_bytes)),
-        None => free_bytes,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -250,14 +242,6 @@ mod tests {
             config::SpaceThresholds { low: Bytes(1 << 30), urgent: Bytes(3), reserve: Bytes(2), floor: Bytes(1) };
         let error = SpaceThresholds::of(&large, 1 << 20).unwrap_err();
         assert!(error.contains("more than the whole disk has"), "{error}");
-    }
-
-    #[test]
-    fn a_quota_counts_like_a_full_disk() {
-        assert_eq!(available(1000, 400, None), 1000);
-        assert_eq!(available(1000, 400, Some(500)), 100);
-        assert_eq!(available(50, 400, Some(500)), 50);
-        assert_eq!(available(1000, 600, Some(500)), 0);
     }
 
     proptest! {
