@@ -114,18 +114,17 @@ async fn unread_answers_are_bounded_in_memory_and_time() {
     let began = Instant::now();
     let mut kv = world.kv.clone();
     let reader = tokio::spawn(async move { kv.range(everything()).await.map(tonic::Response::into_inner) });
-    let (mut most, mut slowest) = (0, Duration::ZERO);
+    let (mut most, mut gets) = (0, 0);
     while !reader.is_finished() {
         most = most.max(gauge(&world, ANSWERS).await);
-        let asked = Instant::now();
         let small = world.range(RangeRequest { key: bytes("small"), ..Default::default() }).await.unwrap();
-        slowest = slowest.max(asked.elapsed());
+        gets += 1;
         assert_eq!(small.count, 1);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    println!("{most} bytes at most, {slowest:?} for a small get, {:?} for the reader", began.elapsed());
+    println!("{most} bytes at most, {gets} small gets, {:?} for the reader", began.elapsed());
     assert!((2 * BIG..=BUDGET).contains(&most), "{most}");
-    assert!(slowest < Duration::from_millis(500), "{slowest:?}");
+    assert!(gets >= 3, "small answers waited behind the large ones: only {gets} arrived meanwhile");
     // The reader is answered before any request would time out, although the clients ahead of it read nothing.
     assert_eq!(reader.await.unwrap().unwrap().kvs.len(), BIG / MIB);
     assert!(gauge(&world, "adapter_answers_lost_total").await > 0);

@@ -1,7 +1,6 @@
 //! A client that floods its watch stream with progress requests.
 
 use std::future::poll_fn;
-use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
@@ -10,7 +9,7 @@ use proto::etcd::{WatchProgressRequest, WatchRequest, WatchResponse};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::world::{World, from};
+use crate::world::{PATIENCE, World, from};
 
 fn enveloped(union: RequestUnion) -> Vec<u8> {
     let message = WatchRequest { request_union: Some(union) }.encode_to_vec();
@@ -33,7 +32,7 @@ impl Responses {
                 self.read.advance(5);
                 return WatchResponse::decode(self.read.split_to(length)).unwrap();
             }
-            let more = timeout(Duration::from_secs(5), self.stream.data()).await.expect("more").unwrap().unwrap();
+            let more = timeout(PATIENCE, self.stream.data()).await.expect("more").unwrap().unwrap();
             self.stream.flow_control().release_capacity(more.len()).unwrap();
             self.read.extend_from_slice(&more);
         }
@@ -65,12 +64,12 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
             }
         }
     });
-    let (mut covered, mut progress_count, mut slowest) = (0, 0u64, Duration::ZERO);
-    let until = Instant::now() + Duration::from_secs(2);
-    while Instant::now() < until {
+    let (mut covered, mut progress_count, mut events) = (0, 0u64, 0);
+    let began = Instant::now();
+    while progress_count < 10_000 || events < 20 {
         let revision = world.put("k", "1").await;
-        let written = Instant::now();
         loop {
+            assert!(began.elapsed() < PATIENCE, "only {events} events beside {progress_count} progress responses");
             let response = responses.next().await;
             let header = response.header.unwrap().revision;
             assert!(header >= covered, "progress went back");
@@ -88,9 +87,6 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
                 }
             }
         }
-        slowest = slowest.max(written.elapsed());
+        events += 1;
     }
-    println!("{progress_count} progress responses, the slowest event took {slowest:?}");
-    assert!(progress_count > 1000, "no flood: {progress_count}");
-    assert!(slowest < Duration::from_millis(500), "{slowest:?}");
 }

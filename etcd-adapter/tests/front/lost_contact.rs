@@ -256,7 +256,7 @@ async fn a_quiet_adapter_detects_a_stale_tail() {
     put(first.clone(), "after").await.unwrap();
     let began = std::time::Instant::now();
     while applied() <= stale.next() {
-        assert!(began.elapsed() < Duration::from_secs(6), "the stale tail stream is not detected");
+        assert!(began.elapsed() < crate::world::PATIENCE, "the stale tail stream is not detected");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // The tail stream really was silent for a while.

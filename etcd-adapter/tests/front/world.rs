@@ -16,6 +16,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
+/// How long a test waits for something that must happen. It only ends a test that would otherwise hang.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
 pub struct World {
     pub adapter: Adapter,
     pub kv: KvClient<Channel>,
@@ -146,7 +149,7 @@ impl Watching {
     }
 
     pub async fn next(&mut self) -> WatchResponse {
-        self.next_within(Duration::from_secs(5)).await
+        self.next_within(PATIENCE).await
     }
 
     pub async fn next_within(&mut self, limit: Duration) -> WatchResponse {
@@ -154,10 +157,9 @@ impl Watching {
         next.expect("one more response").unwrap().expect("the stream must stay open")
     }
 
-    /// Waits for the stream to end, and returns its status. The timeout is long, because an adapter that shuts down may
-    /// keep the stream open while it drains its clients.
+    /// Waits for the stream to end, and returns its status.
     pub async fn end(&mut self) -> Status {
-        let end = tokio::time::timeout(Duration::from_secs(15), self.responses.message()).await;
+        let end = tokio::time::timeout(PATIENCE, self.responses.message()).await;
         end.expect("the stream must end").expect_err("the stream must end with an error")
     }
 

@@ -59,7 +59,7 @@ async fn entries_not_sent_to_a_dead_leader_go_to_the_next() {
     assert_eq!(world.texts().len(), 21);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_silent_leader_is_left_within_three_seconds() {
     let world = World::new(3);
     let journal = world.journal();
@@ -77,7 +77,7 @@ async fn a_silent_leader_is_left_within_three_seconds() {
     assert_eq!(world.texts(), ["before", "after"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_newer_term_ends_streams_to_the_old_leader() {
     let world = World::new(3);
     let journal = Arc::new(world.journal());
@@ -171,7 +171,7 @@ async fn an_append_waits_for_a_leader() {
     waiting.await.unwrap().unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unsent_entry_is_rejected_at_the_leader_timeout() {
     let world = World::new(3);
     world.elect(None);
@@ -195,7 +195,7 @@ async fn an_append_without_any_node_is_rejected() {
     assert!(matches!(outcome, Err(AppendError::Rejected(_))), "{outcome:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_missing_journal_is_reported_at_once() {
     let world = World::new(3);
     let journal = world.cluster(test_settings()).journal_with_id(proto::JournalId(404));
@@ -337,7 +337,7 @@ async fn bytes_in_flight_stay_within_the_limit_of_the_node() {
     assert!(in_flight() <= 1 << 20, "{} bytes in flight", in_flight());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn callers_wait_while_too_many_bytes_are_unanswered() {
     let world = World::new(1);
     let settings = journal_client::Settings { unanswered_bytes_max: 100_000, ..test_settings() };

@@ -176,7 +176,7 @@ async fn a_tail_can_be_read_from_the_nearest_node() {
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_silent_node_is_left_when_others_have_more() {
     let world = World::new(3);
     fill(&world, 2).await;

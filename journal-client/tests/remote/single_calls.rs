@@ -115,7 +115,7 @@ async fn a_tail_that_went_back_is_an_error() {
     assert!(matches!(journal.check_tail().await, Err(Error::Shorter { tail: Position(3), .. })));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn calls_end_at_the_leader_timeout() {
     let world = World::new(3);
     (0..3).for_each(|node| world.freeze(node));
@@ -153,7 +153,7 @@ async fn names_are_resolved_and_created() {
     assert!(cluster.journal(&name("absent")).await.is_ok());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_name_is_resolved_while_some_nodes_are_gone() {
     let world = World::new(3);
     world.kill(0);
