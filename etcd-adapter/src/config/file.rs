@@ -1,9 +1,8 @@
-//! `--config-file`: etcd's configuration file, with one `name: value` per line.
-//!
-//! The parser reads the subset of YAML that such files use: scalars (quoted or not), lists (in brackets or with
-//! dashes), and one level of nested blocks. Anything else is reported with its line number, never guessed.
+//! `--config-file`: etcd's configuration file, in YAML or JSON. This module translates it into flags.
 
 use std::collections::BTreeMap;
+
+use yaml_rust2::{Yaml, YamlLoader};
 
 /// The nested blocks of etcd's file. A setting in a block stands for the flag with the same name plus a prefix:
 /// `cert-file` in `peer-transport-security` is `peer-cert-file`. Each tuple has the block's name, the prefix for most
@@ -14,142 +13,58 @@ const BLOCKS: [(&str, &str, &str); 3] = [
     ("socket-options", "socket-", ""),
 ];
 
-/// Reads the text into flags and their values, or reports each problem with its line.
+/// Reads the text into flags and their values, or reports the problems. As in etcd, only the first document counts.
 pub fn parse(text: &str) -> Result<BTreeMap<String, String>, Vec<String>> {
-    let mut reader = Reader::default();
-    for (number, line) in text.lines().enumerate() {
-        if let Err(why) = reader.line(line) {
-            reader.problems.push(format!("config-file: line {}: {why}", number + 1));
-        }
-    }
-    if reader.list.is_some() {
-        reader.problems.push("config-file: the last list has no closing bracket".into());
-    }
-    if reader.problems.is_empty() { Ok(reader.settings) } else { Err(reader.problems) }
-}
-
-#[derive(Default)]
-struct Reader {
-    settings: BTreeMap<String, String>,
-    problems: Vec<String>,
-    /// The name of the last unindented setting, if it had no value. Indented settings that follow belong to the block
-    /// of this name.
-    open: Option<String>,
-    /// The flag name of the last setting, indented or not, if it had no value. Lines of the form `- item` that follow
-    /// are the items of this setting's list.
-    bare: Option<String>,
-    /// The text so far of a setting whose list spans several lines, such as `name: [a, b,`. `None` again once the
-    /// closing bracket has been read.
-    list: Option<String>,
-}
-
-impl Reader {
-    fn line(&mut self, line: &str) -> Result<(), String> {
-        let mut line = without_comment(line).trim_end().to_owned();
-        if line.is_empty() || line == "---" {
-            return Ok(());
-        }
-        if line.starts_with('\t') {
-            return Err("indent with spaces".into());
-        }
-        if let Some(begun) = self.list.take() {
-            if line.ends_with(':') || line.contains(": ") {
-                return Err("the list before it has no closing bracket".into());
-            }
-            line = format!("{begun} {}", line.trim_start());
-        }
-        if line.split_once(": ").is_some_and(|(_, value)| value.trim_start().starts_with('[')) && !line.ends_with(']') {
-            self.list = Some(line);
-            return Ok(());
-        }
-        let text = line.trim_start();
-        if let Some(item) = text.strip_prefix("- ") {
-            let Some(name) = self.bare.clone() else { return Err("an item without a list".into()) };
-            let item = scalar(item)?;
-            let list = self.settings.entry(name).or_default();
-            if !list.is_empty() {
-                list.push(',');
-            }
-            list.push_str(&item);
-            return Ok(());
-        }
-        let (name, value) = text.split_once(':').ok_or("write name: value")?;
-        if !value.is_empty() && !value.starts_with(' ') {
-            return Err("a space is missing after the colon".into());
-        }
-        let (name, value) = (scalar(name)?, value.trim());
-        let full = match (line.starts_with(' '), &self.open) {
-            (false, _) => {
-                self.open = value.is_empty().then(|| name.clone());
-                name
-            }
-            (true, None) => return Err(format!("`{name}` is indented, but belongs to no block")),
-            (true, Some(block)) if block == "feature-gates" => {
-                let gate = format!("{name}={}", scalar(value)?);
-                let gates = self.settings.entry(block.clone()).or_default();
-                if !gates.is_empty() {
-                    gates.push(',');
+    let problem = |why: &dyn std::fmt::Display| format!("config-file: {why}");
+    let documents = YamlLoader::load_from_str(text).map_err(|error| vec![problem(&error)])?;
+    let (mut settings, mut problems) = (BTreeMap::new(), Vec::new());
+    let mut set = |flag: String, value: &Yaml| match value_of(&flag, value) {
+        _ if value.is_null() => {}
+        None => problems.push(problem(&format_args!("`{flag}` takes no nested settings"))),
+        Some(_) if settings.contains_key(&flag) => problems.push(problem(&format_args!("`{flag}` is set twice"))),
+        Some(value) => drop(settings.insert(flag, value)),
+    };
+    let top = documents.first().unwrap_or(&Yaml::Null);
+    for (name, value) in entries(top).ok_or_else(|| vec![problem(&"write one `name: value` for each setting")])? {
+        match (BLOCKS.iter().find(|(block, ..)| *block == name), entries(value)) {
+            (Some((_, prefix, allowed_prefix)), Some(nested)) => {
+                for (name, value) in nested {
+                    let prefix = if name.starts_with("allowed-") { allowed_prefix } else { prefix };
+                    set(format!("{prefix}{name}"), value);
                 }
-                gates.push_str(&gate);
-                return Ok(());
             }
-            (true, Some(block)) => match BLOCKS.iter().find(|(known, ..)| known == block) {
-                Some((.., prefix)) if name.starts_with("allowed-") => format!("{prefix}{name}"),
-                Some((_, prefix, _)) => format!("{prefix}{name}"),
-                None => return Err(format!("`{block}` takes no nested settings")),
-            },
-        };
-        self.bare = value.is_empty().then(|| full.clone());
-        if value.is_empty() {
-            return Ok(());
-        }
-        let value = match value.strip_prefix('[').and_then(|list| list.strip_suffix(']')) {
-            Some(list) => list.split(',').map(scalar).collect::<Result<Vec<_>, _>>()?.join(","),
-            None => scalar(value)?,
-        };
-        match self.settings.insert(full.clone(), value) {
-            None => Ok(()),
-            Some(_) => Err(format!("`{full}` is set twice")),
+            _ => set(name, value),
         }
     }
+    if problems.is_empty() { Ok(settings) } else { Err(problems) }
 }
 
-/// Strips the comment from a line. A comment starts at a `#` that begins a word outside quotes.
-fn without_comment(line: &str) -> &str {
-    let mut quoted = None;
-    let mut before = ' ';
-    for (at, c) in line.char_indices() {
-        match quoted {
-            Some(quote) if c == quote => quoted = None,
-            Some(_) => {}
-            None if (c == '"' || c == '\'') && !before.is_alphanumeric() => quoted = Some(c),
-            None if c == '#' && before == ' ' => return &line[..at],
-            None => {}
-        }
-        before = c;
+/// The names and values of a block, which may be empty. `None` if this is not a block.
+fn entries(block: &Yaml) -> Option<Vec<(String, &Yaml)>> {
+    if block.is_null() {
+        return Some(Vec::new());
     }
-    line
+    block.as_hash()?.iter().map(|(name, value)| Some((scalar(name)?, value))).collect()
 }
 
-fn scalar(text: &str) -> Result<String, String> {
-    let text = text.trim();
-    let quoted =
-        |quote: char| text.strip_prefix(quote).map(|rest| rest.strip_suffix(quote).ok_or("a quote is missing"));
-    match (quoted('"'), quoted('\'')) {
-        (Some(inner), _) => {
-            let inner = inner?;
-            if inner.contains('\\') {
-                return Err("escapes are not supported: use single quotes".into());
-            }
-            Ok(inner.to_owned())
+/// A value as its flag takes it, with commas between the items of a list.
+fn value_of(flag: &str, value: &Yaml) -> Option<String> {
+    let items: Option<Vec<String>> = match value {
+        Yaml::Array(items) => items.iter().map(scalar).collect(),
+        Yaml::Hash(_) if flag == "feature-gates" => {
+            entries(value)?.into_iter().map(|(gate, on)| Some(format!("{gate}={}", scalar(on)?))).collect()
         }
-        (_, Some(inner)) => Ok(inner?.replace("''", "'")),
-        (None, None) => match text.chars().next() {
-            Some('{' | '&' | '*' | '|' | '>' | '!' | '%' | '@' | '`') => {
-                Err(format!("`{text}` uses YAML that is not supported here: quote it if it is a value"))
-            }
-            _ => Ok(if text == "null" || text == "~" { String::new() } else { text.to_owned() }),
-        },
+        _ => return scalar(value),
+    };
+    Some(items?.join(","))
+}
+
+fn scalar(value: &Yaml) -> Option<String> {
+    match value {
+        Yaml::String(text) | Yaml::Real(text) => Some(text.clone()),
+        Yaml::Integer(number) => Some(number.to_string()),
+        Yaml::Boolean(on) => Some(on.to_string()),
+        _ => None,
     }
 }
 
@@ -203,18 +118,26 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_line_is_an_error_that_names_it() {
+    fn generated_files_are_read() {
+        let expected = [pair("cert-file", "c"), pair("feature-gates", "A=true"), pair("name", "a b")];
+        for text in [
+            r#"{"name": "a b", "client-transport-security": {"cert-file": "c"}, "feature-gates": {"A": true}}"#,
+            "name: >-\n  a\n  b\npeer-transport-security: {}\ncert-file: \"\\x63\"\nfeature-gates: A=true\n",
+        ] {
+            assert_eq!(settings(text), expected, "{text}");
+        }
+        assert_eq!(settings("# nothing\n"), []);
+    }
+
+    #[test]
+    fn a_mistake_is_reported_with_its_line_or_its_setting() {
         for (text, why) in [
-            ("name", "line 1: write name: value"),
-            ("a: 1\nname:x", "line 2: a space is missing"),
-            ("  name: x", "line 1: `name` is indented"),
-            ("name: {a: b}", "line 1: `{a: b}` uses YAML"),
-            ("name: 'a", "line 1: a quote is missing"),
-            ("name: a\nname: b", "line 2: `name` is set twice"),
-            ("other:\n  name: a", "line 2: `other` takes no nested settings"),
-            ("- a", "line 1: an item without a list"),
-            ("a: [b,\nc: d", "line 2: the list before it has no closing bracket"),
-            ("a: [b,\nc", "the last list has no closing bracket"),
+            ("name", "write one `name: value`"),
+            ("- a", "write one `name: value`"),
+            ("a: 1\nname: 'a", "line 2"),
+            ("name: a\nname: b", "duplicated key"),
+            ("cert-file: a\nclient-transport-security:\n  cert-file: b", "`cert-file` is set twice"),
+            ("other:\n  name: a", "`other` takes no nested settings"),
         ] {
             let problems = parse(text).unwrap_err();
             assert!(problems[0].contains(why), "{text}: {problems:?}");
