@@ -10,7 +10,7 @@ use local_cluster::{Adapter, Cluster, Options, Signal, get};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::support::{Deployment, Etcdctl, TIMEOUT, wait_until, with_certificate_auth};
+use crate::support::{Deployment, Etcdctl, TIMEOUT, kill_child, metric_value, wait_until, with_certificate_auth};
 
 /// Number of writers in a `SteadyLoad`. Each has one write in flight, so a crash may fail at most this many writes.
 const WRITERS: u64 = 4;
@@ -51,18 +51,6 @@ impl SteadyLoad {
         assert!(report["reads"].as_u64().unwrap() > 500, "too few reads: {report}");
         report
     }
-}
-
-/// The value of an adapter's metric, or 0 if the metric cannot be read.
-async fn metric_value(adapter: &Adapter, metric: &str) -> u64 {
-    let Ok(page) = get(adapter.metrics_endpoint(), "/metrics", TIMEOUT).await else { return 0 };
-    let line = page.body.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
-    line.and_then(|value| value.parse().ok()).unwrap_or_default()
-}
-
-fn kill_child(adapter: &Adapter) {
-    let child = adapter.child().expect("the adapter process is running");
-    assert!(Command::new("kill").args(["-9", &child.to_string()]).status().unwrap().success());
 }
 
 /// A crash may fail the writes in flight, but an upgrade must not fail any request.

@@ -12,12 +12,10 @@ mod etcdctl;
 mod failover;
 mod huge_delete;
 mod journal_failures;
-mod killed;
 mod load;
-mod lost_for_good;
 mod nearest;
 mod patroni;
 mod same_output;
 mod soak;
+#[path = "../support/adapters.rs"]
 mod support;
-mod two_writers;

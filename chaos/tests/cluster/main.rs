@@ -1,14 +1,13 @@
 //! Clusters of real processes under load, with every kind of fault that a machine can have. Afterwards each
 //! test checks that all clients got correct answers.
 //!
-//! Each file tests one topic, and all files are compiled into one test binary. `make test` runs only two tests at a
+//! Each file tests one topic, and all files are compiled into one test binary. `make test-all` runs one test at a
 //! time, because they measure times, and more would compete for the same cores.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
 mod alerts;
-mod all_killed;
 mod alone;
 mod catalogue_past;
 mod certificates_renewed;
@@ -41,6 +40,7 @@ mod sizes;
 mod slow_disk;
 mod stale;
 mod stalled;
+#[path = "../support/nodes.rs"]
 mod support;
 mod trimmed_beyond;
 mod unread;

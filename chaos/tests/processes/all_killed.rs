@@ -1,11 +1,7 @@
 //! All nodes are killed at once, under load. This loses no writes, not even unsynced ones, because they stay in the
 //! page cache. Only a power failure loses unsynced writes, and the simulation covers that case.
 
-use std::time::Duration;
-
-use tokio::time::sleep;
-
-use crate::support::ClusterTest;
+use crate::nodes::ClusterTest;
 
 #[tokio::test]
 async fn killing_all_nodes_loses_no_acknowledged_entry() {
@@ -18,7 +14,7 @@ async fn killing_all_nodes_loses_no_acknowledged_entry() {
             node.start().unwrap();
         }
         test.cluster.wait_ready().await.unwrap();
-        sleep(Duration::from_secs(1)).await;
+        test.wait_for_appends().await;
     }
     test.end().await;
     for number in 0..3 {
@@ -31,6 +27,7 @@ async fn a_stopped_cluster_starts_again_from_its_directory() {
     let dir = tempfile::tempdir().unwrap();
     let options = || local_cluster::Options { dir: Some(dir.path().to_owned()), ..Default::default() };
     let mut test = ClusterTest::begin_with(options()).await;
+    test.wait_for_appends().await;
     let endpoints = test.cluster.endpoints();
     let (_, before) = test.end().await;
     assert_eq!(test.cluster.stop().await, Vec::<String>::new(), "had to be killed");

@@ -1,8 +1,23 @@
-//! An adapter is killed during writes, and starts again.
+//! The leader of a journal, or an adapter, is killed during writes, and starts again.
 
-use std::time::Duration;
+use crate::nodes::ClusterTest;
+use crate::support::{Deployment, TIMEOUT, wait_until};
 
-use crate::support::{Deployment, TIMEOUT};
+#[tokio::test]
+async fn a_killed_leader_loses_no_acknowledged_entry() {
+    let mut test = ClusterTest::begin().await;
+    for _ in 0..2 {
+        let leader = test.cluster.node(test.leader().await);
+        leader.kill9();
+        test.wait_for_appends().await;
+        leader.start().unwrap();
+        test.cluster.wait_ready().await.unwrap();
+    }
+    test.end().await;
+    for number in 0..3 {
+        test.assert_same_entries_on(number).await;
+    }
+}
 
 #[tokio::test]
 async fn a_killed_adapter_loses_no_acknowledged_write() {
@@ -23,7 +38,13 @@ async fn a_killed_adapter_loses_no_acknowledged_write() {
                 last
             });
         }
-        tokio::time::sleep(Duration::from_millis(700)).await;
+        let mut client = deployment.client(0);
+        for writer in 0..8 {
+            // A value of two digits shows that the writer has received answers.
+            let key = format!("killed/{round}/{writer}");
+            let has_written = async || client.get(&key).await.unwrap().is_some_and(|(value, _)| value.len() > 1);
+            wait_until("each writer has written", has_written).await;
+        }
         deployment.adapters[0].kill9();
         let mut acknowledged = Vec::new();
         while let Some(last) = writers.join_next().await {

@@ -1,58 +1,46 @@
 //! Two adapters on one journal: each serves the writes that the other has acknowledged.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use proto::etcd::compare::{CompareTarget, TargetUnion};
 use proto::etcd::request_op::Request;
 use proto::etcd::{Compare, PutRequest, RequestOp, TxnRequest};
-use tokio::time::Instant;
 
 use crate::support::{Client, Deployment};
 
-const DURATION: Duration = Duration::from_secs(5);
+/// How often each client writes.
+const ROUNDS: u64 = 50;
 
 #[tokio::test]
 async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
     let deployment = Deployment::on_a_journal(2).await;
-    let until = Instant::now() + DURATION;
     let mut readers = tokio::task::JoinSet::new();
     for number in 0..8 {
         let (mut one, mut other) = (deployment.client(number % 2), deployment.client((number + 1) % 2));
         readers.spawn(async move {
             let key = format!("register/{number}");
-            let mut count = 0;
-            while Instant::now() < until {
+            for count in 0..ROUNDS {
                 let value = count.to_string();
                 let revision = one.put(&key, value.clone()).await.unwrap();
                 let (found, mod_revision) = other.get(&key).await.unwrap().expect("the key was just written");
                 assert_eq!((found, mod_revision), (Bytes::from(value), revision));
                 std::mem::swap(&mut one, &mut other);
-                count += 1;
             }
-            count
         });
     }
-    let mut rounds = 0;
-    while let Some(count) = readers.join_next().await {
-        rounds += count.unwrap();
-    }
-    println!("    {rounds} writes were read back at the other adapter");
-    assert!(rounds > 200, "too few rounds: {rounds}");
+    readers.join_all().await;
     deployment.stop().await;
 }
 
 #[tokio::test]
 async fn concurrent_compare_and_swap_loses_no_increment() {
     let deployment = Deployment::on_a_journal(2).await;
-    let until = Instant::now() + DURATION;
     deployment.client(0).put("counter", "0").await.unwrap();
     let mut counters = tokio::task::JoinSet::new();
     for number in 0..8 {
         let mut client = deployment.client(number % 2);
         counters.spawn(async move {
             let mut succeeded = 0u64;
-            while Instant::now() < until {
+            for _ in 0..ROUNDS {
                 succeeded += u64::from(increment(&mut client).await);
             }
             succeeded
@@ -66,7 +54,8 @@ async fn concurrent_compare_and_swap_loses_no_increment() {
         let (value, _) = deployment.client(number).get("counter").await.unwrap().unwrap();
         assert_eq!(std::str::from_utf8(&value).unwrap(), succeeded.to_string());
     }
-    assert!(succeeded > 50, "too few increments: {succeeded}");
+    // An increment fails only if another one succeeds meanwhile.
+    assert!(succeeded >= ROUNDS, "too few increments: {succeeded}");
     println!("    {succeeded} increments");
     deployment.stop().await;
 }

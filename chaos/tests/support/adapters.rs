@@ -6,7 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use local_cluster::{Adapter, AdapterOptions, CertificateFiles, Cluster, Options, Ports};
+use local_cluster::{Adapter, AdapterOptions, CertificateFiles, Cluster, Options, Ports, get};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{PutRequest, RangeRequest};
 use tokio::time::{Instant, sleep};
@@ -128,6 +128,19 @@ pub fn with_certificate_auth(port: u16, files: &CertificateFiles) -> Vec<String>
         format!("--trusted-ca-file={}", files.ca.display()),
         "--client-cert-auth".into(),
     ]
+}
+
+/// The value of an adapter's metric, or 0 if the metric cannot be read.
+pub async fn metric_value(adapter: &Adapter, metric: &str) -> u64 {
+    let Ok(page) = get(adapter.metrics_endpoint(), "/metrics", TIMEOUT).await else { return 0 };
+    let line = page.body.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
+    line.and_then(|value| value.parse().ok()).unwrap_or_default()
+}
+
+/// Kills the adapter process, but not its supervisor.
+pub fn kill_child(adapter: &Adapter) {
+    let child = adapter.child().expect("the adapter process is running");
+    assert!(Command::new("kill").args(["-9", &child.to_string()]).status().unwrap().success());
 }
 
 /// Returns once the condition holds.

@@ -56,6 +56,17 @@ impl ClusterTest {
         self.cluster.others(leader).map(|(number, _)| number).next().unwrap()
     }
 
+    /// Waits until the load has appended 200 more entries.
+    pub async fn wait_for_appends(&self) {
+        let first = std::cell::Cell::new(None);
+        eventually("the load has appended more", Duration::from_secs(60), async || {
+            let Ok(checked) = self.journal.check_tail().await else { return false };
+            first.set(first.get().or(Some(checked.tail.0)));
+            first.get().is_some_and(|first| checked.tail.0 > first + 200)
+        })
+        .await;
+    }
+
     /// Stops the load, reads the whole journal, and checks it against the answers that clients got.
     pub async fn end(&mut self) -> (History, Verdict) {
         let history = self.traffic.take().expect("the load was already stopped").stop().await;

@@ -13,7 +13,6 @@ mod calls;
 mod checkpoint;
 mod checkpoints;
 mod cold;
-mod conformance;
 mod dashboards;
 mod divergence;
 mod elections;

@@ -1,11 +1,12 @@
 //! h2spec, the conformance tests of HTTP/2, against an adapter.
 
 use std::collections::BTreeSet;
-use std::io::Write;
-use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::world::start;
+use etcd_adapter::adapter::Adapter;
+use etcd_adapter::config::Config;
+
+use crate::{peer, skipped};
 
 /// The h2spec tests that may fail. Each is given by its section and the beginning of its description.
 const ACCEPTED: &[(&str, &str)] = &[
@@ -45,19 +46,11 @@ fn failed(report: &str) -> BTreeSet<(String, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h2spec_finds_no_failure_that_is_not_accepted() {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("chaos/peers/h2spec/build");
-    let built = Command::new(script).stderr(Stdio::inherit()).output().unwrap();
-    let program = String::from_utf8(built.stdout).unwrap().trim().to_owned();
-    if program.is_empty() {
-        println!("    SKIPPED: there is no h2spec");
-        if let Some(list) = std::env::var_os("SKIPPED_LIST") {
-            let mut list = std::fs::OpenOptions::new().append(true).create(true).open(list).unwrap();
-            writeln!(list, "there is no h2spec").unwrap();
-        }
-        return;
-    }
+    let Some(program) = peer("h2spec") else { return skipped("there is no h2spec") };
+    let urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
     // Set a limit, because h2spec opens as many streams as the server allows.
-    let adapter = start(&["--max-concurrent-streams", "100"], "http://127.0.0.1:0").await;
+    let args = ["etcd-adapter", "--ephemeral", "--max-concurrent-streams=100"].into_iter().chain(urls);
+    let adapter = Adapter::start(Config::load(args, Default::default()).unwrap()).await.unwrap();
     let port = adapter.addresses[0].rsplit(':').next().unwrap().to_owned();
     let folder = tempfile::tempdir().unwrap();
     let report = folder.path().join("report.xml");

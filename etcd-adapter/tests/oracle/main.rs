@@ -4,12 +4,13 @@
 //! The oracle is a separate program, in `chaos/peers/oracle`. It embeds etcd, starts the adapters that it needs, and
 //! prints how to reproduce a failure.
 //!
-//! `files.rs` tests etcd's file formats, with etcd's own programs.
+//! `files.rs` tests etcd's file formats, with etcd's own programs. `h2spec.rs` runs the conformance suite of HTTP/2.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
 mod files;
+mod h2spec;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,18 @@
+//! The most telling tests with real processes, for `make test`. They need no other software and no root, and they wait
+//! for events instead of measuring times. The long ones are in `../cluster` and `../adapters`.
+
+// `unwrap` is the clearest way for a test to fail.
+#![allow(clippy::unwrap_used)]
+
+mod all_killed;
+mod failover;
+mod killed;
+mod lost_for_good;
+mod two_writers;
+
+#[expect(dead_code, unused_imports, reason = "the long tests use the rest")]
+#[path = "../support/nodes.rs"]
+mod nodes;
+#[expect(dead_code, reason = "the long tests use the rest")]
+#[path = "../support/adapters.rs"]
+mod support;
