@@ -1,7 +1,8 @@
 //! Real API servers, a scheduler and controllers, with their state in adapters.
 //!
-//! Building these Kubernetes programs takes long, so these tests are not part of `make test`; `make test-kubernetes`
-//! runs them. Each file tests one topic, and all files are compiled into one test binary.
+//! Building these Kubernetes programs takes long, so only `make test-kubernetes` runs these tests. The exception is
+//! `prebuilt.rs`, which is part of `make test-all`. Each file tests one topic, and all files are compiled into one test
+//! binary.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
@@ -11,6 +12,7 @@ mod kubeadm;
 mod lists;
 mod moved;
 mod one_server;
+mod prebuilt;
 mod scheduled;
 mod support;
 mod two_servers;

@@ -32,7 +32,11 @@ impl Stack {
 
     /// Like `start`, with more flags for each adapter. `flags` receives the adapter's directory and a free port.
     pub async fn start_with(adapters: usize, flags: impl Fn(&Path, u16) -> Vec<String>) -> Stack {
-        let plane = plane();
+        Stack::start_under(plane(), adapters, flags).await
+    }
+
+    /// Like `start_with`, for this control plane.
+    pub async fn start_under(plane: ControlPlane, adapters: usize, flags: impl Fn(&Path, u16) -> Vec<String>) -> Stack {
         let cluster = Cluster::start(Options::default()).await.unwrap();
         let dir = tempfile::tempdir().unwrap();
         let adapters: Vec<_> = (0..adapters)

@@ -256,7 +256,10 @@ fn make_directory(port: u16, path: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_moment_is_restored_from_an_s3_server() {
-    let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/s3")).stderr(Stdio::inherit()).output();
+    let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/conda"))
+        .arg("weed")
+        .stderr(Stdio::inherit())
+        .output();
     let program = String::from_utf8(found.unwrap().stdout).unwrap();
     if program.trim().is_empty() {
         println!("skipped: there is no SeaweedFS");

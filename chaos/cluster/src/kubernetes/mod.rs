@@ -24,13 +24,13 @@ const TOKEN: &str = "operator";
 /// The lifetime of Kubernetes events. It must equal `eventTTL` in the driver's `kinds.go`.
 const EVENT_TTL: Duration = Duration::from_secs(20);
 
-/// Binaries built from Kubernetes' Go module.
+/// The binaries of Kubernetes.
 #[derive(Debug, Clone)]
 pub struct Programs {
     /// The directory with kube-apiserver, kube-scheduler, kube-controller-manager, kubeadm and kubectl.
     components: PathBuf,
-    /// The binary of the driver.
-    client: PathBuf,
+    /// The binary of the driver. Prebuilt programs come without it.
+    client: Option<PathBuf>,
 }
 
 impl Programs {
@@ -45,15 +45,24 @@ impl Programs {
         let text = String::from_utf8_lossy(&built.stdout);
         let mut lines = text.lines().map(PathBuf::from);
         match (lines.next(), lines.next()) {
-            (Some(components), Some(client)) => Ok(Programs { components, client }),
+            (Some(components), Some(client)) => Ok(Programs { components, client: Some(client) }),
             _ => bail!("{} did not print the directories of the binaries", script.display()),
         }
+    }
+
+    /// Installs conda-forge's binaries if they do not exist yet. `None` if that is not possible on this machine.
+    pub fn prebuilt(repository: &Path) -> anyhow::Result<Option<Programs>> {
+        let script = repository.join(".ci/conda");
+        let found = Command::new(&script).arg("kube-apiserver").stderr(std::process::Stdio::inherit()).output();
+        let found = found.with_context(|| format!("cannot run {}", script.display()))?;
+        let server = PathBuf::from(String::from_utf8_lossy(&found.stdout).trim());
+        Ok(server.parent().map(|components| Programs { components: components.to_owned(), client: None }))
     }
 
     /// The paths of all binaries.
     pub fn all(&self) -> std::io::Result<Vec<PathBuf>> {
         let components = self.components.read_dir()?.map(|entry| Ok(entry?.path()));
-        components.chain([Ok(self.client.clone())]).collect()
+        components.chain(self.client.clone().map(Ok)).collect()
     }
 }
 
@@ -184,7 +193,7 @@ impl ControlPlane {
 
     /// Starts the driver with a subcommand and its arguments. The driver exits by itself.
     pub fn driver(&self, servers: &[&Component], subcommand: &str, args: &[&str]) -> anyhow::Result<Driver> {
-        let mut command = Command::new(&self.programs.client);
+        let mut command = Command::new(self.programs.client.as_ref().context("prebuilt programs have no driver")?);
         let urls: anyhow::Result<Vec<_>> = servers.iter().map(|server| server.url()).collect();
         command
             .arg(subcommand)
