@@ -91,7 +91,7 @@ impl Cluster {
         Cluster::start_reporting(options, |_| {}).await
     }
 
-    /// Like `start`, and periodically reports which nodes are not ready yet, and why.
+    /// Like `start`, and periodically reports which nodes are not ready yet.
     pub async fn start_reporting(options: Options, report: impl FnMut(&str)) -> anyhow::Result<Cluster> {
         let cluster = Cluster::prepare(options).await?;
         for node in cluster.nodes.iter().filter(|node| node.is_initial_member()) {
@@ -256,7 +256,8 @@ impl Cluster {
                 bail!("not ready after {} s: {}; {log}", waited.as_secs(), reasons.join("; "));
             }
             if reported_at.elapsed() > Duration::from_secs(1) {
-                report(&format!("{} s: waiting for {}", waited.as_secs(), reasons.join("; ")));
+                let names: Vec<_> = waiting.iter().map(|node| node.name()).collect();
+                report(&format!("{} s: waiting for {} to become ready", waited.as_secs(), names.join(", ")));
                 reported_at = Instant::now();
             }
             sleep(Duration::from_millis(20)).await;

@@ -250,14 +250,15 @@ fn print_text(cluster: &Cluster, adapters: &[Adapter]) {
     println!();
     println!("  try, in another terminal:");
     if !adapters.is_empty() {
+        let endpoint = adapters[0].endpoint();
+        println!(r#"    curl {endpoint}/v3/kv/put -d '{{"key": "Z3JlZXRpbmc=", "value": "aGVsbG8="}}'"#);
+        println!(r#"    curl {endpoint}/v3/kv/range -d '{{"key": "Z3JlZXRpbmc="}}'"#);
+        println!();
+        println!("  or, if you have etcdctl (Debian's package etcd-client):");
         let endpoints: Vec<_> = adapters.iter().map(|adapter| adapter.endpoint().to_string()).collect();
         println!("    export ETCDCTL_ENDPOINTS={}", endpoints.join(","));
-        println!("    etcdctl put greeting hello");
-        println!("    etcdctl get greeting");
-        println!("    etcdctl watch greeting &");
         println!("    etcdctl put greeting 'hello again'");
-        println!("    etcdctl member list -w table");
-        println!("    curl http://{}/readyz?verbose", adapters[0].endpoint());
+        println!("    etcdctl watch greeting --rev 1");
         println!();
         println!("  and on the journal that the adapters use:");
     }
