@@ -5,7 +5,7 @@
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run release test test-kubernetes soak figures verify fix prepare
+.PHONY: help run release test t test-all test-kubernetes soak figures verify fix prepare
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -20,6 +20,8 @@ endif
 DIR ?= $(CURDIR)/data
 # Flags for `local-cluster`, as in: make run ARGS="--nodes 5 --base-port 7400"
 ARGS ?=
+# From outside the clone, so that cargo does not read .cargo/config.toml, which names the libraries for development.
+RELEASE = cd / && $(CARGO) build --manifest-path "$(CURDIR)/Cargo.toml" --target-dir "$(TARGET)" --release --locked
 
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -30,29 +32,37 @@ run: prepare ## build, start three nodes and an adapter on this machine, stop th
 	@echo "==> starting a cluster of three nodes, and an adapter on port 2379; its data stays in $(DIR)"
 	@exec "$(TARGET)/debug/local-cluster" --adapters 1 --dir "$(DIR)" $(ARGS)
 
-release: prepare ## build the optimised programs, to install them on other machines
-	@echo "==> building the optimised programs in $(TARGET)/release"
-	@$(CARGO) build --release --locked --bins
+release: ## build the optimised programs, to install them on other machines
+	@.ci/prepare tools
+	@echo "==> building the optimised programs in $(TARGET)/release (RocksDB alone takes a quarter of an hour)"
+	@$(RELEASE) --package journal-server --package PROGRAM
 
-test: prepare ## everything that a change must pass: format, lints, tests, cluster tests
+test: prepare ## the tests to run after a change; they need nothing that `make run` does not
 	@.ci/test
+
+t: prepare ## the tests whose names contain T, as in: make t T=a_killed_leader
+	@.ci/test-one "$(T)"
+
+test-all: ## what CI runs: also lints, long tests, and other people's programs, which it installs
+	@.ci/peers --list
+	@$(MAKE) --no-print-directory test
+	@.ci/test-all
 
 test-kubernetes: prepare ## Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
 	@chaos/peers/kubernetes/build >/dev/null
 	@$(CARGO) build --workspace --locked --bins --test kubernetes
-	@exec $(CARGO) test --workspace --locked --test kubernetes -- --ignored --test-threads=1 --nocapture
+	@exec $(CARGO) test --workspace --locked --test kubernetes -- --include-ignored --test-threads=1 --nocapture
 
 soak: prepare ## the randomized tests, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/soak
 
 figures: release ## run every benchmark that has a target, against etcd on the same disk
+	@$(RELEASE) --package chaos
 	@chaos/peers/etcd/build
 	@exec "$(TARGET)/release/chaos" figures $(ARGS)
 
-verify: ## CI's static checks: format, lints, documentation; changes no file
-	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --locked
+verify: prepare ## CI's static checks: format, lints, documentation, dependencies; changes no file
+	@.ci/verify
 
 fix: ## fix the findings of `make verify` that tools can fix
 	$(CARGO) fmt --all

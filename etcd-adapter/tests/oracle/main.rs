@@ -31,7 +31,7 @@ fn peer(name: &str) -> Option<PathBuf> {
     (!path.is_empty()).then(|| path.into())
 }
 
-/// Reports a skipped test, and appends a line to the file from which `make test` counts skipped tests.
+/// Reports a skipped test, and appends a line to the file from which `make test-all` counts skipped tests.
 fn skipped(why: &str) {
     println!("    SKIPPED: {why}");
     if let Some(list) = std::env::var_os("SKIPPED_LIST") {

@@ -1,3 +1,9 @@
 //! What every server of this project needs, whatever it serves. The crate knows neither the journal nor etcd.
 
 pub mod stderr;
+
+// Every program links this crate, so this is the one place that keeps a slow RocksDB and jemalloc out of releases.
+const _: () = assert!(
+    cfg!(debug_assertions) || option_env!("DEVELOPMENT_LIBRARIES").is_none(),
+    "`.cargo/config.toml` names libraries that are hardly optimised: use `make release`"
+);
