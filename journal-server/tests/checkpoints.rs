@@ -65,11 +65,11 @@ impl Node {
     }
 
     /// Starts a new cluster and restores a journal of this stopped node into it. Returns the new cluster's node, and
-    /// the output of `journal restore`.
+    /// the output of `journal salvage`.
     async fn restore(&self, name: &str) -> (Node, String) {
         let new = Node::start().await;
         new.journal("ready", TrimPolicy::Free).await;
-        let output = new.tool(&["restore", self.data_dir(), name]);
+        let output = new.tool(&["salvage", self.data_dir(), name]);
         (new, output)
     }
 
@@ -258,7 +258,7 @@ async fn a_repeated_restore_does_not_advise_to_delete_the_journal() {
     let (node, _) = lost.restore("audit").await;
 
     let mut again = Command::new(env!("CARGO_BIN_EXE_journal"));
-    let output = again.env("JOURNAL_ENDPOINTS", &node.address).args(["restore", lost.data_dir()]).output().unwrap();
+    let output = again.env("JOURNAL_ENDPOINTS", &node.address).args(["salvage", lost.data_dir()]).output().unwrap();
     let error = String::from_utf8(output.stderr).unwrap();
     assert!(error.contains("already has a journal audit") && !error.contains("delete"), "{error}");
 }

@@ -58,8 +58,8 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let cluster = deployment.cluster.as_ref().unwrap();
     // Borrow a free port from an adapter that this test does not start.
     let address = SocketAddr::from(([127, 0, 0, 1], cluster.adapter_port(9, 0)));
-    let mut command = Command::new(sibling_program("etcd-archive").unwrap());
-    command.args(["run", "--to", &archive, "--every=100ms"]);
+    let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
+    command.args(["archive", "run", "--to", &archive, "--every=100ms"]);
     command.arg(format!("--listen-metrics={address}")).args(journal_flags(cluster, "archiver", "kubernetes"));
     let mut archiver = Process::spawn(command, &dir.path().join("archiver.log")).unwrap();
     let metric = async |name: &str| -> u64 {
@@ -68,26 +68,28 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     };
     // The archiver verifies the archive with a trial restore. It does so right after its start, and then once a day.
     wait_until("the archive is verified", async || metric("archive_last_verified_timestamp_seconds").await > 0).await;
-    let listed = run("etcd-archive", &["list", "--from", &archive], &[]).unwrap();
+    let listed = run(&["archive", "list", "--from", &archive], &[]).unwrap();
     assert!(listed.contains("kubernetes"), "{listed}");
-    let verified = run("etcd-archive", &["verify", "--from", &archive], &[]).unwrap();
+    let verified = run(&["rehearse", "--from", &archive], &[]).unwrap();
     assert!(verified.contains("The archive restores the right state"), "{verified}");
 
     // `restore` must refuse an existing output file before it reads the archive, because reading may take long.
-    let exists = run("etcd-archive", &["restore", "--from=/nowhere", "--file", &snapshot], &[]).unwrap_err();
+    let exists = run(&["restore", "--from=/nowhere", "--file", &snapshot], &[]).unwrap_err();
     assert!(exists.contains("backup.db exists already"), "{exists}");
+    let timeless = run(&["restore", "--from", &snapshot, "--at=5"], &[]).unwrap_err();
+    assert!(timeless.contains("need an archive or a journal"), "a snapshot has only one moment: {timeless}");
 
-    let fill = |command: &str, who: &str, name: &str| {
-        run("etcd-adapter", &[command, &snapshot], &journal_flags(cluster, who, name))
+    let fill = |command: &[&str], who: &str, name: &str| {
+        run(&[command, &[&snapshot]].concat(), &journal_flags(cluster, who, name))
     };
-    for (command, name) in [("import", "imported"), ("restore", "restored")] {
+    for (command, name) in [(&["import"][..], "imported"), (&["restore", "--from"], "restored")] {
         let filled = fill(command, "operator", name).unwrap();
         assert!(filled.contains("2 keys, 1 leases and 2 users"), "{filled}");
     }
-    let exists = fill("import", "operator", "imported").unwrap_err();
+    let exists = fill(&["import"], "operator", "imported").unwrap_err();
     assert!(exists.contains("the journal `imported` exists already"), "{exists}");
     // `RULES` allows the user `creator` to create a journal, but not to fill it.
-    let refused = fill("import", "creator", "half").unwrap_err();
+    let refused = fill(&["import"], "creator", "half").unwrap_err();
     let reasons = ["the journal `half` could not be filled, and is deleted again", "may not trim journal `half`"];
     assert!(reasons.iter().all(|reason| refused.contains(reason)), "{refused}");
     let journals = cluster.client().unwrap().admin().list().await.unwrap();
@@ -102,16 +104,16 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     wait_until("the deletion is archived", archived).await;
     let moment = || format!("--at={}ms ago", since.elapsed().as_millis());
     let restore = ["restore", "--from", &archive, &moment()];
-    let restored = run("etcd-archive", &restore, &journal_flags(cluster, "operator", "moment")).unwrap();
+    let restored = run(&restore, &journal_flags(cluster, "operator", "moment")).unwrap();
     assert!(restored.contains("Restoring the cluster as it was at "), "{restored}");
 
-    run("etcd-archive", &["restore", "--from", &archive, &moment(), "--file", &past_file], &[]).unwrap();
+    run(&["restore", "--from", &archive, &moment(), "--file", &past_file], &[]).unwrap();
     assert_eq!(snapshot_status(&past_file)["revision"], revision);
-    run("etcd-adapter", &["import", &past_file], &journal_flags(cluster, "operator", "file")).unwrap();
+    run(&["import", &past_file], &journal_flags(cluster, "operator", "file")).unwrap();
 
     let (url, log) = (format!("http://127.0.0.1:{}", cluster.adapter_port(8, 0)), dir.path().join("serve.log"));
-    let mut command = Command::new(sibling_program("etcd-archive").unwrap());
-    command.args(["serve", "--from", &archive, &moment()]);
+    let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
+    command.args(["archive", "serve", "--from", &archive, &moment()]);
     command.args(["--", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
     let mut past = Process::spawn(command, &log).unwrap();
     let is_serving = async || {
@@ -155,7 +157,7 @@ async fn a_running_journal_is_restored_into_another_cluster() {
     let revision = old.client(0).put("key", "kept").await.unwrap();
     let [from, to] = [&old, &new].map(|deployment| deployment.cluster.as_ref().unwrap().endpoints().join(","));
     let endpoints = [format!("--from-endpoints={from}"), format!("--journal-endpoints={to}")];
-    run("etcd-archive", &["restore", "--from=journal:kubernetes", "--journal=restored"], &endpoints).unwrap();
+    run(&["restore", "--from=journal:kubernetes", "--journal=restored"], &endpoints).unwrap();
     old.stop().await;
 
     let adapter = new.another(vec!["--journal=restored".into()]);
@@ -189,9 +191,10 @@ fn journal_flags(cluster: &Cluster, who: &str, name: &str) -> Vec<String> {
     [flags_of(cluster, who), vec![format!("--journal={name}"), format!("--journal-endpoints={endpoints}")]].concat()
 }
 
-/// Runs a program until it exits. Returns its output, as `Err` if it failed.
-fn run(program: &str, args: &[&str], journal_flags: &[String]) -> Result<String, String> {
-    let output = Command::new(sibling_program(program).unwrap()).args(args).args(journal_flags).output().unwrap();
+/// Runs `etcd-adapter` until it exits. Returns its output, as `Err` if it failed.
+fn run(args: &[&str], journal_flags: &[String]) -> Result<String, String> {
+    let output =
+        Command::new(sibling_program("etcd-adapter").unwrap()).args(args).args(journal_flags).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     if output.status.success() { Ok(text) } else { Err(text) }
 }

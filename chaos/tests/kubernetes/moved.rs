@@ -96,7 +96,7 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     run(&etcdctl, &["--endpoints", &address.to_string(), "del", "--prefix", "/registry/configmaps/kept/"]);
     let journal = format!("--journal-endpoints={}", stack.cluster.endpoints().join(","));
     let restore = ["restore", "--from=journal:kubernetes", "--at", &moment, "--journal=restored", &journal];
-    run(&sibling_program("etcd-archive").unwrap(), &restore);
+    run(&sibling_program("etcd-adapter").unwrap(), &restore);
     drop(stack.adapters.remove(0));
     stack.add("restored", address.port(), &["--journal=restored"]).await;
     assert_eq!((objects("kept"), objects("lost")), (kept, Value::Null));
@@ -111,7 +111,7 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     stack.stop(vec![server]).await;
 }
 
-/// `etcd-archive serve` serves an earlier state of the journal. A second API server shows that state, while the
+/// `etcd-adapter archive serve` serves an earlier state of the journal. A second API server shows that state, while the
 /// cluster's own API server keeps showing the present.
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
@@ -129,8 +129,8 @@ async fn kubectl_shows_an_earlier_moment_beside_the_present() {
 
     let address = format!("127.0.0.1:{}", stack.cluster.adapter_port(1, 0));
     let (url, endpoints) = (format!("http://{address}"), stack.cluster.endpoints().join(","));
-    let mut command = Command::new(sibling_program("etcd-archive").unwrap());
-    command.args(["serve", "--from=journal:kubernetes", "--at", &moment, "--journal-endpoints", &endpoints]);
+    let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
+    command.args(["archive", "serve", "--from=journal:kubernetes", "--at", &moment, "--journal-endpoints", &endpoints]);
     command.args(["--", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
     let _serving = Process::spawn(command, &stack.home(0).join("serve.log")).unwrap();
     let past = stack.plane.api_server(1, &Storage::at(address), &Intervals::default()).unwrap();

@@ -32,7 +32,7 @@ async fn a_restored_journal_keeps_all_revisions() {
         written.insert(key, (Bytes::from(value), revision));
     }
     let journal = cluster.journal("kubernetes").await.unwrap();
-    // This test needs a restored journal that begins above position 1. `journal restore` lets the new journal begin up
+    // This test needs a restored journal that begins above position 1. `journal salvage` lets the new journal begin up
     // to 64 positions before the old journal's start. So write until the old journal is trimmed well beyond position
     // 64.
     wait_until("the journal is trimmed", async || {
@@ -52,7 +52,7 @@ async fn a_restored_journal_keeps_all_revisions() {
     let new = Deployment::on_a_journal(0).await;
     let mut restore = Command::new(sibling_program("journal").unwrap());
     restore.env("JOURNAL_ENDPOINTS", new.cluster.as_ref().unwrap().endpoints().join(","));
-    let restored = restore.arg("restore").arg(cluster.node(2).dir()).output().unwrap();
+    let restored = restore.arg("salvage").arg(cluster.node(2).dir()).output().unwrap();
     assert!(restored.status.success(), "{restored:?}");
     let journal = new.cluster.as_ref().unwrap().journal("kubernetes").await.unwrap();
     assert!(journal.describe().await.unwrap().start > Position(1));

@@ -37,7 +37,7 @@ impl ArchivedJournal {
     ) -> anyhow::Result<(ArchivedJournal, Description)> {
         let contents = archive.contents(timeline).await?;
         let oldest = contents.bases_before(until).next().with_context(|| {
-            format!("the archive lacks entries or a checkpoint before {until}: `etcd-archive list` shows what it has")
+            format!("the archive lacks entries or a checkpoint before {until}: see `etcd-adapter archive list`")
         })?;
         ArchivedJournal::after(archive, timeline, oldest..until, until).await
     }

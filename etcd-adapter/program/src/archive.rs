@@ -1,242 +1,173 @@
-//! The program `etcd-archive`: archives the journal that a cluster's adapters use, and restores any archived moment.
+//! `etcd-adapter archive` and `etcd-adapter rehearse`: archive the journal that a cluster's adapters use, and read the
+//! archive.
 
-use std::fs::File;
-use std::io::{BufWriter, Write};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use anyhow::Context;
+use clap::{Args, Subcommand};
 use etcd_adapter::adapter::Adapter;
-use etcd_adapter::config::{Journal as JournalConfig, journal_flags};
-use etcd_adapter::transfer::{Content, Destination, Line, journal_of, unless_stopped, until_stopped};
+use etcd_adapter::config::Journal as JournalConfig;
+use etcd_adapter::transfer::{unless_stopped, until_stopped};
 use etcd_archive::as_of::AsOf;
 use etcd_archive::copy::{Copier, Open};
 use etcd_archive::journal::ArchivedJournal;
 use etcd_archive::metrics::{self, Metrics};
 use etcd_archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
-use etcd_archive::restore::{env, ephemeral, restore, verify};
+use etcd_archive::restore::{env, ephemeral, verify};
 use etcd_archive::store::{Archive, Contents, Timeline};
 use futures::FutureExt;
 use journal_client::{Cluster, Description, Journal, Settings, TcpConnector};
-use tempfile::TempDir;
+use journal_service::values::duration;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+use crate::flags::{JournalFlags, Work};
 
-/// Exit code for a bad command line.
-const USAGE: u8 = 2;
 /// Before the first trial restore, the archiver lists the archive repeatedly, until the archive holds enough for a
 /// restore. This is the shortest time between two such listings. The limit exists because object stores charge for each
 /// request.
 const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
 /// Marks a `--from` that names a running journal instead of an archive.
-const JOURNAL_PREFIX: &str = "journal:";
-
-/// Archives the journal of a cluster, and restores the cluster's state at any archived moment
-#[derive(Parser)]
-#[command(
-    name = "etcd-archive",
-    version,
-    after_help = "\
-Archives are `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or directories. Credentials and endpoints
-come from the variables of the providers' own tools (AWS_ACCESS_KEY_ID, AWS_ENDPOINT, ...).
-
-Examples:
-  etcd-archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
-  etcd-archive list --from s3://backup/prod
-  etcd-archive restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db
-  etcd-archive serve --from s3://backup/prod --at '2 hours ago' -- \\
-    --listen-client-urls http://127.0.0.1:2399 --advertise-client-urls http://127.0.0.1:2399"
-)]
-struct Cli {
-    #[command(subcommand)]
-    command: Command,
-}
+pub const JOURNAL_PREFIX: &str = "journal:";
 
 #[derive(Subcommand)]
-enum Command {
+#[command(after_help = "\
+Archives are `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or directories. Credentials and
+endpoints come from the variables of the providers' own tools (AWS_ACCESS_KEY_ID, AWS_ENDPOINT, ...).
+
+Examples:
+  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
+  etcd-adapter archive list --from s3://backup/prod
+  etcd-adapter restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db")]
+pub enum Command {
     /// Copy a running journal and its checkpoints to an archive, until the process is stopped
     Run(Run),
     /// Show which moments an archive can restore
+    #[command(after_help = "Example:\n  etcd-adapter archive list --from s3://backup/prod")]
     List {
         /// The archive
         #[arg(long, value_name = "PLACE")]
         from: String,
     },
-    /// Do a trial restore of the newest moment, and compare the result with the hashes that the adapters reported
-    Verify {
-        /// The archive
-        #[arg(long, value_name = "PLACE")]
-        from: String,
-        #[command(flatten)]
-        work: Work,
-    },
-    /// Restore an earlier moment into a new journal or an etcd snapshot file
-    Restore {
-        #[command(flatten)]
-        source: Source,
-        /// Write an etcd snapshot to this file, instead of creating the journal that --journal names
-        #[arg(long, value_name = "FILE")]
-        file: Option<PathBuf>,
-        /// Nodes of the journal in `--from journal:NAME`, if it is in another cluster [default: --journal-endpoints]
-        #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
-        from_endpoints: Vec<String>,
-        #[command(flatten)]
-        work: Work,
-    },
     /// Serve an earlier moment to etcd clients. Their writes are kept only in memory
-    Serve {
-        #[command(flatten)]
-        source: Source,
-        #[command(flatten)]
-        work: Work,
-        /// Flags of etcd-adapter, after `--`
-        #[arg(last = true, value_name = "FLAGS")]
-        flags: Vec<String>,
-    },
+    Serve(Serve),
 }
 
 #[derive(Args)]
-struct Run {
+#[command(
+    mut_arg("journal", |flag| flag.help("The journal to archive [default: kubernetes]")),
+    after_help = "\
+Examples:
+  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
+  etcd-adapter archive run --to /mnt/backup --every 1m30s --journal-endpoints 127.0.0.1:7400"
+)]
+pub struct Run {
     /// The archive to write
     #[arg(long, value_name = "PLACE")]
     to: String,
     /// Longest time until an entry is archived
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     every: Duration,
     /// Time between two archived checkpoints. A restore replays the entries after the last checkpoint
-    #[arg(long, value_name = "TIME", default_value = "6h", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "6h", value_parser = duration)]
     checkpoint_every: Duration,
     /// Keep the moments of this period, and delete the data that only older moments need [default: keep everything]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
     keep: Option<Duration>,
     /// Time between two trial restores, which compare the result with the hashes that the adapters reported. The first
     /// trial runs soon after the start. 0s disables trials
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = duration)]
     verify_every: Duration,
     /// Where to serve metrics for Prometheus
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:2384")]
     listen_metrics: String,
     #[command(flatten)]
     work: Work,
+    #[command(flatten)]
+    journal: JournalFlags,
 }
 
 #[derive(Args)]
-struct Source {
+#[command(
+    mut_arg("journal", |flag| flag.hide(true)),
+    after_help = "\
+Examples:
+  etcd-adapter archive serve --from s3://backup/prod --at '2 hours ago' -- \\
+    --listen-client-urls http://127.0.0.1:2399 --advertise-client-urls http://127.0.0.1:2399
+  etcd-adapter archive serve --from journal:kubernetes --at '10m ago' --journal-endpoints 10.0.0.1:7400"
+)]
+pub struct Serve {
     /// The archive, or `journal:NAME` to read the untrimmed entries of a running journal
     #[arg(long, value_name = "PLACE")]
     from: String,
+    #[command(flatten)]
+    when: When,
+    #[command(flatten)]
+    work: Work,
+    #[command(flatten)]
+    journal: JournalFlags,
+    /// Flags of an adapter, after `--`
+    #[arg(last = true, value_name = "FLAGS")]
+    flags: Vec<String>,
+}
+
+#[derive(Args)]
+#[command(after_help = "\
+This is a trial restore of the newest moment; its result is discarded. Run it with a new release before you upgrade.
+
+Example:
+  etcd-adapter rehearse --from s3://backup/prod")]
+pub struct Rehearse {
+    /// The archive
+    #[arg(long, value_name = "PLACE")]
+    from: String,
+    #[command(flatten)]
+    work: Work,
+}
+
+#[derive(Args, Default, PartialEq)]
+pub struct When {
     /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC), `2 hours ago`, or a position
     /// [default: the newest moment]
     #[arg(long, value_name = "MOMENT")]
     at: Option<Moment>,
-    /// The timeline, if the archive has several: see `list` [default: the one that was written last]
+    /// The timeline, if the archive has several: see `archive list` [default: the one that was written last]
     #[arg(long)]
     timeline: Option<String>,
 }
 
-#[derive(Args)]
-struct Work {
-    /// Directory for a temporary copy of the data [default: the system's temporary directory]
-    #[arg(long, value_name = "DIR")]
-    work_dir: Option<PathBuf>,
-}
-
-impl Work {
-    fn begin(&self) -> anyhow::Result<TempDir> {
-        let dir = self.work_dir.clone().unwrap_or_else(std::env::temp_dir);
-        let work_dir = tempfile::Builder::new().prefix("etcd-archive-").tempdir_in(&dir);
-        work_dir.with_context(|| format!("cannot write to {}: choose another --work-dir", dir.display()))
-    }
-}
-
-fn main() -> ExitCode {
-    let mut command = Cli::command();
-    for name in ["run", "restore", "serve"] {
-        command = command.mut_subcommand(name, |command| command.args(journal_flags()));
-    }
-    let matches = command.get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let flags = matches.subcommand().map(|(_, flags)| flags);
-    let level = if matches!(cli.command, Command::Run(_) | Command::Serve { .. }) { "info" } else { "warn" };
-    let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| level.into());
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let done = runtime.context("cannot start the async runtime").and_then(|runtime| {
-        let done = runtime.block_on(run(cli.command, flags));
-        runtime.shutdown_background();
-        done
-    });
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("etcd-archive: {error:#}");
-            if error.is::<etcd_adapter::config::LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
-        }
-    }
-}
-
-async fn run(command: Command, flags: Option<&ArgMatches>) -> anyhow::Result<()> {
-    let journal = || journal_of(flags.context("this command does not take journal flags")?);
+pub async fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Run(run) => archive(run, journal()?).await,
+        Command::Run(run) => archive(run).await,
         Command::List { from } => list(&Archive::open(&from)?).await,
-        Command::Verify { from, work } => {
-            let archive = Archive::open(&from)?;
-            let (timeline, _) = choose(&archive, None).await?;
-            let (base, end) = unless_stopped(verify(&archive, timeline, work.begin()?.path())).await?;
-            println!("The archive restores the right state: replayed from {base} to {end}.");
-            Ok(())
-        }
-        Command::Restore { source, file, from_endpoints, work } => {
-            let is_journal = source.from.starts_with(JOURNAL_PREFIX);
-            ensure!(is_journal || from_endpoints.is_empty(), "--from-endpoints needs --from journal:NAME");
-            let destination = match &file {
-                Some(file) => {
-                    ensure!(!file.exists(), "{} exists already", file.display());
-                    None
-                }
-                None => Some(Destination::new(journal()?).await?),
-            };
-            let work = work.begin()?;
-            let from = || {
-                let mut from = journal()?;
-                if !from_endpoints.is_empty() {
-                    from.endpoints.clone_from(&from_endpoints);
-                }
-                anyhow::Ok(from)
-            };
-            let Past { journal, end, history } = open(&source, from).await?;
-            println!("Restoring the cluster as it was at {end}.");
-            let mut content = unless_stopped(restore(journal, &history, work.path())).await?;
-            match (file, destination) {
-                (Some(file), _) => write_file(&content, &file),
-                (None, Some(destination)) => destination.fill(&mut content, true).await,
-                (None, None) => bail!("name a --file or a --journal"),
-            }
-        }
-        Command::Serve { source, work, flags } => {
-            let work = work.begin()?;
-            let Past { journal, end, .. } = open(&source, &journal).await?;
-            let config = ephemeral(flags)?;
-            let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
-            let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
-            let mut adapter = unless_stopped(starting).await?;
-            println!("Serving the cluster as it was at {end}, at {}.", adapter.addresses.join(", "));
-            println!("What clients write here is kept in memory until this program ends.");
-            if let Some(error) = until_stopped(adapter.failed()).await? {
-                return Err(error);
-            }
-            adapter.shutdown().await;
-            Ok(())
-        }
+        Command::Serve(args) => serve(args).await,
     }
+}
+
+pub async fn rehearse(Rehearse { from, work }: Rehearse) -> anyhow::Result<()> {
+    let archive = Archive::open(&from)?;
+    let (timeline, _) = choose(&archive, None).await?;
+    let (base, end) = unless_stopped(verify(&archive, timeline, work.begin()?.path())).await?;
+    println!("The archive restores the right state: replayed from {base} to {end}.");
+    Ok(())
+}
+
+async fn serve(Serve { from, when, work, journal, flags }: Serve) -> anyhow::Result<()> {
+    let work = work.begin()?;
+    let Past { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
+    let config = ephemeral(flags)?;
+    let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
+    let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
+    let mut adapter = unless_stopped(starting).await?;
+    println!("Serving the cluster as it was at {end}, at {}.", adapter.addresses.join(", "));
+    println!("What clients write here is kept in memory until this program ends.");
+    if let Some(error) = until_stopped(adapter.failed()).await? {
+        return Err(error);
+    }
+    adapter.shutdown().await;
+    Ok(())
 }
 
 fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
@@ -244,8 +175,9 @@ fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
     Ok(Cluster::new(journal.endpoints.clone(), connector, Settings::default())?)
 }
 
-async fn archive(run: Run, journal: JournalConfig) -> anyhow::Result<()> {
-    let Run { to, every, checkpoint_every, keep, verify_every, listen_metrics, work } = run;
+async fn archive(run: Run) -> anyhow::Result<()> {
+    let Run { to, every, checkpoint_every, keep, verify_every, listen_metrics, work, journal } = run;
+    let journal = journal.journal()?;
     let (archive, cluster) = (Archive::open(&to)?, connect(&journal)?);
     let metrics = Arc::new(Metrics::default());
     let listener = TcpListener::bind(&listen_metrics).await;
@@ -312,21 +244,26 @@ async fn choose(archive: &Archive, name: Option<&str>) -> anyhow::Result<(Timeli
             chosen = Some((timeline, contents));
         }
     }
-    chosen.context("the archive is empty, or lacks the requested timeline: see `etcd-archive list`")
+    chosen.context("the archive is empty, or lacks the requested timeline: see `etcd-adapter archive list`")
 }
 
 /// A journal that ends at a moment.
-struct Past {
-    journal: Arc<dyn Journal>,
-    end: End,
+pub struct Past {
+    pub journal: Arc<dyn Journal>,
+    pub end: End,
     /// The journal's description, with its checkpoints. Whenever a replay reaches the position of one of these
     /// checkpoints, the replayed state is compared with that checkpoint.
-    history: Description,
+    pub history: Description,
 }
 
-async fn open(source: &Source, journal: impl Fn() -> anyhow::Result<JournalConfig>) -> anyhow::Result<Past> {
-    let moment = source.at.unwrap_or(Moment::Newest);
-    if let Some(name) = source.from.strip_prefix(JOURNAL_PREFIX) {
+/// Opens an archive or a running journal. `journal` says how to reach the latter.
+pub async fn open(
+    from: &str,
+    when: &When,
+    journal: impl Fn() -> anyhow::Result<JournalConfig>,
+) -> anyhow::Result<Past> {
+    let moment = when.at.unwrap_or(Moment::Newest);
+    if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
         let journal = JournalConfig { name: name.parse()?, ..journal()? };
         let running: Arc<dyn Journal> = Arc::new(connect(&journal)?.journal(&journal.name).await?);
         let end = end_in_journal(&*running, moment).await?;
@@ -334,27 +271,11 @@ async fn open(source: &Source, journal: impl Fn() -> anyhow::Result<JournalConfi
         let history = journal.describe().await?;
         return Ok(Past { journal: Arc::new(journal), end, history });
     }
-    let archive = Archive::open(&source.from)?;
-    let (timeline, contents) = choose(&archive, source.timeline.as_deref()).await?;
+    let archive = Archive::open(from)?;
+    let (timeline, contents) = choose(&archive, when.timeline.as_deref()).await?;
     let end = end_in_archive(&archive, &contents, moment).await?;
     let (journal, history) = ArchivedJournal::open(&archive, timeline, end.until).await?;
     Ok(Past { journal: Arc::new(journal), end, history })
-}
-
-fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut file = BufWriter::new(tempfile::NamedTempFile::new_in(directory)?);
-    let mut line = Line::new("written", content.state().logical_bytes());
-    content.write_file(&mut file, &mut |rows, bytes| line.show(rows, bytes))?;
-    drop(line);
-    file.flush()?;
-    let file = file.into_inner().map_err(|error| error.into_error())?;
-    file.as_file().sync_all()?;
-    let _: File = file.persist_noclobber(path)?;
-    let state = content.state();
-    println!("{} has revision {} and {} keys.", path.display(), state.revision(), state.index().live());
-    println!("Next: `etcd-adapter restore {}`, or `etcdutl snapshot restore`.", path.display());
-    Ok(())
 }
 
 async fn list(archive: &Archive) -> anyhow::Result<()> {

@@ -1,44 +1,81 @@
 //! `etcd-adapter hash` and `etcd-adapter usage`: commands that query the state of running adapters.
 //!
-//! The certificate flags are the same as etcdctl's. With `--cacert`, all addresses are contacted over TLS. An address
-//! may also be a URL; an `https` URL is never contacted in plain text.
+//! With `--ca-file`, all addresses are contacted over TLS. An address may also be a URL; an `https` URL is never
+//! contacted in plain text.
 
-use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
-use clap::{Arg, ArgMatches, Command, value_parser};
+use anyhow::{Context, anyhow, bail, ensure};
+use bytes::Bytes;
+use clap::Args;
+use futures::future::join_all;
+use http::header::HOST;
+use http::{Request, StatusCode};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper_util::rt::TokioIo;
 use journal_client::Tls;
 use journal_client::tls::Identity;
 use serde::Deserialize;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
 
-use crate::USAGE;
+/// How long one request may take, with its connection.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit on the size of a page, in bytes, in case another kind of server answers.
+const PAGE_BYTES_MAX: usize = 256 << 20;
 
-const DEFAULT: &str = "127.0.0.1:2379";
-const TIMEOUT: Duration = Duration::from_secs(5);
+#[derive(Args)]
+struct Adapters {
+    /// Client addresses of adapters
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    endpoints: Vec<String>,
+    /// Use TLS, and verify the adapters' certificates with these CA certificates
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// The client certificate to present
+    #[arg(long, value_name = "FILE", requires = "key_file", requires = "ca_file")]
+    cert_file: Option<PathBuf>,
+    /// The private key of --cert-file
+    #[arg(long, value_name = "FILE", requires = "cert_file")]
+    key_file: Option<PathBuf>,
+}
 
-/// Prints the state hashes of adapters, one per line. Adapters at equal positions have equal hashes. Fails if any
-/// adapter does not respond.
-pub fn hash(args: impl Iterator<Item = String>) -> ExitCode {
-    let about = "Shows each adapter's journal position and state hash; at equal positions, the hashes must be equal";
-    let addresses = Arg::new("address").value_name("HOST:PORT").num_args(0..).default_value(DEFAULT);
-    let command = command("etcd-adapter hash", about).arg(addresses.help("Client addresses"));
-    let matches = command.get_matches_from(args);
-    let (tls, mut code) = (tls(&matches), ExitCode::SUCCESS);
-    for address in matches.get_many::<String>("address").into_iter().flatten() {
-        match ask(address, tls.as_ref(), "/adapter/hash") {
-            Ok(page) => println!("{address} {page}"),
-            Err(error) => {
-                eprintln!("{address}: {error}");
-                code = ExitCode::FAILURE;
-            }
-        }
-    }
-    code
+#[derive(Args)]
+#[command(after_help = "\
+Examples:
+  etcd-adapter hash --endpoints 10.0.0.11:2379,10.0.0.12:2379
+  etcd-adapter hash --ca-file ca.crt --cert-file client.crt --key-file client.key")]
+pub struct HashArgs {
+    #[command(flatten)]
+    adapters: Adapters,
+}
+
+#[derive(Args)]
+#[command(after_help = "\
+Examples:
+  etcd-adapter usage                    # by kind of object
+  etcd-adapter usage /registry/pods/ --endpoints 10.0.0.11:2379")]
+pub struct UsageArgs {
+    /// Key prefix; empty or ending in `/`
+    #[arg(default_value = "/registry/", value_parser = prefix)]
+    prefix: String,
+    #[command(flatten)]
+    adapters: Adapters,
+}
+
+fn prefix(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(&byte));
+    if is_plain { Ok(text.into()) } else { Err("use only letters, digits and `/._-:`") }
+}
+
+/// Prints the state hashes of adapters, one per line. Adapters at equal positions have equal hashes.
+pub async fn hash(HashArgs { adapters }: HashArgs) -> anyhow::Result<()> {
+    let ask = async |address: &str| adapters.ask(address, "/adapter/hash").await;
+    adapters.each(ask, |address, page| println!("{address} {page}")).await
 }
 
 /// The page `/adapter/usage`.
@@ -71,44 +108,24 @@ struct Client {
 const SAMPLED: Duration = Duration::from_secs(5);
 
 /// Prints the store's usage by key prefix and the writes by client, each sorted by bytes, largest first.
-pub fn usage(args: impl Iterator<Item = String>) -> ExitCode {
-    let command = command("etcd-adapter usage", "Shows the store's usage by key prefix, and the writes by client")
-        .arg(
-            Arg::new("prefix")
-                .value_name("PREFIX")
-                .default_value("/registry/")
-                .help("Key prefix; empty or ending in `/`"),
-        )
-        .arg(
-            Arg::new("endpoint").long("endpoint").value_name("HOST:PORT").default_value(DEFAULT).help("Client address"),
-        );
-    let matches = command.get_matches_from(args);
-    let text = |name: &str| matches.get_one::<String>(name).cloned().unwrap_or_default();
-    let (prefix, endpoint) = (text("prefix"), text("endpoint"));
-    if !prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(&byte)) {
-        eprintln!("`{prefix}` has characters other than letters, digits and `/._-:`");
-        return ExitCode::from(USAGE);
-    }
-    let tls = tls(&matches);
-    let sample = || -> anyhow::Result<Usage> {
-        let page = ask(&endpoint, tls.as_ref(), &format!("/adapter/usage?prefix={prefix}"))?;
+pub async fn usage(UsageArgs { prefix, adapters }: UsageArgs) -> anyhow::Result<()> {
+    let sample = async |address: &str| -> anyhow::Result<Usage> {
+        let page = adapters.ask(address, &format!("/adapter/usage?prefix={prefix}")).await?;
         serde_json::from_str(&page).context("the adapter runs another release: use that release's etcd-adapter")
     };
-    let samples = sample().and_then(|before| {
-        std::thread::sleep(SAMPLED);
-        Ok((before, sample()?))
-    });
-    match samples {
-        Ok((before, now)) => {
-            print_parts(before.parts, now.parts);
-            print_clients(&before.clients, now.clients);
-            ExitCode::SUCCESS
+    let samples = async |address: &str| {
+        let before = sample(address).await?;
+        sleep(SAMPLED).await;
+        Ok((before, sample(address).await?))
+    };
+    let print = |address: &str, (before, now): (Usage, Usage)| {
+        if adapters.endpoints.len() > 1 {
+            println!("\n{address}:");
         }
-        Err(error) => {
-            eprintln!("{endpoint}: {error}");
-            ExitCode::FAILURE
-        }
-    }
+        print_parts(before.parts, now.parts);
+        print_clients(&before.clients, now.clients);
+    };
+    adapters.each(samples, print).await
 }
 
 /// The average rate per second over [`SAMPLED`]. It is 0 if `now` is below `before`, which happens if the adapter
@@ -147,66 +164,71 @@ fn print_clients(before: &[Client], mut now: Vec<Client>) {
     println!("Changes and writes are counted since this adapter process started. Rates are averages over {seconds} s.");
 }
 
-fn command(name: &'static str, about: &'static str) -> Command {
-    let file = |name: &'static str, help: &'static str| {
-        Arg::new(name).long(name).value_name("FILE").value_parser(value_parser!(PathBuf)).help(help)
-    };
-    Command::new(name)
-        .no_binary_name(true)
-        .about(about)
-        .arg(file("cacert", "Use TLS, and verify the adapters' certificates with these CA certificates"))
-        .arg(file("cert", "The client certificate to present").requires("key").requires("cacert"))
-        .arg(file("key", "The private key of --cert").requires("cert"))
-}
+impl Adapters {
+    /// Asks all adapters at the same time, and prints their answers in order. Fails if any adapter does not respond.
+    async fn each<T>(
+        &self,
+        ask: impl AsyncFn(&str) -> anyhow::Result<T>,
+        print: impl Fn(&str, T),
+    ) -> anyhow::Result<()> {
+        let answers = join_all(self.endpoints.iter().map(|address| ask(address))).await;
+        let mut failures = Vec::new();
+        for (address, answer) in self.endpoints.iter().zip(answers) {
+            match answer {
+                Ok(answer) => print(address, answer),
+                Err(error) => failures.push(format!("{address}: {error:#}")),
+            }
+        }
+        ensure!(failures.is_empty(), failures.join("\n"));
+        Ok(())
+    }
 
-fn tls(matches: &ArgMatches) -> Option<Tls> {
-    let file = |name: &str| matches.get_one::<PathBuf>(name).cloned();
-    let identity = file("cert").zip(file("key")).map(|(cert, key)| Identity { cert, key });
-    file("cacert").map(|ca| Tls { ca, identity, server_name: None })
-}
+    fn tls(&self) -> Option<Tls> {
+        let identity = self.cert_file.clone().zip(self.key_file.clone()).map(|(cert, key)| Identity { cert, key });
+        self.ca_file.clone().map(|ca| Tls { ca, identity, server_name: None })
+    }
 
-/// Fetches an HTTP page from an adapter. With `tls`, an address without a scheme is contacted over TLS.
-fn ask(address: &str, tls: Option<&Tls>, path: &str) -> anyhow::Result<String> {
-    let (bare, use_tls) = match (address.strip_prefix("https://"), address.strip_prefix("http://")) {
-        (Some(bare), _) => (bare, true),
-        (_, Some(bare)) => (bare, false),
-        (None, None) => (address, tls.is_some()),
-    };
-    let host = bare.rsplit_once(':').map_or(bare, |(host, _)| host).trim_matches(['[', ']']);
-    let socket = bare.to_socket_addrs()?.next().ok_or_else(|| anyhow::anyhow!("no such address"))?;
-    let stream = TcpStream::connect_timeout(&socket, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    match (use_tls, tls) {
-        (false, _) => get(stream, bare, path),
-        (true, None) => anyhow::bail!("an https address needs --cacert to verify the adapter's certificate"),
-        (true, Some(tls)) => {
+    /// Fetches an HTTP page from an adapter.
+    async fn ask(&self, address: &str, path: &str) -> anyhow::Result<String> {
+        let (bare, tls) = match (address.strip_prefix("https://"), address.strip_prefix("http://")) {
+            (Some(bare), _) => (
+                bare,
+                Some(self.tls().context("an https address needs --ca-file to verify the adapter's certificate")?),
+            ),
+            (_, Some(bare)) => (bare, None),
+            (None, None) => (address, self.tls()),
+        };
+        let asking = async {
+            let stream = TcpStream::connect(bare).await?;
+            let Some(tls) = tls else { return get(stream, bare, path).await };
+            let host = bare.rsplit_once(':').map_or(bare, |(host, _)| host).trim_matches(['[', ']']);
             let mut config = tls.client_config()?;
             config.alpn_protocols = vec![b"http/1.1".to_vec()];
-            let session = rustls::ClientConnection::new(Arc::new(config), tls.server_name_of(host)?)?;
-            get(rustls::StreamOwned::new(session, stream), bare, path)
-        }
+            let stream = TlsConnector::from(Arc::new(config)).connect(tls.server_name_of(host)?, stream).await?;
+            get(stream, bare, path).await
+        };
+        timeout(TIMEOUT, asking).await.context("no answer")?
     }
 }
 
-fn get(mut stream: impl Read + Write, host: &str, path: &str) -> anyhow::Result<String> {
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
-    let mut answer = Vec::new();
-    match stream.read_to_end(&mut answer) {
-        // `UnexpectedEof` is harmless: it means that the server closed the connection without TLS's close notification.
-        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error.into()),
-        _ => {}
-    }
-    let answer = String::from_utf8(answer)?;
-    match answer.split_once("\r\n\r\n") {
-        Some((head, page)) if head.starts_with("HTTP/1.1 200") => Ok(page.to_owned()),
-        Some((head, page)) if head.starts_with("HTTP/1.1 403") => anyhow::bail!("{}", page.trim_end()),
-        Some((head, page)) if head.starts_with("HTTP/") => {
+async fn get(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    host: &str,
+    path: &str,
+) -> anyhow::Result<String> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    let request = Request::get(path).header(HOST, host).body(Empty::<Bytes>::new())?;
+    let (head, body) = sender.send_request(request).await.context("no adapter answers there")?.into_parts();
+    let body = Limited::new(body, PAGE_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
+    let page = String::from_utf8_lossy(&body.to_bytes()).into_owned();
+    match head.status {
+        StatusCode::OK => Ok(page),
+        StatusCode::FORBIDDEN => bail!("{}", page.trim_end()),
+        status => {
             // Show only the first line of the page, because another server may send a whole HTML document.
-            let [status, reason] = [head, page].map(|text| text.lines().next().unwrap_or_default());
-            let separator = if reason.is_empty() { "" } else { ": " };
-            anyhow::bail!("unexpected response: {status}{separator}{reason}")
+            let reason = page.lines().next().map(|line| format!(": {line}")).unwrap_or_default();
+            bail!("unexpected response: {status}{reason}")
         }
-        _ => anyhow::bail!("no adapter answers there"),
     }
 }

@@ -1,103 +1,60 @@
-//! `etcd-adapter import` and `etcd-adapter restore`. Both create a new journal from an etcd snapshot (`SNAPSHOT.db`),
-//! or from the data directory of a stopped etcd (`DATA_DIR`).
+//! `etcd-adapter import`: creates a new journal from an etcd snapshot, or from the data directory of a stopped etcd.
+//! An import keeps the revisions, because it continues a cluster from its last state.
 //!
-//! An import keeps the revisions, because it continues a cluster from its last state. A restore goes back to an older
-//! state, so clients may remember revisions that this state does not have. A restore therefore raises the current
-//! revision above any that clients may remember.
-//!
-//! Neither command changes the source. The journal is created only after the whole source has been read, and is deleted
-//! if it cannot be filled.
+//! The source is not changed. The journal is created only after the whole source has been read, and is deleted if it
+//! cannot be filled.
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
-use clap::{Arg, ArgMatches, Command, value_parser};
-use etcd_adapter::config::{Journal, journal_flags};
-use etcd_adapter::replica::store::Store;
-use etcd_adapter::transfer::{Content, Destination, Line, journal_of, unless_stopped};
+use etcd_adapter::replica::store::{RocksOptions, Store};
+use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_file::{Reader, Tail};
 
-use crate::USAGE;
+use crate::flags::{JournalFlags, Work};
 
-#[derive(Clone, Copy, PartialEq)]
-pub enum Kind {
-    Import,
-    Restore,
+#[derive(clap::Args)]
+#[command(
+    mut_arg("journal", |flag| flag.help("The journal to create [default: kubernetes]")),
+    after_help = "\
+Use this command to continue a cluster where it ended. To go back to an earlier state, use `restore`.
+
+Examples:
+  etcd-adapter import move.db --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
+  etcd-adapter import /var/lib/etcd --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400"
+)]
+pub struct Args {
+    /// The source to read; it is not changed
+    #[arg(value_name = "SNAPSHOT|DATA_DIR")]
+    source: PathBuf,
+    /// etcd's WAL directory [default: DATA_DIR/member/wal]
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    #[command(flatten)]
+    work: Work,
+    #[command(flatten)]
+    journal: JournalFlags,
 }
 
-impl Kind {
-    fn name(self) -> &'static str {
-        match self {
-            Kind::Import => "etcd-adapter import",
-            Kind::Restore => "etcd-adapter restore",
-        }
-    }
+pub async fn run(args: Args) -> anyhow::Result<()> {
+    fill(&args.journal, &args.source, args.wal_dir, &args.work, false).await
 }
 
-pub fn run(kind: Kind, args: impl Iterator<Item = OsString>) -> ExitCode {
-    let matches = command(kind).get_matches_from(args);
-    let journal = match journal_of(&matches) {
-        Ok(journal) => journal,
-        Err(error) => {
-            eprintln!("{}: {error:#}", kind.name());
-            return ExitCode::from(USAGE);
-        }
-    };
-    // Reading the source blocks this thread for short periods. A worker thread keeps the connections to the journal
-    // running meanwhile.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let done = runtime
-        .context("cannot start the async runtime")
-        .and_then(|runtime| runtime.block_on(import(kind, &matches, journal)));
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("{}: {error:#}", kind.name());
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn command(kind: Kind) -> Command {
-    let path = |name: &'static str, value: &'static str, help: &'static str| {
-        Arg::new(name).value_name(value).value_parser(value_parser!(PathBuf)).help(help)
-    };
-    let about = match kind {
-        Kind::Import => {
-            "Creates a new journal from an etcd snapshot or a stopped etcd's data directory, with the same revisions"
-        }
-        Kind::Restore => {
-            "Creates a new journal from an older state: an etcd snapshot or a stopped etcd's data directory. Revisions \
-             are raised, so that clients list again instead of trusting their caches"
-        }
-    };
-    Command::new(kind.name())
-        .no_binary_name(true)
-        .about(about)
-        .arg(path("source", "SNAPSHOT|DATA_DIR", "The source to read; it is not changed").required(true))
-        .arg(path("wal-dir", "DIR", "etcd's WAL directory [default: DATA_DIR/member/wal]").long("wal-dir"))
-        .arg(
-            path("work-dir", "DIR", "Directory for a temporary copy of the data [default: the system's temp dir]")
-                .long("work-dir"),
-        )
-        .args(journal_flags())
-        .mut_arg("journal", |flag| flag.help("The journal to create [default: kubernetes]"))
-}
-
-async fn import(kind: Kind, matches: &ArgMatches, journal: Journal) -> anyhow::Result<()> {
-    let path = |name: &str| matches.get_one::<PathBuf>(name).cloned();
-    let destination = Destination::new(journal).await?;
-    let source = path("source").context("the source is missing")?;
-    let work = path("work-dir").unwrap_or_else(std::env::temp_dir);
-    let copy = tempfile::Builder::new().prefix("etcd-import-").tempdir_in(&work);
-    let copy = copy.with_context(|| format!("cannot write to {}: choose another --work-dir", work.display()))?;
-    let reading = read(&source, path("wal-dir"), open_store(copy.path())?);
+/// Creates a journal from etcd's files. For `raise`, see [`Destination::fill`].
+pub async fn fill(
+    journal: &JournalFlags,
+    source: &Path,
+    wal_dir: Option<PathBuf>,
+    work: &Work,
+    raise: bool,
+) -> anyhow::Result<()> {
+    let destination = Destination::new(journal.journal()?).await?;
+    let work = work.begin()?;
+    let reading = read(source, wal_dir, Store::rocks(work.path(), &RocksOptions::default())?);
     let mut content = unless_stopped(reading).await.with_context(|| format!("cannot read {}", source.display()))?;
-    destination.fill(&mut content, kind == Kind::Restore).await?;
+    destination.fill(&mut content, raise).await?;
     if content.undecided > 0 {
         println!(
             "The last {} entries of the log are left out, because this member did not know whether they were \
@@ -126,14 +83,4 @@ async fn read(source: &Path, wal_dir: Option<PathBuf>, store: Store) -> anyhow::
     };
     let mut line = Line::new("read", std::fs::metadata(&database)?.len());
     Content::read(&mut reader, log, store, &mut |rows, bytes| line.show(rows, bytes)).await
-}
-
-#[cfg(feature = "rocksdb")]
-fn open_store(dir: &Path) -> anyhow::Result<Store> {
-    Ok(Store::rocks(dir, &etcd_adapter::replica::store::RocksOptions::default())?)
-}
-
-#[cfg(not(feature = "rocksdb"))]
-fn open_store(_: &Path) -> anyhow::Result<Store> {
-    Ok(Store::memory(Default::default()))
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgMatches, Command};
 
 /// A flag that has an effect.
 pub struct Flag {
@@ -369,7 +369,8 @@ fn optional(arg: Arg) -> Arg {
     arg.num_args(0..=1).require_equals(true).default_missing_value("true")
 }
 
-fn command() -> Command {
+/// The command line of an adapter. Pass the arguments through [`with_two_dashes`].
+pub fn command() -> Command {
     let hidden = |name: &'static str, alone: bool| {
         let arg = Arg::new(name).long(name).hide(true);
         if alone { optional(arg) } else { arg }
@@ -380,10 +381,6 @@ fn command() -> Command {
     let former = FORMER.iter().map(|(name, _)| hidden(name, false));
     Command::new("etcd-adapter")
         .about("An etcd server that computes its state from a journal")
-        .after_help(
-            "Every flag can also be set by a variable: ETCD_NAME for --name. Most other etcd flags are accepted \
-             but have no effect; a warning lists them.",
-        )
         .disable_version_flag(true)
         .arg(
             Arg::new("version")
@@ -401,7 +398,7 @@ fn command() -> Command {
 }
 
 /// Turns `-name` into `--name`, because etcd accepts both.
-fn with_two_dashes(arg: OsString) -> OsString {
+pub fn with_two_dashes(arg: OsString) -> OsString {
     match arg.to_str() {
         Some(text) if text.len() > 2 && text.starts_with('-') && !text.starts_with("--") => format!("-{text}").into(),
         _ => arg,
@@ -433,16 +430,8 @@ fn is_known(name: &str) -> bool {
 }
 
 impl GivenValues {
-    /// Reads the command line (the program's name first) and the environment variables. `None` if the command line asks
-    /// for the version.
-    pub fn collect(
-        args: impl IntoIterator<Item = OsString>,
-        environment: &BTreeMap<String, String>,
-    ) -> Result<Option<GivenValues>, clap::Error> {
-        let matches = command().try_get_matches_from(args.into_iter().map(with_two_dashes))?;
-        if matches.get_flag("version") {
-            return Ok(None);
-        }
+    /// Reads the command line, the environment variables and the configuration file.
+    pub fn collect(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> GivenValues {
         let mut given = GivenValues { values: BTreeMap::new(), ignored: Vec::new(), problems: Vec::new(), file: None };
         let by_flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
         let path = by_flag(FILE).or_else(|| environment.get(&variable(FILE)).cloned()).filter(|path| !path.is_empty());
@@ -491,7 +480,7 @@ impl GivenValues {
             .keys()
             .filter(|name| name.starts_with("ETCD_") && !known().any(|known| variable(known) == **name));
         given.ignored.extend(unknown.cloned());
-        Ok(Some(given))
+        given
     }
 
     fn read_file(&mut self, path: &str) -> BTreeMap<String, String> {

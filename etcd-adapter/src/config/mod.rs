@@ -19,8 +19,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use auth::{Auth, Tokens};
+use clap::ArgMatches;
 use flags::GivenValues;
+pub use flags::{command, with_two_dashes};
 use journal_client::tls::{FrontTls, Identity};
+use journal_service::log::{Log, Output};
 use proto::{JournalName, Position};
 pub use values::{Place, Url, url};
 
@@ -196,28 +199,11 @@ pub enum AutoCompaction {
     Revisions(i64),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Log {
-    pub level: String,
-    pub json: bool,
-    /// Each line goes to all of these, or to stderr if there are none.
-    pub outputs: Vec<Output>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
-    Stderr,
-    Stdout,
-    File(PathBuf),
-}
-
 /// Why the configuration could not be loaded.
 #[derive(Debug)]
 pub enum LoadError {
     /// The command line asked for help, or cannot be read at all.
     Usage(clap::Error),
-    /// The command line asked for the version.
-    Version,
     /// Every problem found, each saying what to change.
     Invalid(Vec<String>),
 }
@@ -226,7 +212,6 @@ impl fmt::Display for LoadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             LoadError::Usage(usage) => usage.fmt(f),
-            LoadError::Version => f.write_str(VERSION),
             LoadError::Invalid(problems) => {
                 write!(f, "the configuration has {} problem(s)", problems.len())?;
                 problems.iter().try_for_each(|problem| write!(f, "\n  - {problem}"))
@@ -242,12 +227,30 @@ pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
     flags::FLAGS.iter().filter(|flag| flag.name.starts_with("journal")).map(flags::Flag::arg)
 }
 
+impl Journal {
+    /// The journal that a subcommand's [`journal_flags`] name. Environment variables count as for an adapter.
+    pub fn from_matches(matches: &ArgMatches) -> Result<Journal, LoadError> {
+        let mut given = GivenValues::collect(matches, &environment());
+        let journal = build_journal(&mut given, "");
+        if given.problems.is_empty() { Ok(journal) } else { Err(LoadError::Invalid(given.problems)) }
+    }
+}
+
+fn environment() -> BTreeMap<String, String> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())))
+        .collect()
+}
+
 impl Config {
-    /// Loads the configuration from this process's arguments (the program's name first) and its environment.
+    /// Loads the configuration from a parsed [`command`] and this process's environment.
+    pub fn from_matches(matches: &ArgMatches) -> Result<Config, LoadError> {
+        build(matches, &environment())
+    }
+
+    /// Loads the configuration from these arguments (the program's name first) and this process's environment.
     pub fn from_process(args: impl IntoIterator<Item = OsString>) -> Result<Config, LoadError> {
-        let environment = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())));
-        Config::load(args, environment.collect())
+        Config::load(args, environment())
     }
 
     /// Loads the configuration from these arguments (the program's name first) and environment variables.
@@ -255,9 +258,8 @@ impl Config {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         environment: BTreeMap<String, String>,
     ) -> Result<Config, LoadError> {
-        let given = GivenValues::collect(args.into_iter().map(Into::into), &environment).map_err(LoadError::Usage)?;
-        let config = build(given.ok_or(LoadError::Version)?)?;
-        Ok(Config { notify_socket: environment.get("NOTIFY_SOCKET").cloned(), ..config })
+        let matches = command().try_get_matches_from(args.into_iter().map(|arg| with_two_dashes(arg.into())));
+        build(&matches.map_err(LoadError::Usage)?, &environment)
     }
 }
 
@@ -273,7 +275,8 @@ pub fn program(name: &Path) -> io::Result<PathBuf> {
     places.find(|place| place.is_file()).map_or_else(std::env::current_exe, Ok)
 }
 
-fn build(mut given: GivenValues) -> Result<Config, LoadError> {
+fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result<Config, LoadError> {
+    let mut given = GivenValues::collect(matches, environment);
     let g = &mut given;
     let name = g.text("name").unwrap_or_default().to_owned();
     // An adapter announces its name in a `Hello` entry, and resends that entry until it takes effect. With an empty
@@ -336,7 +339,7 @@ fn build(mut given: GivenValues) -> Result<Config, LoadError> {
             0 => memory::for_clients(),
             bytes => bytes,
         },
-        notify_socket: None,
+        notify_socket: environment.get("NOTIFY_SOCKET").cloned(),
         space: crate::process::store_space::measure,
         extensive_metrics: g.get("metrics", extensive).unwrap_or(false),
         name,
@@ -424,9 +427,8 @@ pub fn request_bytes_max(entry_bytes_max: u64) -> u64 {
 fn build_source(g: &mut GivenValues) -> Source {
     let [ephemeral, no_fsync] =
         ["ephemeral", "unsafe-no-fsync"].map(|name| g.get(name, values::boolean).unwrap_or(false));
-    let endpoints = g.list("journal-endpoints", values::address);
     if ephemeral {
-        if !endpoints.is_empty() {
+        if g.text("journal-endpoints").is_some() {
             g.problems.push("ephemeral: cannot be combined with journal-endpoints: drop one of the two".into());
         }
         return Source::Ephemeral;
@@ -437,11 +439,14 @@ fn build_source(g: &mut GivenValues) -> Source {
                 .into(),
         );
     }
+    Source::Cluster(build_journal(g, ", or use --ephemeral to run without them"))
+}
+
+/// `otherwise` completes the advice that is given if no node is named.
+fn build_journal(g: &mut GivenValues, otherwise: &str) -> Journal {
+    let endpoints = g.list("journal-endpoints", values::address);
     if endpoints.is_empty() {
-        g.problems.push(
-            "journal-endpoints: list the journal's nodes (host:port,...), or use --ephemeral to run without them"
-                .into(),
-        );
+        g.problems.push(format!("journal-endpoints: list the journal's nodes (host:port,...){otherwise}"));
     }
     let parse = |text: &str| text.parse::<JournalName>().map_err(|error| error.to_string());
     let name = g.get("journal", parse);
@@ -464,13 +469,13 @@ fn build_source(g: &mut GivenValues) -> Source {
         "nearest" => Ok(true),
         _ => Err("write leader or nearest".into()),
     });
-    Source::Cluster(Journal {
+    Journal {
         name: name.unwrap_or_else(|| "kubernetes".parse().expect("a valid journal name")),
         endpoints,
         tls: ca.map(|ca| journal_client::Tls { ca, identity, server_name }),
         allow_plaintext: g.get("journal-allow-plaintext", values::boolean).unwrap_or(false),
         nearest: nearest.unwrap_or(false),
-    })
+    }
 }
 
 fn build_compaction(g: &mut GivenValues) -> AutoCompaction {

@@ -1,27 +1,13 @@
 //! The new journal that a state is written to.
 
-use std::ffi::OsString;
 use std::sync::Arc;
 
-use anyhow::{Context, bail, ensure};
-use clap::ArgMatches;
+use anyhow::{Context, ensure};
 use journal_client::{Cluster, NewJournal, Settings, TcpConnector, TrimPolicy};
 use proto::JournalName;
 
 use super::{Content, FIRST, Line};
-use crate::config::{Config, Journal, Source, journal_flags};
-
-/// The journal that a subcommand's flags name. The flags and the environment variables are parsed as for an adapter.
-pub fn journal_of(matches: &ArgMatches) -> anyhow::Result<Journal> {
-    let flags = journal_flags().filter_map(|flag| {
-        let name = flag.get_id().as_str();
-        Some(format!("--{name}={}", matches.get_one::<String>(name)?).into())
-    });
-    match Config::from_process([OsString::from("etcd-adapter")].into_iter().chain(flags))?.source {
-        Source::Cluster(journal) => Ok(journal),
-        Source::Ephemeral => bail!("ETCD_EPHEMERAL is set, and this command needs the nodes of a journal"),
-    }
-}
+use crate::config::Journal;
 
 /// The journal that a transfer will create.
 pub struct Destination {

@@ -30,7 +30,7 @@ use proto::Position;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::yield_now;
 
-pub use self::destination::{Destination, journal_of};
+pub use self::destination::Destination;
 pub use self::line::Line;
 use crate::config::{Config, STORAGE_VERSION};
 use crate::replica::boot::cluster_id;

@@ -13,13 +13,20 @@ use tokio::net::{TcpStream, UnixStream};
 use crate::transport::{Authority, ask, ask_http1, start_secured};
 use crate::world::{World, bytes};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_etcd-adapter");
 /// Maximum time from the start of the process until it is ready. Debug builds get more time, because they run on busy
 /// machines.
 const READY_WITHIN: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 50 });
 
+/// The program `etcd-adapter`. It belongs to another package, so cargo does not name it, and does not build it for
+/// these tests.
+fn program() -> std::path::PathBuf {
+    let path = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("etcd-adapter");
+    assert!(path.is_file(), "there is no {}: build it first (cargo build --workspace --bins)", path.display());
+    path
+}
+
 async fn hash(args: Vec<String>) -> Output {
-    let run = move || Command::new(PROGRAM).arg("hash").args(args).output().unwrap();
+    let run = move || Command::new(program()).args(["hash", "--endpoints"]).args(args).output().unwrap();
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
@@ -45,17 +52,17 @@ async fn hashes_are_read_with_and_without_certificates() {
     let adapter = start_secured(&authority, &["--client-cert-auth"]).await;
     let tls_address = adapter.addresses[0].clone();
     let flag = |name: &str, file: &str| [format!("--{name}"), authority.path(file).display().to_string()];
-    let cert_flags = [flag("cert", "client.pem"), flag("key", "client.key")].concat();
-    let with_ca = [vec![tls_address.clone()], flag("cacert", "ca.pem").into()].concat();
+    let cert_flags = [flag("cert-file", "client.pem"), flag("key-file", "client.key")].concat();
+    let with_ca = [vec![tls_address.clone()], flag("ca-file", "ca.pem").into()].concat();
     let page = printed_page(&hash([with_ca.clone(), cert_flags.clone()].concat()).await).unwrap();
     assert!(page.contains("\"hash\":"), "{page}");
 
     assert_eq!(printed_page(&hash(with_ca).await), None, "the adapter requires a client certificate");
     assert_eq!(printed_page(&hash(vec![tls_address.clone()]).await), None, "the adapter requires TLS");
     let unknown = hash(vec![format!("https://{tls_address}")]).await;
-    assert!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("--cacert"));
+    assert!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("--ca-file"));
     let without_ca = hash([vec![tls_address], cert_flags].concat()).await;
-    assert_eq!(without_ca.status.code(), Some(2), "--cert without --cacert is a usage error");
+    assert_eq!(without_ca.status.code(), Some(2), "--cert-file without --ca-file is a usage error");
 }
 
 #[tokio::test]
@@ -63,7 +70,7 @@ async fn usage_shows_what_is_stored_and_which_clients_write() {
     let mut world = World::new().await;
     world.put("/registry/nodes/n", "value").await;
     let address = world.adapter.addresses[0].clone();
-    let ask = move || Command::new(PROGRAM).args(["usage", "--endpoint", &address]).output().unwrap();
+    let ask = move || Command::new(program()).args(["usage", "--endpoints", &address]).output().unwrap();
     let usage = tokio::task::spawn_blocking(ask);
     while !usage.is_finished() {
         world.put("/registry/pods/default/web", "value").await;
@@ -96,7 +103,7 @@ impl Drop for Process {
 /// process and its address. Later log lines are not read.
 fn start(variables: &[(&str, &str)]) -> (Process, String) {
     let listen = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(program());
     command.arg("--ephemeral").args(listen).envs(variables.iter().copied());
     start_as(command)
 }
@@ -135,7 +142,7 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
     let mut command = Command::new("sh");
-    command.args(["-c", &format!("ulimit -n {FILES_MAX} && exec \"$0\" \"$@\""), PROGRAM]);
+    command.args(["-c", &format!("ulimit -n {FILES_MAX} && exec \"$0\" \"$@\"")]).arg(program());
     command.args(["--ephemeral", "--serving-threads=1", "--listen-client-urls=http://127.0.0.1:0"]);
     command.arg("--advertise-client-urls=http://127.0.0.1:0");
     command.arg(format!("--listen-metrics-urls=unix://{}", socket.display()));
@@ -171,7 +178,7 @@ async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let (data, socket) = (dir.path().display(), dir.path().join("etcd.sock"));
     let program = dir.path().join("etcd");
-    std::os::unix::fs::symlink(PROGRAM, &program).unwrap();
+    std::os::unix::fs::symlink(self::program(), &program).unwrap();
     let etcd = |flags: &str| {
         let mut command = Command::new(&program);
         command.args(flags.split(' ')).env("ETCD_EPHEMERAL", "true");
@@ -208,7 +215,7 @@ async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
 #[test]
 fn the_version_is_printed_as_by_etcd() {
     for flag in ["--version", "-version"] {
-        let output = Command::new(PROGRAM).arg(flag).output().unwrap();
+        let output = Command::new(program()).arg(flag).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         let fields: Vec<_> = text.lines().map(|line| line.split_once(": ").unwrap()).collect();
         let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();

@@ -18,6 +18,14 @@ use std::process::{Command, Stdio};
 
 use etcd_adapter::api::status::{ALL, Known};
 
+/// The program `etcd-adapter`. It belongs to another package, so cargo does not name it, and does not build it for
+/// these tests.
+fn program() -> PathBuf {
+    let path = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("etcd-adapter");
+    assert!(path.is_file(), "there is no {}: build it first (cargo build --workspace --bins)", path.display());
+    path
+}
+
 fn oracle() -> Option<PathBuf> {
     peer("oracle")
 }
@@ -68,10 +76,12 @@ fn an_adapter_answers_exactly_like_etcd() {
     let sequences: u32 = asked("ORACLE_SEQUENCES", "1000").parse().expect("ORACLE_SEQUENCES must be a number");
     for (calls, sequences) in [("--json=false", sequences), ("--json=true", sequences / 10)] {
         let mut command = Command::new(&oracle);
-        command
-            .args(["--adapter", env!("CARGO_BIN_EXE_etcd-adapter")])
-            .args(["--cases", "--workers", "4", "--steps", "40", calls])
-            .args(["--seed", &asked("ORACLE_SEED", "1"), "--sequences", &sequences.to_string()]);
+        command.arg("--adapter").arg(program()).args(["--cases", "--workers", "4", "--steps", "40", calls]).args([
+            "--seed",
+            &asked("ORACLE_SEED", "1"),
+            "--sequences",
+            &sequences.to_string(),
+        ]);
         assert!(command.status().unwrap().success(), "{command:?}");
     }
 }

@@ -1,6 +1,9 @@
 //! What every server of this project needs, whatever it serves. The crate knows neither the journal nor etcd.
 
+pub mod command_line;
+pub mod log;
 pub mod stderr;
+pub mod values;
 
 // Every program links this crate, so this is the one place that keeps a slow RocksDB and jemalloc out of releases.
 const _: () = assert!(

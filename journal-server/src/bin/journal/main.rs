@@ -15,7 +15,7 @@ mod format;
 mod journals;
 mod members;
 mod repair;
-mod restore;
+mod salvage;
 mod status;
 mod tail;
 mod term;
@@ -26,7 +26,8 @@ mod verify;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use journal_service::command_line::{completions, print_completions};
 
 use connect::Connection;
 
@@ -86,19 +87,24 @@ enum Command {
     /// Delete a stopped node's damaged entries, if no peer can restore them
     Repair(repair::Args),
     /// Copy the journals of a stopped node of a lost cluster into a new cluster
-    Restore(restore::Args),
+    Salvage(salvage::Args),
 
     /// Measure disk, network and journal on this machine
     Bench(bench::Args),
-    /// Print shell completions
-    #[command(after_help = "Example:\n  journal completions bash > /etc/bash_completion.d/journal")]
-    Completions { shell: clap_complete::Shell },
     #[command(name = bench::PING_SERVER, hide = true)]
     PingServer,
 }
 
+fn command() -> clap::Command {
+    Cli::command().subcommand(completions("journal"))
+}
+
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let matches = command().get_matches();
+    if print_completions(command, &matches) {
+        return ExitCode::SUCCESS;
+    }
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // Raise the limit on open files, because commands that read a data directory open all its segments at once. Ignore
     // a failure here: if the limit turns out to be too low, opening a segment reports the error.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
@@ -134,13 +140,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Verify(args) => verify::run(args),
         Command::Dump(args) => dump::run(args),
         Command::Repair(args) => repair::run(args),
-        Command::Restore(args) => restore::run(connection, args).await,
+        Command::Salvage(args) => salvage::run(connection, args).await,
         Command::Bench(args) => bench::run(connection, args).await,
         Command::PingServer => bench::serve_pings().await,
-        Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "journal", &mut std::io::stdout());
-            Ok(())
-        }
     }
 }
 
@@ -150,7 +152,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_valid() {
-        Cli::command().debug_assert();
+        command().debug_assert();
     }
 
     #[test]
@@ -162,13 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_a_description() {
-        fn walk(command: &clap::Command) {
-            for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-                assert!(sub.get_about().is_some(), "{} has no description", sub.get_name());
-                walk(sub);
-            }
-        }
-        walk(&Cli::command());
+    fn every_command_has_examples_that_parse() {
+        assert_eq!(journal_service::command_line::help_faults(&command()), [""; 0]);
     }
 }

@@ -1,4 +1,4 @@
-//! `journal restore`: copies the journals of one remaining node of a lost cluster into a new cluster.
+//! `journal salvage`: copies the journals of one remaining node of a lost cluster into a new cluster.
 //!
 //! Every entry keeps its position, because other programs have stored positions: readers store how far they have read,
 //! and adapters identify leases and producers by positions. The new journal therefore begins shortly before the old
@@ -32,13 +32,13 @@ surviving nodes, choose the one with the highest last positions (`journal verify
 of empty nodes. Entries that only the lost nodes had are lost. Do not use the journals before they are restored.
 
 Examples:
-  journal restore /var/lib/journal                # all journals of the node
-  journal restore /var/lib/journal kubernetes")]
+  journal salvage /var/lib/journal                # all journals of the node
+  journal salvage /var/lib/journal kubernetes")]
 pub struct Args {
     /// The data directory of a stopped node, or a copy of it
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Restore only these journals
+    /// Copy only these journals
     #[arg(value_name = "JOURNAL")]
     journals: Vec<JournalName>,
 }

@@ -1,0 +1,119 @@
+//! The program `etcd-adapter`. Without a subcommand it is an adapter, and takes etcd's flags. The subcommands move
+//! states into and out of journals, and query running adapters.
+//!
+//! This crate holds only the command line and the wiring. The libraries `etcd-adapter` and `etcd-archive` do the work.
+
+mod adapter;
+mod adapter_process;
+mod alone;
+mod archive;
+mod ask;
+mod flags;
+mod import;
+mod restore;
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::{FromArgMatches, Subcommand};
+use etcd_adapter::config::{self, LoadError};
+use etcd_adapter::standby::CHILD;
+use journal_service::command_line::{completions, print_completions};
+use journal_service::log::Log;
+use journal_service::stderr;
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+/// Exit code for a bad command line, as with etcd.
+const USAGE: u8 = 2;
+
+const HELP: &str = "\
+Without a command, this program is an adapter. Every flag can also be set by a variable: ETCD_NAME for --name. Most
+other etcd flags are accepted but have no effect; a warning lists them.
+
+Examples:
+  etcd-adapter --ephemeral        # to try it out: no journal, no files
+  etcd-adapter --name cp1 --data-dir /run/etcd-adapter --journal-endpoints 127.0.0.1:7400
+  etcd-adapter restore --help";
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create a journal from an etcd snapshot or a stopped etcd's data directory, with the same revisions
+    Import(import::Args),
+    /// Create a journal from an earlier state: a snapshot, etcd's data directory, an archive or a running journal
+    Restore(restore::Args),
+    /// Copy a journal to object storage continuously, and look at what was copied
+    #[command(subcommand)]
+    Archive(archive::Command),
+    /// Replay an archive with this release, and compare the result with the hashes that the adapters reported
+    Rehearse(archive::Rehearse),
+    /// Show the store's usage by key prefix, and the writes by client
+    Usage(ask::UsageArgs),
+    /// Show each adapter's journal position and state hash; at equal positions, the hashes must be equal
+    Hash(ask::HashArgs),
+}
+
+fn command() -> clap::Command {
+    Command::augment_subcommands(config::command())
+        .subcommand(completions("etcd-adapter"))
+        .args_conflicts_with_subcommands(true)
+        .after_help(HELP)
+}
+
+fn main() -> ExitCode {
+    let mut args: Vec<_> = std::env::args_os().collect();
+    // This word is no subcommand, because only a supervisor may use it.
+    let is_child = args.get(1).is_some_and(|arg| arg == CHILD);
+    if is_child {
+        args.remove(1);
+    }
+    let matches = command().get_matches_from(args.iter().cloned().map(config::with_two_dashes));
+    if print_completions(command, &matches) {
+        return ExitCode::SUCCESS;
+    }
+    let Some(name) = matches.subcommand_name() else { return adapter::main(&matches, args, is_child) };
+    let done = start(Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()));
+    stderr::flush();
+    let Err(error) = done else { return ExitCode::SUCCESS };
+    eprintln!("etcd-adapter {name}: {error:#}");
+    if error.is::<LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
+}
+
+/// Starts logging and a runtime, and runs a subcommand.
+fn start(command: Command) -> anyhow::Result<()> {
+    let is_server = matches!(command, Command::Archive(archive::Command::Run(_) | archive::Command::Serve(_)));
+    let level = std::env::var("RUST_LOG").unwrap_or_else(|_| if is_server { "info" } else { "warn" }.into());
+    Log { level, json: false, outputs: Vec::new() }.begin(drop)?;
+    // Reading a state blocks this thread for short periods. Worker threads keep the connections running meanwhile.
+    let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
+    let done = runtime.block_on(async {
+        match command {
+            Command::Import(args) => import::run(args).await,
+            Command::Restore(args) => restore::run(args).await,
+            Command::Archive(command) => archive::run(command).await,
+            Command::Rehearse(args) => archive::rehearse(args).await,
+            Command::Usage(args) => ask::usage(args).await,
+            Command::Hash(args) => ask::hash(args).await,
+        }
+    });
+    runtime.shutdown_background();
+    done
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        command().debug_assert();
+        assert_eq!(journal_service::command_line::help_faults(&command()), [""; 0]);
+    }
+
+    #[test]
+    fn a_value_may_be_named_like_a_subcommand() {
+        let matches = command().get_matches_from(["etcd-adapter", "--name", "restore", "--data-dir", "hash"]);
+        assert_eq!(matches.subcommand_name(), None);
+    }
+}

@@ -1,0 +1,68 @@
+//! Sets up the log of a process.
+
+use std::fs::File;
+use std::io;
+use std::path::PathBuf;
+
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::SubscriberBuilder;
+use tracing_subscriber::fmt::format::{DefaultFields, Format};
+use tracing_subscriber::fmt::writer::{BoxMakeWriter, Tee};
+
+use crate::stderr::Lines;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Log {
+    /// `info`, or directives such as `info,journal_server::raft=debug`.
+    pub level: String,
+    pub json: bool,
+    /// Each line goes to all of these, or to stderr if there are none.
+    pub outputs: Vec<Output>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Output {
+    Stderr,
+    Stdout,
+    File(PathBuf),
+}
+
+/// A subscriber that lacks only its format.
+pub type Builder = SubscriberBuilder<DefaultFields, Format, EnvFilter, BoxMakeWriter>;
+
+impl Log {
+    /// Begins the log, in plain text or as JSON. `begin_json` adds the program's JSON format to the subscriber, and
+    /// installs it. The process must call [`crate::stderr::flush`] before it exits.
+    pub fn begin(&self, begin_json: impl FnOnce(Builder)) -> io::Result<()> {
+        let writers = self.outputs.iter().map(writer).collect::<io::Result<Vec<_>>>()?;
+        let all = writers.into_iter().reduce(|one, other| BoxMakeWriter::new(Tee::new(one, other)));
+        let all = all.map_or_else(|| writer(&Output::Stderr), Ok)?;
+        let builder = tracing_subscriber::fmt().with_env_filter(&self.level).with_writer(all).with_ansi(false);
+        // Ignore failed writes to the log, which occur if its reader is gone. The subscriber would report them on
+        // stderr, and if that write failed too, the process would end.
+        let builder = builder.log_internal_errors(false);
+        if self.json {
+            begin_json(builder);
+        } else {
+            builder.init();
+        }
+        Ok(())
+    }
+}
+
+fn writer(output: &Output) -> io::Result<BoxMakeWriter> {
+    Ok(match output {
+        Output::Stderr => {
+            let lines = Lines::to_stderr()?;
+            BoxMakeWriter::new(move || lines.clone())
+        }
+        Output::Stdout => BoxMakeWriter::new(io::stdout),
+        Output::File(path) => {
+            // Open in append mode, because log rotation may truncate the file. The next line then goes to the file's
+            // new end, and not to the old offset.
+            let file = File::options().create(true).append(true).open(path);
+            let explain = |error| io::Error::other(format!("the log {} cannot be written: {error}", path.display()));
+            BoxMakeWriter::new(file.map_err(explain)?)
+        }
+    })
+}
