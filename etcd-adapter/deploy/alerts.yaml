@@ -1,6 +1,6 @@
 # Alert rules for Prometheus. docs/operations/troubles.md says what each alert means and what to do.
 # They expect the scrape jobs `etcd-adapter` (--listen-metrics-urls) and, if there is an archive, `etcd-archive`
-# (--listen-metrics).
+# (--metrics-listen).
 #
 # `increase(x[1d]) > 0` needs a sample from before the event. A process that was down for long, or that exports a
 # counter only after its first increment, has no such sample. So some rules also have `x > 0 unless x offset 1d`: the

@@ -152,7 +152,8 @@ fn refused_connections_and_expired_certificates_are_in_the_log() {
     };
     write(SystemTime::now() + Duration::from_secs(3600));
     std::fs::write(at("key"), key.serialize_pem()).unwrap();
-    let files = format!("JOURNAL_TLS_CA={0}/cert JOURNAL_TLS_CERT={0}/cert JOURNAL_TLS_KEY={0}/key", at("").display());
+    let files =
+        format!("JOURNAL_CA_FILE={0}/cert JOURNAL_CERT_FILE={0}/cert JOURNAL_KEY_FILE={0}/key", at("").display());
     let mut node = Node::start(&format!("export {files} JOURNAL_TLS_PEER_NAMES=lonely JOURNAL_RELOAD_INTERVAL=100ms"));
     let mut log = node.log.take().unwrap();
 

@@ -133,6 +133,7 @@ impl Adapter {
         command.args(&self.options.flags);
         // Environment variables of the user's shell must not configure the adapter.
         remove_variables(&mut command, "ETCD_");
+        remove_variables(&mut command, "JOURNAL_");
         self.process.start(self.name(), command, &self.log())
     }
 

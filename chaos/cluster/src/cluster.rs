@@ -333,9 +333,9 @@ fn tls_flags(dir: &Path, node: &layout::NodeLayout, layout: &ClusterLayout) -> V
     let certificate_files = tls::certificate_files(&dir.join(TLS), &node.name);
     let names: Vec<_> = layout.nodes.iter().map(|node| node.name.as_str()).collect();
     vec![
-        format!("--tls-ca={}", certificate_files.ca.display()),
-        format!("--tls-cert={}", certificate_files.cert.display()),
-        format!("--tls-key={}", certificate_files.key.display()),
+        format!("--ca-file={}", certificate_files.ca.display()),
+        format!("--cert-file={}", certificate_files.cert.display()),
+        format!("--key-file={}", certificate_files.key.display()),
         format!("--tls-peer-names={}", names.join(",")),
     ]
 }

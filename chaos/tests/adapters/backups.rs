@@ -60,7 +60,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let address = SocketAddr::from(([127, 0, 0, 1], cluster.adapter_port(9, 0)));
     let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
     command.args(["archive", "run", "--to", &archive, "--every=100ms"]);
-    command.arg(format!("--listen-metrics={address}")).args(journal_flags(cluster, "archiver", "kubernetes"));
+    command.arg(format!("--metrics-listen={address}")).args(journal_flags(cluster, "archiver", "kubernetes"));
     let mut archiver = Process::spawn(command, &dir.path().join("archiver.log")).unwrap();
     let metric = async |name: &str| -> u64 {
         let page = get(address, "/metrics", TIMEOUT).await.map(|page| page.body).unwrap_or_default();

@@ -140,7 +140,7 @@ async fn the_commands_of_the_tool_match_their_help() {
     assert!(tool.stdout(&["tail", "kept"]).contains("an entry"), "the benchmark deleted an existing journal's entry");
 
     cluster.stop().await;
-    assert_eq!(tool.code(&["--timeout", "1", "list"]), 3);
+    assert_eq!(tool.code(&["--timeout", "1s", "list"]), 3);
 }
 
 /// A node is added, becomes a voter, gets another address, and is removed.
@@ -190,10 +190,10 @@ async fn a_missing_client_certificate_is_suggested_as_the_reason() {
     let cluster = Cluster::start(Options { tls: true, ..Options::default() }).await.unwrap();
     let tool = Tool { endpoints: cluster.endpoints().join(",") };
     let ca = cluster.certificate_files("operator").unwrap().ca.display().to_string();
-    let refused = tool.run(&["--timeout", "1", "--tls-ca", &ca, "list"], "");
+    let refused = tool.run(&["--timeout", "1s", "--ca-file", &ca, "list"], "");
     let error = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(3), "{error}");
-    assert!(error.contains("--tls-cert"), "{error}");
+    assert!(error.contains("--cert-file"), "{error}");
 }
 
 #[tokio::test]

@@ -40,7 +40,8 @@ async fn a_node_with_a_forged_certificate_cannot_join() {
     let journal = cluster.journal("guarded").await.unwrap();
     let forged = cluster.forged_certificate("n4").unwrap();
     let forger = cluster.node(3);
-    forger.set_flags([format!("--tls-cert={}", forged.cert.display()), format!("--tls-key={}", forged.key.display())]);
+    forger
+        .set_flags([format!("--cert-file={}", forged.cert.display()), format!("--key-file={}", forged.key.display())]);
     forger.start().unwrap();
     let change = journal_client::Change::AddLearner { address: forger.endpoint().to_string() };
     let admitted = cluster.client().unwrap().admin().change_members(change).await;

@@ -82,7 +82,7 @@ pub struct Run {
     verify_every: Duration,
     /// Where to serve metrics for Prometheus
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:2384")]
-    listen_metrics: String,
+    metrics_listen: String,
     #[command(flatten)]
     work: Work,
     #[command(flatten)]
@@ -176,12 +176,12 @@ fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
 }
 
 async fn archive(run: Run) -> anyhow::Result<()> {
-    let Run { to, every, checkpoint_every, keep, verify_every, listen_metrics, work, journal } = run;
+    let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal } = run;
     let journal = journal.journal()?;
     let (archive, cluster) = (Archive::open(&to)?, connect(&journal)?);
     let metrics = Arc::new(Metrics::default());
-    let listener = TcpListener::bind(&listen_metrics).await;
-    let listener = listener.with_context(|| format!("cannot listen at {listen_metrics}: choose --listen-metrics"))?;
+    let listener = TcpListener::bind(&metrics_listen).await;
+    let listener = listener.with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
     let name = journal.name.clone();
     let open: Open = Arc::new(move || {
         let (cluster, name) = (cluster.clone(), name.clone());

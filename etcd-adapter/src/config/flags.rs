@@ -405,8 +405,14 @@ pub fn with_two_dashes(arg: OsString) -> OsString {
     }
 }
 
+/// Whether the tool `journal` has this flag too, without the prefix. Both programs then read the same variable.
+fn is_shared(name: &str) -> bool {
+    name.starts_with("journal-")
+}
+
 fn variable(name: &str) -> String {
-    format!("ETCD_{}", name.to_uppercase().replace('-', "_"))
+    let prefix = if is_shared(name) { "" } else { "ETCD_" };
+    format!("{prefix}{}", name.to_uppercase().replace('-', "_"))
 }
 
 fn ignored() -> impl Iterator<Item = &'static str> {
@@ -450,6 +456,8 @@ impl GivenValues {
                 found.extend(by_file.map(|text| (text.clone(), format!("the file's {name}"))));
                 if !is_replaced {
                     let by_variable = environment.get(&variable(name)).filter(|text| !text.is_empty());
+                    // etcd refuses a flag beside its variable. For `journal`, the flag wins.
+                    let by_variable = by_variable.filter(|_| !is_shared(name) || by_flag(name).is_none());
                     found.extend(by_flag(name).map(|text| (text, format!("flag --{name}"))));
                     found.extend(by_variable.map(|text| (text.clone(), variable(name))));
                 }
@@ -501,6 +509,11 @@ impl GivenValues {
     /// Whether this setting was given explicitly, rather than taken from the default.
     pub fn is_given(&self, name: &str) -> bool {
         self.values.get(name).is_some_and(|(_, place)| place != "the default")
+    }
+
+    /// Where the value of this setting came from.
+    pub fn place(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(|(_, place)| place.as_str())
     }
 
     pub fn text(&self, name: &'static str) -> Option<&str> {

@@ -320,7 +320,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         auth: auth::build(g),
         compaction: build_compaction(g),
         auto_disarm: g.get("auto-disarm", values::boolean).unwrap_or(false),
-        checkpoint_tail_bytes: g.get("checkpoint-tail-bytes", values::number).filter(|bytes| *bytes > 0),
+        checkpoint_tail_bytes: g.get("checkpoint-tail-bytes", values::size).filter(|bytes| *bytes > 0),
         checkpoint_every: CHECKPOINT_EVERY,
         checkpoint_idle: CHECKPOINT_IDLE,
         accept_replay: g.get("accept-replay", values::number).map(Position),
@@ -335,7 +335,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         silence: SILENT_MAX,
         forget_after: FORGET_AFTER,
         level: etcd_state::command::LEVEL,
-        memory_bytes: match g.get("max-client-memory-bytes", values::number).unwrap_or_default() {
+        memory_bytes: match g.get("max-client-memory-bytes", values::size).unwrap_or_default() {
             0 => memory::for_clients(),
             bytes => bytes,
         },
@@ -400,9 +400,10 @@ fn build_transport(g: &mut GivenValues) -> Transport {
 }
 
 fn build_limits(g: &mut GivenValues) -> Limits {
-    let quota: i64 = g.get("quota-backend-bytes", values::number).unwrap_or_default();
+    let quota: i64 =
+        g.get("quota-backend-bytes", |text| values::number(text).or_else(|_| values::size(text))).unwrap_or_default();
     let limits = Limits {
-        request_bytes: g.get("max-request-bytes", values::number).unwrap_or_default(),
+        request_bytes: g.get("max-request-bytes", values::size).unwrap_or_default(),
         txn_ops: g.get("max-txn-ops", values::number).unwrap_or_default(),
         quota_bytes: match quota {
             0 => Some(QUOTA_DEFAULT as u64),
@@ -428,7 +429,8 @@ fn build_source(g: &mut GivenValues) -> Source {
     let [ephemeral, no_fsync] =
         ["ephemeral", "unsafe-no-fsync"].map(|name| g.get(name, values::boolean).unwrap_or(false));
     if ephemeral {
-        if g.text("journal-endpoints").is_some() {
+        // The variable is no conflict, because operators export it for the tool `journal`.
+        if g.text("journal-endpoints").is_some() && g.place("journal-endpoints") != Some("JOURNAL_ENDPOINTS") {
             g.problems.push("ephemeral: cannot be combined with journal-endpoints: drop one of the two".into());
         }
         return Source::Ephemeral;

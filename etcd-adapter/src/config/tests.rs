@@ -67,6 +67,7 @@ fn mt_6_the_default_quota_is_two_gib_and_it_can_be_disabled() {
     assert_eq!(quota(&[]), Some(2 << 30));
     assert_eq!(quota(&["--quota-backend-bytes=0"]), Some(2 << 30));
     assert_eq!(quota(&["--quota-backend-bytes=1000000"]), Some(1_000_000));
+    assert_eq!(quota(&["--quota-backend-bytes=8GiB"]), Some(8 << 30));
     assert_eq!(quota(&["--quota-backend-bytes=-1"]), None);
 }
 
@@ -179,6 +180,20 @@ fn a_flag_and_its_variable_exclude_each_other() {
     assert_eq!(config.name, "a");
     let both = Config::load(["etcd-adapter", "--ephemeral", "--name=b"], environment).unwrap_err();
     assert!(both.to_string().contains("ETCD_NAME"));
+}
+
+#[test]
+fn the_variables_of_the_journal_tool_name_the_nodes() {
+    let endpoints = |flags: &[&str]| {
+        let environment = BTreeMap::from([("JOURNAL_ENDPOINTS".to_owned(), "variable:1".to_owned())]);
+        match Config::load([&["etcd-adapter"], flags].concat(), environment).unwrap().source {
+            Source::Cluster(journal) => journal.endpoints,
+            Source::Ephemeral => Vec::new(),
+        }
+    };
+    assert_eq!(endpoints(&[]), ["variable:1"]);
+    assert_eq!(endpoints(&["--journal-endpoints=flag:1"]), ["flag:1"]);
+    assert_eq!(endpoints(&["--ephemeral"]), [""; 0]);
 }
 
 #[test]

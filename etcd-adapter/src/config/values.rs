@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use journal_service::values::{boolean, duration, size};
+
 /// An address to listen at or to connect to, in etcd's notation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Url {
@@ -69,38 +71,8 @@ pub fn member(text: &str) -> Result<(String, Url), String> {
     Ok((name.to_owned(), url(place)?))
 }
 
-/// A duration in Go's notation: `5s`, `1m30s`, `100ms`, `1.5h`.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    const UNITS: [(&str, f64); 7] =
-        [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
-    let advice = || "write a time, such as 100ms, 5s, 10m or 1h30m".to_owned();
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(advice)?;
-        let (value, with_unit) = rest.split_at(number);
-        let unit = with_unit.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(with_unit.len());
-        let (name, next) = with_unit.split_at(unit);
-        let factor = UNITS.iter().find(|(unit, _)| *unit == name).ok_or_else(advice)?.1;
-        seconds += value.parse::<f64>().map_err(|_| advice())? * factor;
-        rest = next;
-    }
-    if text.is_empty() { Err(advice()) } else { Duration::try_from_secs_f64(seconds).map_err(|_| advice()) }
-}
-
 pub fn millis(text: &str) -> Result<Duration, String> {
     text.parse().map(Duration::from_millis).map_err(|_| "write a number of milliseconds".into())
-}
-
-pub fn boolean(text: &str) -> Result<bool, String> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("write true or false".into()),
-    }
 }
 
 pub fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
@@ -115,16 +87,6 @@ pub fn address(text: &str) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn times_are_written_as_go_writes_them() {
-        for (text, millis) in [("5s", 5_000), ("1m30s", 90_000), ("100ms", 100), ("1.5h", 5_400_000), ("0", 0)] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
-        }
-        for bad in ["", "5", "s", "5 s", "1x", "-5s", "1h-"] {
-            assert!(duration(bad).is_err(), "{bad} was accepted as a duration");
-        }
-    }
 
     #[test]
     fn a_url_determines_tls_and_the_address() {

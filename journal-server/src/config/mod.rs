@@ -242,7 +242,7 @@ fn build(given: &GivenValues) -> Result<Config, LoadError> {
             level: given.get(p, "log-level", values::log_level).unwrap_or_default(),
             json: given.get(p, "log-format", values::log_format).unwrap_or_default(),
         },
-        disk_quota: given.get(p, "disk-quota", values::size).filter(|quota| *quota > 0),
+        disk_quota: given.get(p, "disk-quota", values::size::<u64>).filter(|quota| *quota > 0),
         drain: given.get(p, "drain-timeout", values::duration).unwrap_or_default(),
         name,
         data_dir,
@@ -262,17 +262,17 @@ fn build(given: &GivenValues) -> Result<Config, LoadError> {
 }
 
 fn build_tls(given: &GivenValues, problems: &mut Vec<String>) -> Option<Tls> {
-    let [ca, cert, key] = ["tls-ca", "tls-cert", "tls-key"].map(|name| (name, given.path(problems, name)));
+    let [ca, cert, key] = ["ca-file", "cert-file", "key-file"].map(|name| (name, given.path(problems, name)));
     let peer_names = given.list(problems, "tls-peer-names", values::pattern);
     let missing: Vec<_> = [&ca, &cert, &key].iter().filter(|(_, path)| path.is_none()).map(|(name, _)| *name).collect();
     if missing.len() == 3 {
         if !peer_names.is_empty() {
-            problems.push("tls-peer-names: there is no TLS: set tls-ca, tls-cert and tls-key too".into());
+            problems.push("tls-peer-names: there is no TLS: set ca-file, cert-file and key-file too".into());
         }
         return None;
     }
     if !missing.is_empty() {
-        problems.push(format!("{}: TLS needs tls-ca, tls-cert and tls-key together", missing.join(", ")));
+        problems.push(format!("{}: TLS needs ca-file, cert-file and key-file together", missing.join(", ")));
         return None;
     }
     if peer_names.is_empty() {
@@ -375,7 +375,7 @@ fn check_plaintext(config: &Config, allowed: bool, problems: &mut Vec<String>) {
     }
     for address in config.listen.iter().filter(|address| !address.ip().is_loopback()) {
         problems.push(format!(
-            "listen: {address} is not loopback and there is no TLS: set tls-ca, tls-cert and tls-key, or set \
+            "listen: {address} is not loopback and there is no TLS: set ca-file, cert-file and key-file, or set \
              allow-plaintext if you trust the network with all entries"
         ));
     }
@@ -530,7 +530,7 @@ mod tests {
 
     #[test]
     fn an_invalid_setting_is_refused_with_advice() {
-        let tls = ["--tls-ca", "ca", "--tls-cert", "c", "--tls-key", "k"];
+        let tls = ["--ca-file", "ca", "--cert-file", "c", "--key-file", "k"];
         let table: &[(&[&str], &str)] = &[
             (&["--name", "a b"], "name: `a b` (flag --name): use 1 to 64 of a-z A-Z 0-9 - _ ."),
             (&["--listen", "nonsense"], "listen: `nonsense` (flag --listen): write ip:port"),
@@ -550,8 +550,8 @@ mod tests {
             (&["--election-max", "600ms"], "election-max: it must be at least 200ms above election-min"),
             (&["--heartbeat", "200500us"], "heartbeat: it must be a multiple of 200ms"),
             (&["--reload-interval", "0s"], "reload-interval: 0 would cause a busy loop"),
-            (&["--heartbeat", "fast"], "heartbeat: `fast` (flag --heartbeat): write 100ms"),
-            (&["--tls-ca", "x"], "tls-cert, tls-key: TLS needs tls-ca, tls-cert and tls-key together"),
+            (&["--heartbeat", "fast"], "heartbeat: `fast` (flag --heartbeat): write a time"),
+            (&["--ca-file", "x"], "cert-file, key-file: TLS needs ca-file, cert-file and key-file together"),
             (&tls, "tls-peer-names: name the certificates"),
             (&["--tls-peer-names", "x"], "tls-peer-names: there is no TLS"),
             (&["--initial-cluster", "b=h:1"], "this node is called `a`, which is not among b"),

@@ -74,9 +74,9 @@ pub const SETTINGS: &[Setting] = &[
     ),
     setting(CLUSTER, "cluster-token", "TEXT", "", "Distinguishes clusters that have the same --initial-cluster"),
     setting(CLUSTER, "join", "", "", "Waits until this node is added to a running cluster (journal members add)"),
-    setting(SECURITY, "tls-ca", "FILE", "", "Certificates of the authorities that sign clients and nodes (PEM)"),
-    setting(SECURITY, "tls-cert", "FILE", "", "This node's certificate chain (PEM), used as a server and as a client"),
-    setting(SECURITY, "tls-key", "FILE", "", "Private key of --tls-cert (PEM)"),
+    setting(SECURITY, "ca-file", "FILE", "", "Certificates of the authorities that sign clients and nodes (PEM)"),
+    setting(SECURITY, "cert-file", "FILE", "", "This node's certificate chain (PEM), used as a server and as a client"),
+    setting(SECURITY, "key-file", "FILE", "", "Private key of --cert-file (PEM)"),
     setting(
         SECURITY,
         "tls-peer-names",

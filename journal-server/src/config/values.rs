@@ -2,7 +2,9 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::time::Duration;
+
+use journal_service::values::size_text;
+pub use journal_service::values::{boolean, duration, size};
 
 /// An amount of free space: bytes, or a share of the file system.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -45,34 +47,6 @@ impl fmt::Display for SpaceThreshold {
     }
 }
 
-const UNITS: [(&str, u64); 9] = [
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-    ("KB", 1_000),
-    ("MB", 1_000_000),
-    ("GB", 1_000_000_000),
-    ("TB", 1_000_000_000_000),
-    ("B", 1),
-];
-
-/// Formats a size in the largest binary unit that divides it evenly.
-pub fn size_text(bytes: u64) -> String {
-    let unit = UNITS[..4].iter().rev().find(|(_, unit)| bytes > 0 && bytes.is_multiple_of(*unit));
-    match unit {
-        Some((name, unit)) => format!("{}{name}", bytes / unit),
-        None => bytes.to_string(),
-    }
-}
-
-pub fn size(text: &str) -> Result<u64, String> {
-    let found = UNITS.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit)));
-    let (number, unit) = found.unwrap_or((text, 1));
-    let number: Option<u64> = number.trim().parse().ok();
-    number.and_then(|number| number.checked_mul(unit)).ok_or_else(|| "write bytes, such as 512KiB, 4MiB or 1GiB".into())
-}
-
 pub fn threshold(text: &str) -> Result<SpaceThreshold, String> {
     let advice = || "write bytes, such as 512MiB, or a share of the disk, such as 5%".to_owned();
     match text.strip_suffix('%') {
@@ -82,17 +56,6 @@ pub fn threshold(text: &str) -> Result<SpaceThreshold, String> {
             Ok(_) | Err(_) => Err(advice()),
         },
     }
-}
-
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let units = [("us", 1), ("ms", 1_000), ("s", 1_000_000), ("m", 60_000_000), ("h", 3_600_000_000)];
-    let found = units.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit)));
-    let micros = found.and_then(|(number, unit)| number.trim().parse::<u64>().ok()?.checked_mul(unit));
-    micros.map(Duration::from_micros).ok_or_else(|| "write 100ms, 2s, 5m or 1h".into())
-}
-
-pub fn boolean(text: &str) -> Result<bool, String> {
-    text.parse().map_err(|_| "write true or false".into())
 }
 
 pub fn text(text: &str) -> Result<String, String> {
@@ -168,17 +131,6 @@ pub fn log_format(text: &str) -> Result<bool, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sizes_read_back_as_they_are_printed() {
-        for bytes in [0, 1, 1023, 1024, 1 << 20, 3 << 20, (1 << 30) + 1, 5 << 40] {
-            assert_eq!(size(&size_text(bytes)), Ok(bytes));
-        }
-        assert_eq!(size("2 MB"), Ok(2_000_000));
-        for bad in ["", "MiB", "-1", "1.5GiB", "99999999999TiB", "1 XiB"] {
-            assert!(size(bad).is_err(), "{bad} was taken for a size");
-        }
-    }
 
     #[test]
     fn an_address_has_a_host_and_a_port() {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use journal_client::{AppendError, Appender, Entry, Error, Journal, Reason, Refusal, RemoteJournal};
+use journal_service::values::duration;
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep};
 
@@ -41,9 +42,9 @@ pub struct Args {
     /// Print only errors
     #[arg(short, long)]
     quiet: bool,
-    /// Seconds to keep retrying while there is no leader or no disk space [default: 10, or unlimited with --resend]
-    #[arg(long, value_name = "SECONDS")]
-    retry_for: Option<u64>,
+    /// How long to keep retrying while there is no leader or no disk space [default: 10s, or unlimited with --resend]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    retry_for: Option<Duration>,
     /// Resend entries whose outcome is unknown (at-least-once delivery). Prefixes every entry with a unique id and a
     /// tab, so that readers can drop duplicates
     #[arg(long)]
@@ -51,7 +52,7 @@ pub struct Args {
 }
 
 /// Seconds for which rejected entries are sent again.
-const RETRY_FOR: u64 = 10;
+const RETRY_FOR: Duration = Duration::from_secs(10);
 /// Limit on entries in flight.
 const WINDOW: usize = 512;
 /// Limit on bytes of entries in flight.
@@ -62,7 +63,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let mut source = Source::of(&args)?;
     let journal = connection.journal(&args.journal).await?;
-    let retry_for = args.retry_for.or((!args.resend).then_some(RETRY_FOR)).map(Duration::from_secs);
+    let retry_for = args.retry_for.or((!args.resend).then_some(RETRY_FOR));
     let mut sender = Sender { journal, retry_for, resend: args.resend, stream: None, sent: 0 };
     let (start, mut number) = (rand10::random::<u64>(), 0u64);
     // Keep appending even if standard output is closed, and report the error at the end.

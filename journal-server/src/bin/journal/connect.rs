@@ -9,6 +9,7 @@ use clap::Args;
 use clap::builder::FalseyValueParser;
 use journal_client::tls::Identity;
 use journal_client::{Admin, Cluster, RemoteJournal, Settings, TailFrom, TcpConnector, Tls};
+use journal_service::values::duration;
 use proto::JournalName;
 
 use crate::exit::Usage;
@@ -30,23 +31,24 @@ pub struct Connection {
     )]
     endpoints: Vec<String>,
     /// Certificates of the authorities that issued the nodes' certificates (PEM); enables TLS
-    #[arg(long, global = true, env = "JOURNAL_TLS_CA", value_name = "FILE")]
-    tls_ca: Option<PathBuf>,
+    #[arg(long, global = true, env = "JOURNAL_CA_FILE", value_name = "FILE")]
+    ca_file: Option<PathBuf>,
     /// Client certificate chain (PEM)
-    #[arg(long, global = true, env = "JOURNAL_TLS_CERT", value_name = "FILE")]
-    tls_cert: Option<PathBuf>,
+    #[arg(long, global = true, env = "JOURNAL_CERT_FILE", value_name = "FILE")]
+    cert_file: Option<PathBuf>,
     /// Private key of the client certificate (PEM)
-    #[arg(long, global = true, env = "JOURNAL_TLS_KEY", value_name = "FILE")]
-    tls_key: Option<PathBuf>,
+    #[arg(long, global = true, env = "JOURNAL_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
     /// Name in the nodes' certificates, if it is not the host of the address
-    #[arg(long, global = true, env = "JOURNAL_TLS_SERVER_NAME", value_name = "NAME")]
-    tls_server_name: Option<String>,
+    #[arg(long, global = true, env = "JOURNAL_SERVER_NAME", value_name = "NAME")]
+    server_name: Option<String>,
     /// Allow connections to other machines without TLS
     #[arg(long, global = true, env = "JOURNAL_ALLOW_PLAINTEXT", value_parser = FalseyValueParser::new())]
     allow_plaintext: bool,
-    /// Seconds to wait for a leader, or for nodes that do not answer
-    #[arg(long, global = true, env = "JOURNAL_TIMEOUT", value_name = "SECONDS", default_value_t = 5.0)]
-    timeout: f64,
+    /// How long to wait for a leader, or for nodes that do not answer
+    #[arg(long, global = true, env = "JOURNAL_TIMEOUT", value_name = "TIME", default_value = "5s")]
+    #[arg(value_parser = duration)]
+    timeout: Duration,
 }
 
 impl Connection {
@@ -56,9 +58,7 @@ impl Connection {
 
     /// A client that reads tails from `tail_from`.
     pub fn cluster_read_from(&self, tail_from: TailFrom) -> anyhow::Result<Cluster> {
-        let leader_timeout = Duration::try_from_secs_f64(self.timeout)
-            .map_err(|_| Usage(format!("--timeout {}: not a valid number of seconds", self.timeout)))?;
-        let settings = Settings { leader_timeout, tail_from, ..Settings::default() };
+        let settings = Settings { leader_timeout: self.timeout, tail_from, ..Settings::default() };
         let connector = TcpConnector::new(self.tls()?, self.allow_plaintext).context("cannot set up TLS")?;
         let endpoints = self.endpoints.iter().map(|endpoint| endpoint.trim());
         let cluster = Cluster::new(endpoints, Arc::new(connector), settings);
@@ -79,26 +79,26 @@ impl Connection {
     /// that requires a client certificate closes the connection if the client presents none, and with TLS 1.3 the
     /// client does not always learn why.
     pub fn hint(&self) -> Option<&'static str> {
-        match (&self.tls_ca, &self.tls_cert) {
+        match (&self.ca_file, &self.cert_file) {
             (Some(_), None) => Some(
                 "nodes with TLS may require a client certificate, and none was given: \
-                 use --tls-cert and --tls-key",
+                 use --cert-file and --key-file",
             ),
-            (None, None) => Some("if the nodes use TLS, use --tls-ca, --tls-cert and --tls-key"),
+            (None, None) => Some("if the nodes use TLS, use --ca-file, --cert-file and --key-file"),
             _ => None,
         }
     }
 
     fn tls(&self) -> anyhow::Result<Option<Tls>> {
-        let identity = match (&self.tls_cert, &self.tls_key) {
+        let identity = match (&self.cert_file, &self.key_file) {
             (Some(cert), Some(key)) => Some(Identity { cert: cert.clone(), key: key.clone() }),
             (None, None) => None,
-            _ => return Err(Usage("--tls-cert and --tls-key must be given together".into()).into()),
+            _ => return Err(Usage("--cert-file and --key-file must be given together".into()).into()),
         };
-        match &self.tls_ca {
-            Some(ca) => Ok(Some(Tls { ca: ca.clone(), identity, server_name: self.tls_server_name.clone() })),
-            None if identity.is_some() || self.tls_server_name.is_some() => {
-                Err(Usage("TLS requires --tls-ca, the authorities that issued the nodes' certificates".into()).into())
+        match &self.ca_file {
+            Some(ca) => Ok(Some(Tls { ca: ca.clone(), identity, server_name: self.server_name.clone() })),
+            None if identity.is_some() || self.server_name.is_some() => {
+                Err(Usage("TLS requires --ca-file, the authorities that issued the nodes' certificates".into()).into())
             }
             None => Ok(None),
         }

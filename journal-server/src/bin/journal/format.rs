@@ -92,31 +92,6 @@ pub fn time(ms: u64) -> String {
     format!("{year:04}-{month:02}-{day_of_month:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
 }
 
-/// Parses sizes such as `10GiB`, `512 MB` or `0`.
-pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 12] = [
-        ("kib", 1 << 10),
-        ("mib", 1 << 20),
-        ("gib", 1 << 30),
-        ("tib", 1 << 40),
-        ("kb", 1_000),
-        ("mb", 1_000_000),
-        ("gb", 1_000_000_000),
-        ("tb", 1_000_000_000_000),
-        ("k", 1 << 10),
-        ("m", 1 << 20),
-        ("g", 1 << 30),
-        ("b", 1),
-    ];
-    let text = text.trim().to_ascii_lowercase();
-    let found = UNITS.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit)));
-    let (number, unit) = found.unwrap_or((&text, 1));
-    let number: Option<u64> = number.trim().parse().ok();
-    number
-        .and_then(|number| number.checked_mul(unit))
-        .ok_or_else(|| "expected a size such as 512MiB or 10GiB".to_owned())
-}
-
 /// Formats microseconds as milliseconds: `0.14`.
 pub fn millis(micros: u64) -> String {
     let millis = micros as f64 / 1000.0;
@@ -170,17 +145,6 @@ mod tests {
         table.row(vec!["a".into(), "7".into()]);
         table.row(vec!["longer".into(), "12345".into()]);
         assert_eq!(table.lines(), ["NAME     TAIL", "a           7", "longer  12345"]);
-    }
-
-    #[test]
-    fn sizes_are_parsed_with_units() {
-        assert_eq!(parse_bytes("10GiB"), Ok(10 << 30));
-        assert_eq!(parse_bytes("512 mb"), Ok(512_000_000));
-        assert_eq!(parse_bytes("0"), Ok(0));
-        assert_eq!(parse_bytes("4k"), Ok(4096));
-        for bad in ["", "GiB", "-1", "1.5g", "1e9", "99999999999TiB"] {
-            assert!(parse_bytes(bad).is_err(), "{bad}");
-        }
     }
 
     #[test]

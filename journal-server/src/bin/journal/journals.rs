@@ -5,11 +5,12 @@ use std::io::Write;
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 use journal_client::{JournalInfo, TrimPolicy};
+use journal_service::values::size;
 use proto::JournalName;
 
 use crate::confirm::confirm;
 use crate::connect::Connection;
-use crate::format::{Table, bytes, parse_bytes};
+use crate::format::{Table, bytes};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -26,7 +27,7 @@ pub struct Create {
     #[arg(long, value_enum, default_value_t = Policy::Free)]
     policy: Policy,
     /// Limit on each node's disk, at least two segments; 0 means unlimited
-    #[arg(long, value_name = "SIZE", value_parser = parse_bytes, default_value = "0")]
+    #[arg(long, value_name = "SIZE", value_parser = size::<u64>, default_value = "0")]
     quota: u64,
     /// Fail if it exists already
     #[arg(long)]
@@ -67,7 +68,7 @@ Examples:
 pub struct Quota {
     name: JournalName,
     /// The new quota; without it, the current quota is shown
-    #[arg(value_name = "SIZE", value_parser = parse_bytes)]
+    #[arg(value_name = "SIZE", value_parser = size::<u64>)]
     size: Option<u64>,
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::Subcommand;
 use journal_client::{Admin, Change, Error, RecordedChange};
+use journal_service::values::duration;
 use proto::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -85,9 +86,9 @@ pub struct Wait {
     /// Wait until the change is complete
     #[arg(long)]
     wait: bool,
-    /// Stop waiting after this many seconds; the change continues
-    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
-    wait_timeout: u64,
+    /// Stop waiting after this time; the change continues
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
+    wait_timeout: Duration,
 }
 
 pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()> {
@@ -133,7 +134,7 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
     println!("{named} ({}): {}", recorded.node, recorded.message);
     match wait {
         Some(wait) if wait.wait => {
-            watch(&admin, &recorded, Duration::from_secs(wait.wait_timeout)).await?;
+            watch(&admin, &recorded, wait.wait_timeout).await?;
             match promoted {
                 Some(node) => must_vote(&admin, node).await,
                 None => Ok(()),

@@ -18,11 +18,11 @@ use anyhow::Context;
 use bytes::Bytes;
 use clap::ValueEnum;
 use journal_client::{Admin, Journal, TailFrom, TrimPolicy};
+use journal_service::values::size;
 use proto::{JournalId, JournalName, Position};
 
 use crate::connect::Connection;
 use crate::exit::Usage;
-use crate::format::parse_bytes;
 use load::{Plan, Times};
 pub use ping::SERVE as PING_SERVER;
 pub use ping::serve as serve_pings;
@@ -48,7 +48,7 @@ pub struct Args {
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,16,64,256,1000")]
     appenders: Vec<usize>,
     /// Payload sizes
-    #[arg(long, value_name = "SIZE,...", value_delimiter = ',', default_value = "256,4KiB", value_parser = parse_bytes)]
+    #[arg(long, value_name = "SIZE,...", value_delimiter = ',', default_value = "256,4KiB", value_parser = size::<u64>)]
     sizes: Vec<u64>,
     /// Entries per second in the open loops
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1000,5000")]
