@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use journal_client::TcpConnector;
 use journal_log::disk::real::RealFs;
-use journal_server::config::{Config, LoadError, Log};
+use journal_server::config::{self, Config};
 use journal_server::process::address_override::AddressOverrides;
 use journal_server::process::env::Env;
 use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
 use journal_server::reload;
 use journal_server::server::Server;
-use journal_service::stderr::{self, Lines};
+use journal_service::command_line::print_completions;
+use journal_service::service_manager::ServiceManager;
+use journal_service::stderr;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[global_allocator]
@@ -43,15 +45,18 @@ mod allocator {
 const FILES_MIN: u64 = 65_536;
 
 fn main() -> ExitCode {
-    let config = match Config::from_process() {
+    let matches = config::command().get_matches();
+    if print_completions(config::command, &matches) {
+        return ExitCode::SUCCESS;
+    }
+    let config = match Config::from_matches(&matches) {
         Ok(config) => config,
-        Err(LoadError::Usage(usage)) => usage.exit(),
         Err(error) => {
             eprintln!("journal-server: {error}");
             return code(ExitReason::Config);
         }
     };
-    if let Err(error) = log_to_stderr(&config.log) {
+    if let Err(error) = config.log.begin(|log| log.json().init()) {
         eprintln!("journal-server: cannot start the log thread: {error}");
         return code(ExitReason::Start);
     }
@@ -92,21 +97,6 @@ fn code(exit: ExitReason) -> ExitCode {
     ExitCode::from(exit as u8)
 }
 
-fn log_to_stderr(log: &Log) -> std::io::Result<()> {
-    let lines = Lines::to_stderr()?;
-    let filter = tracing_subscriber::EnvFilter::new(&log.level);
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(move || lines.clone());
-    // Ignore failed writes of log lines, because the process that reads stderr may be gone. By default, `tracing` would
-    // report the failure on the same closed stderr, which would panic and end the node.
-    let builder = builder.log_internal_errors(false);
-    if log.json {
-        builder.json().init()
-    } else {
-        builder.with_ansi(false).init()
-    }
-    Ok(())
-}
-
 async fn run(config: Config) -> ExitReason {
     let started = async {
         let start = |why: String| Failure { exit: ExitReason::Start, why };
@@ -115,16 +105,19 @@ async fn run(config: Config) -> ExitReason {
         let mut terminate = signal(SignalKind::terminate()).map_err(|error| start(error.to_string()))?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| start(error.to_string()))?;
         let fatal_error = FatalError::with_watchdog();
-        let name = config.name.clone();
+        let (name, manager) = (config.name.clone(), ServiceManager(config.notify_socket.clone()));
         let connector = AddressOverrides::around(Arc::new(connector), config.dial.clone());
         let server = Server::start(config, Env::production(Arc::new(RealFs)), connector, fatal_error).await?;
         tracing::info!(name, node = %server.node_id, address = %server.address, "listening");
+        // Do not wait for a quorum, because an operator may start the nodes one after the other.
+        manager.ready();
         tokio::select! {
             biased;
             _ = server.fatal_error().failed() => {}
             _ = terminate.recv() => tracing::info!("stop requested, shutting down"),
             _ = interrupt.recv() => tracing::info!("interrupted"),
         }
+        manager.stopping();
         Ok::<_, Failure>(server)
     };
     match started.await {

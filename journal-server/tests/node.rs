@@ -6,6 +6,7 @@ use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::UnixDatagram;
 use std::process::{Child, ChildStderr, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
@@ -166,4 +167,16 @@ fn refused_connections_and_expired_certificates_are_in_the_log() {
     write(SystemTime::now() - Duration::from_secs(3600));
     let line = next_line_with("keeping the old ones", &mut log);
     assert!(line.contains("and not now"), "{line}");
+}
+
+#[test]
+fn systemd_is_notified_before_there_is_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    let _node = Node::start(&format!("export NOTIFY_SOCKET={}", path.display()));
+    let mut message = [0; 64];
+    let length = systemd.recv(&mut message).unwrap();
+    assert_eq!(&message[..length], b"READY=1");
 }

@@ -2,8 +2,8 @@
 
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::config::Config;
-use etcd_adapter::process::service_manager::ServiceManager;
 use etcd_adapter::replica::env::Env;
+use journal_service::service_manager::ServiceManager;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub async fn run(config: Config) -> anyhow::Result<()> {

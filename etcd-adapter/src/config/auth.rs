@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::flags::GivenValues;
+use super::GivenValues;
 use super::values;
 use crate::auth::jwt::{Jwt, Options};
 

@@ -8,26 +8,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::{Arg, ArgMatches, Command};
-
-/// A flag that has an effect.
-pub struct Flag {
-    heading: &'static str,
-    pub name: &'static str,
-    /// The placeholder for the value in the help text; empty for booleans.
-    value: &'static str,
-    default: &'static str,
-    help: &'static str,
-}
-
-const fn flag(
-    heading: &'static str,
-    name: &'static str,
-    value: &'static str,
-    default: &'static str,
-    help: &'static str,
-) -> Flag {
-    Flag { heading, name, value, default, help }
-}
+use journal_service::settings::{self, Flag, GivenValues, flag, switch};
 
 const IDENTITY: &str = "This adapter";
 const CLIENTS: &str = "Clients";
@@ -340,40 +321,16 @@ const REFUSED: &[(&str, bool, &str)] = &[
     ("force-new-cluster", true, "an adapter has no durable state; recover the journal with `journal repair`"),
 ];
 
-/// The values that were given, by flag, variable or file.
-pub struct GivenValues {
-    /// For each flag name: the value's text, and where the value came from, for error messages.
-    values: BTreeMap<&'static str, (String, String)>,
-    /// Names of flags and variables that have no effect.
-    pub ignored: Vec<String>,
-    pub problems: Vec<String>,
-    /// The text of the configuration file, if there is one.
-    pub file: Option<String>,
-}
-
-impl Flag {
-    pub fn arg(&self) -> Arg {
-        let mut help = self.help.to_owned();
-        if !self.default.is_empty() {
-            help.push_str(&format!(" [default: {}]", self.default));
-        }
-        let arg = Arg::new(self.name).long(self.name).help(help).help_heading(self.heading);
-        match self.value {
-            "" => optional(arg).value_name("BOOL"),
-            value => arg.value_name(value),
-        }
-    }
-}
-
-fn optional(arg: Arg) -> Arg {
-    arg.num_args(0..=1).require_equals(true).default_missing_value("true")
+/// The flag for clap. The help names only the variables that do not follow etcd's rule.
+pub fn arg(flag: &Flag) -> Arg {
+    flag.arg(is_shared(flag.name).then(|| variable(flag.name)))
 }
 
 /// The command line of an adapter. Pass the arguments through [`with_two_dashes`].
 pub fn command() -> Command {
     let hidden = |name: &'static str, alone: bool| {
         let arg = Arg::new(name).long(name).hide(true);
-        if alone { optional(arg) } else { arg }
+        if alone { switch(arg) } else { arg }
     };
     let ignored = IGNORED.iter().map(|name| hidden(name, false));
     let ignored_yes_or_no = IGNORED_YES_OR_NO.iter().map(|name| hidden(name, true));
@@ -390,7 +347,7 @@ pub fn command() -> Command {
                 .help("Print the etcd version that this adapter implements"),
         )
         .args_override_self(true)
-        .args(FLAGS.iter().map(Flag::arg))
+        .args(FLAGS.iter().map(arg))
         .args(former)
         .args(ignored)
         .args(ignored_yes_or_no)
@@ -411,8 +368,7 @@ fn is_shared(name: &str) -> bool {
 }
 
 fn variable(name: &str) -> String {
-    let prefix = if is_shared(name) { "" } else { "ETCD_" };
-    format!("{prefix}{}", name.to_uppercase().replace('-', "_"))
+    settings::variable(if is_shared(name) { "" } else { "ETCD_" }, name)
 }
 
 fn ignored() -> impl Iterator<Item = &'static str> {
@@ -435,113 +391,70 @@ fn is_known(name: &str) -> bool {
     known().any(|known| known == name)
 }
 
-impl GivenValues {
-    /// Reads the command line, the environment variables and the configuration file.
-    pub fn collect(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> GivenValues {
-        let mut given = GivenValues { values: BTreeMap::new(), ignored: Vec::new(), problems: Vec::new(), file: None };
-        let by_flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
-        let path = by_flag(FILE).or_else(|| environment.get(&variable(FILE)).cloned()).filter(|path| !path.is_empty());
-        let file = path.map(|path| given.read_file(&path));
-        for flag in FLAGS {
-            // As with etcd, flags and variables are ignored if there is a configuration file. Journal settings are the
-            // exception, because a file that was written for etcd names no journal. So a journal flag or variable still
-            // counts, unless the file has the same setting.
-            let is_replaced = file.as_ref().is_some_and(|file| flag.heading != JOURNAL || file.contains_key(flag.name));
-            if is_replaced && flag.name != FILE && by_flag(flag.name).is_some() {
-                given.ignored.push(format!("{} (overridden by config-file)", flag.name));
-            }
-            let mut found = Vec::new();
-            for name in spellings(flag.name) {
-                let by_file = file.as_ref().and_then(|file| file.get(name));
-                found.extend(by_file.map(|text| (text.clone(), format!("the file's {name}"))));
-                if !is_replaced {
-                    let by_variable = environment.get(&variable(name)).filter(|text| !text.is_empty());
-                    // etcd refuses a flag beside its variable. For `journal`, the flag wins.
-                    let by_variable = by_variable.filter(|_| !is_shared(name) || by_flag(name).is_none());
-                    found.extend(by_flag(name).map(|text| (text, format!("flag --{name}"))));
-                    found.extend(by_variable.map(|text| (text.clone(), variable(name))));
-                }
-            }
-            if let [(_, one), (_, other), ..] = &found[..] {
-                given.problems.push(format!("{}: set by {one} and by {other}: drop one of the two", flag.name));
-                continue;
-            }
-            let value = match found.pop() {
-                Some(value) => value,
-                None if !flag.default.is_empty() => (flag.default.to_owned(), "the default".to_owned()),
-                None => continue,
-            };
-            given.values.insert(flag.name, value);
+/// Reads the command line, the environment variables and the configuration file. Also returns the text of that file.
+pub fn collect(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> (GivenValues, Option<String>) {
+    let mut given = GivenValues::default();
+    let by_flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
+    let path = by_flag(FILE).or_else(|| environment.get(&variable(FILE)).cloned()).filter(|path| !path.is_empty());
+    let (file_text, file) = path.map(|path| read_file(&mut given, &path)).unzip();
+    for flag in FLAGS {
+        // As with etcd, flags and variables are ignored if there is a configuration file. Journal settings are the
+        // exception, because a file that was written for etcd names no journal. So a journal flag or variable still
+        // counts, unless the file has the same setting.
+        let is_replaced = file.as_ref().is_some_and(|file| flag.heading != JOURNAL || file.contains_key(flag.name));
+        if is_replaced && flag.name != FILE && by_flag(flag.name).is_some() {
+            given.ignored.push(format!("{} (overridden by config-file)", flag.name));
         }
-        let text_of = |name: &str| match &file {
-            Some(file) => file.get(name).cloned(),
-            None => by_flag(name).or_else(|| environment.get(&variable(name)).cloned()),
-        };
-        given.ignored.extend(ignored().filter(|name| text_of(name).is_some()).map(str::to_owned));
-        for (name, _, instead) in REFUSED {
-            // As with etcd, a variable with an empty value counts as not set.
-            if text_of(name).is_some_and(|text| !text.is_empty() && text != "false") {
-                given.problems.push(format!("{name}: an adapter does not support this flag: {instead}"));
+        let mut found = Vec::new();
+        for name in spellings(flag.name) {
+            let by_file = file.as_ref().and_then(|file| file.get(name));
+            found.extend(by_file.map(|text| (text.clone(), format!("the file's {name}"))));
+            if !is_replaced {
+                let by_variable = environment.get(&variable(name)).filter(|text| !text.is_empty());
+                // etcd refuses a flag beside its variable. For `journal`, the flag wins.
+                let by_variable = by_variable.filter(|_| !is_shared(name) || by_flag(name).is_none());
+                found.extend(by_flag(name).map(|text| (text, format!("flag --{name}"))));
+                found.extend(by_variable.map(|text| (text.clone(), variable(name))));
             }
         }
-        let unknown = environment
-            .keys()
-            .filter(|name| name.starts_with("ETCD_") && !known().any(|known| variable(known) == **name));
-        given.ignored.extend(unknown.cloned());
-        given
-    }
-
-    fn read_file(&mut self, path: &str) -> BTreeMap<String, String> {
-        let read = match std::fs::read_to_string(path) {
-            Ok(text) => super::file::parse(self.file.insert(text)),
-            Err(error) => Err(vec![format!("{FILE}: {path} cannot be read: {error}")]),
-        };
-        let values = read.unwrap_or_else(|problems| {
-            self.problems.extend(problems);
-            BTreeMap::new()
-        });
-        for name in values.keys().filter(|name| !is_known(name)) {
-            self.problems.push(format!("{FILE}: there is no flag `{name}`"));
+        if let [(_, one), (_, other), ..] = &found[..] {
+            given.problems.push(format!("{}: set by {one} and by {other}: drop one of the two", flag.name));
+            continue;
         }
-        values
-    }
-
-    /// Whether this setting was given explicitly, rather than taken from the default.
-    pub fn is_given(&self, name: &str) -> bool {
-        self.values.get(name).is_some_and(|(_, place)| place != "the default")
-    }
-
-    /// Where the value of this setting came from.
-    pub fn place(&self, name: &str) -> Option<&str> {
-        self.values.get(name).map(|(_, place)| place.as_str())
-    }
-
-    pub fn text(&self, name: &'static str) -> Option<&str> {
-        self.values.get(name).map(|(text, _)| text.trim()).filter(|text| !text.is_empty())
-    }
-
-    /// Parses one value. Returns `None` if the flag has no value, or if the value is invalid. An invalid value is also
-    /// recorded as a problem.
-    pub fn get<T>(&mut self, name: &'static str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
-        let (text, place) = self.values.get(name)?;
-        match parse(text.trim()) {
-            Ok(value) => Some(value),
-            Err(advice) => {
-                self.problems.push(format!("{name}: `{text}` ({place}): {advice}"));
-                None
-            }
+        if let Some((text, place)) = found.pop() {
+            given.set(flag, text, place);
         }
     }
-
-    pub fn list<T>(&mut self, name: &'static str, parse: impl Fn(&str) -> Result<T, String>) -> Vec<T> {
-        let Some((text, place)) = self.values.get(name) else { return Vec::new() };
-        let mut values = Vec::new();
-        for text in text.split(',').map(str::trim).filter(|text| !text.is_empty()) {
-            match parse(text) {
-                Ok(value) => values.push(value),
-                Err(advice) => self.problems.push(format!("{name}: `{text}` ({place}): {advice}")),
-            }
+    given.set_defaults(FLAGS);
+    let text_of = |name: &str| match &file {
+        Some(file) => file.get(name).cloned(),
+        None => by_flag(name).or_else(|| environment.get(&variable(name)).cloned()),
+    };
+    given.ignored.extend(ignored().filter(|name| text_of(name).is_some()).map(str::to_owned));
+    for (name, _, instead) in REFUSED {
+        // As with etcd, a variable with an empty value counts as not set.
+        if text_of(name).is_some_and(|text| !text.is_empty() && text != "false") {
+            given.problems.push(format!("{name}: an adapter does not support this flag: {instead}"));
         }
-        values
     }
+    let unknown =
+        environment.keys().filter(|name| name.starts_with("ETCD_") && !known().any(|known| variable(known) == **name));
+    given.ignored.extend(unknown.cloned());
+    (given, file_text)
+}
+
+/// The text of the configuration file, and its values.
+fn read_file(given: &mut GivenValues, path: &str) -> (String, BTreeMap<String, String>) {
+    let (read, text) = match std::fs::read_to_string(path) {
+        Ok(text) => (super::file::parse(&text), text),
+        Err(error) => (Err(vec![format!("{FILE}: {path} cannot be read: {error}")]), String::new()),
+    };
+    let values = read.unwrap_or_else(|problems| {
+        given.problems.extend(problems);
+        BTreeMap::new()
+    });
+    for name in values.keys().filter(|name| !is_known(name)) {
+        given.problems.push(format!("{FILE}: there is no flag `{name}`"));
+    }
+    (text, values)
 }

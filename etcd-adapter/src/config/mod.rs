@@ -13,17 +13,17 @@ mod values;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
-use flags::GivenValues;
 pub use flags::{command, with_two_dashes};
 use journal_client::tls::{FrontTls, Identity};
 use journal_service::log::{Log, Output};
+pub use journal_service::settings::LoadError;
+use journal_service::settings::{GivenValues, environment};
 use proto::{JournalName, Position};
 pub use values::{Place, Url, url};
 
@@ -199,47 +199,18 @@ pub enum AutoCompaction {
     Revisions(i64),
 }
 
-/// Why the configuration could not be loaded.
-#[derive(Debug)]
-pub enum LoadError {
-    /// The command line asked for help, or cannot be read at all.
-    Usage(clap::Error),
-    /// Every problem found, each saying what to change.
-    Invalid(Vec<String>),
-}
-
-impl fmt::Display for LoadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            LoadError::Usage(usage) => usage.fmt(f),
-            LoadError::Invalid(problems) => {
-                write!(f, "the configuration has {} problem(s)", problems.len())?;
-                problems.iter().try_for_each(|problem| write!(f, "\n  - {problem}"))
-            }
-        }
-    }
-}
-
-impl std::error::Error for LoadError {}
-
 /// The flags that select a journal, for subcommands that operate on one.
 pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
-    flags::FLAGS.iter().filter(|flag| flag.name.starts_with("journal")).map(flags::Flag::arg)
+    flags::FLAGS.iter().filter(|flag| flag.name.starts_with("journal")).map(flags::arg)
 }
 
 impl Journal {
     /// The journal that a subcommand's [`journal_flags`] name. Environment variables count as for an adapter.
     pub fn from_matches(matches: &ArgMatches) -> Result<Journal, LoadError> {
-        let mut given = GivenValues::collect(matches, &environment());
+        let (mut given, _) = flags::collect(matches, &environment());
         let journal = build_journal(&mut given, "");
-        if given.problems.is_empty() { Ok(journal) } else { Err(LoadError::Invalid(given.problems)) }
+        given.finish(journal)
     }
-}
-
-fn environment() -> BTreeMap<String, String> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())))
-        .collect()
 }
 
 impl Config {
@@ -276,7 +247,7 @@ pub fn program(name: &Path) -> io::Result<PathBuf> {
 }
 
 fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result<Config, LoadError> {
-    let mut given = GivenValues::collect(matches, environment);
+    let (mut given, file) = flags::collect(matches, environment);
     let g = &mut given;
     let name = g.text("name").unwrap_or_default().to_owned();
     // An adapter announces its name in a `Hello` entry, and resends that entry until it takes effect. With an empty
@@ -354,10 +325,10 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         limits,
         progress_interval,
         ignored: std::mem::take(&mut g.ignored),
-        file: g.file.take(),
+        file,
     };
     g.list("feature-gates", feature_gate);
-    if given.problems.is_empty() { Ok(config) } else { Err(LoadError::Invalid(given.problems)) }
+    given.finish(config)
 }
 
 fn build_peers(g: &mut GivenValues, name: &str, source: &Source, front: Option<&FrontTls>, clients: &[Url]) -> Peers {

@@ -7,7 +7,7 @@ use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ALL_VERSIONS, SupportedCipherSuite, SupportedProtocolVersion};
 
-use super::flags::GivenValues;
+use super::GivenValues;
 use super::values;
 
 /// Cipher suites that etcd supports but that are too weak. Naming one is not an error: it is skipped, so that a

@@ -5,9 +5,9 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use journal_client::{Connector, Journal};
+pub use journal_service::env::{Drive, WallClock};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
@@ -26,6 +26,8 @@ pub struct Env {
     /// Where the store is, instead of the data directory.
     pub data_directory: Option<Arc<dyn DataDirectory>>,
     pub random: Random,
+    /// The time of day has three uses: timestamps in entries for people to read, the expiry of users' tokens, and the
+    /// amount by which a restore raises the revision. Nothing else depends on it.
     pub wall_clock: WallClock,
     pub drive: Drive,
     pub replays: Replays,
@@ -138,29 +140,6 @@ impl Default for Random {
     }
 }
 
-/// The time of day. It has three uses: timestamps in entries for people to read, the expiry of users' tokens, and the
-/// amount by which a restore raises the revision. Nothing else depends on it.
-#[derive(Clone)]
-pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
-
-impl WallClock {
-    pub fn new(now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> WallClock {
-        WallClock(Arc::new(now_ms))
-    }
-
-    /// Milliseconds since 1970.
-    pub fn now_ms(&self) -> u64 {
-        (self.0)()
-    }
-}
-
-impl Default for WallClock {
-    /// The clock of the operating system.
-    fn default() -> WallClock {
-        WallClock::new(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
-    }
-}
-
 /// How many times this process has replayed the journal because its state differed from that of other adapters. Counts
 /// only the replays since all adapters last agreed. Each replay builds the adapter anew within the same process. The
 /// count survives a replay, because it is part of [`Env`].
@@ -177,34 +156,6 @@ impl Replays {
     /// Resets the count, because all adapters have the same state again.
     pub fn reset(&self) {
         self.0.store(0, Ordering::Relaxed);
-    }
-}
-
-/// Where blocking work runs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Drive {
-    /// On threads of its own, in production.
-    #[default]
-    Threads,
-    /// In tasks of the runtime, in simulation. The runtime then does one thing at a time.
-    Tasks,
-}
-
-impl Drive {
-    /// Runs blocking work and waits for it. Returns `None` if the runtime ends or the work panics.
-    pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        match self {
-            Drive::Threads => tokio::task::spawn_blocking(work).await.ok(),
-            Drive::Tasks => Some(work()),
-        }
-    }
-
-    /// Starts blocking work and does not wait for it.
-    pub fn begin(self, work: impl FnOnce() + Send + 'static) {
-        match self {
-            Drive::Threads => drop(tokio::task::spawn_blocking(work)),
-            Drive::Tasks => drop(tokio::spawn(async move { work() })),
-        }
     }
 }
 

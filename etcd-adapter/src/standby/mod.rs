@@ -37,11 +37,11 @@ pub use link::{Inside, Link, Order, Report, inherited, take};
 use crate::config::Config;
 use crate::front::listen::ClientListener;
 use crate::process::served;
-use crate::process::service_manager::{STARTING_EVERY, ServiceManager};
 use crate::process::supervisor_stats::SupervisorStats;
 use crate::standby::failover::{Failover, Forwarding};
 use crate::standby::peers::StandbyAdapters;
 use crate::standby::process::AdapterProcess;
+use journal_service::service_manager::{STARTING_EVERY, ServiceManager};
 use policy::{Restarts, Step, SupervisionPolicy};
 
 /// Time between two checks of the adapter process.

@@ -1,7 +1,11 @@
 //! What every server of this project needs, whatever it serves. The crate knows neither the journal nor etcd.
 
 pub mod command_line;
+pub mod env;
 pub mod log;
+pub mod mounts;
+pub mod service_manager;
+pub mod settings;
 pub mod stderr;
 pub mod values;
 

@@ -9,12 +9,15 @@ mod values;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use settings::GivenValues;
+use clap::ArgMatches;
+use journal_service::log::Log;
+pub use journal_service::settings::LoadError;
+use journal_service::settings::{GivenValues, environment};
+pub use settings::command;
 pub use values::SpaceThreshold;
 
 /// The largest entry that any configuration may allow.
@@ -56,6 +59,8 @@ pub struct Config {
     pub drain: Duration,
     /// Time between two checks of files that may change (certificates, rules).
     pub reload: Duration,
+    /// The socket on which the service manager waits for readiness (systemd's `NOTIFY_SOCKET`).
+    pub notify_socket: Option<String>,
 }
 
 /// How a node with an empty data directory starts. A node that already belongs to a cluster ignores this setting.
@@ -83,13 +88,6 @@ pub struct Tls {
     pub key: PathBuf,
     /// Names (or patterns with `*`) in the certificates of nodes. Callers with other names may not call as a node.
     pub peer_names: Vec<String>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Log {
-    /// `info`, or directives such as `info,journal_server::raft=debug`.
-    pub level: String,
-    pub json: bool,
 }
 
 /// Size limits in bytes. Each bounds either memory use or the size of a file.
@@ -149,35 +147,10 @@ pub struct Raft {
     pub election_max: Duration,
 }
 
-/// Why no configuration could be loaded.
-#[derive(Debug)]
-pub enum LoadError {
-    /// The command line asked for help or the version, or cannot be read at all.
-    Usage(clap::Error),
-    /// All problems that were found, each with advice on how to fix it.
-    Invalid(Vec<String>),
-}
-
-impl fmt::Display for LoadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            LoadError::Usage(usage) => usage.fmt(f),
-            LoadError::Invalid(problems) => {
-                write!(f, "the configuration has {} problem(s)", problems.len())?;
-                problems.iter().try_for_each(|problem| write!(f, "\n  - {problem}"))
-            }
-        }
-    }
-}
-
-impl std::error::Error for LoadError {}
-
 impl Config {
-    /// Loads the configuration from this process's arguments and environment.
-    pub fn from_process() -> Result<Config, LoadError> {
-        let environment = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())));
-        Config::load(std::env::args_os(), environment.collect())
+    /// Loads the configuration from a parsed [`command`] and this process's environment.
+    pub fn from_matches(matches: &ArgMatches) -> Result<Config, LoadError> {
+        build(matches, &environment())
     }
 
     /// Loads the configuration from these arguments (the program's name first) and variables. A flag wins over a
@@ -186,64 +159,75 @@ impl Config {
         args: impl IntoIterator<Item = A>,
         environment: BTreeMap<String, String>,
     ) -> Result<Config, LoadError> {
-        build(&GivenValues::collect(args, &environment)?)
+        build(&command().try_get_matches_from(args).map_err(LoadError::Usage)?, &environment)
     }
 }
 
-fn build(given: &GivenValues) -> Result<Config, LoadError> {
-    let mut problems = Vec::new();
-    let p = &mut problems;
-
-    let limits = Limits {
-        entry_bytes: given.get(p, "entry-max", values::size).unwrap_or_default(),
-        inflight_bytes: given.get(p, "inflight-max", values::size).unwrap_or_default(),
-        segment_bytes: given.get(p, "segment-size", values::size).unwrap_or_default(),
-        ring_bytes: given.get(p, "ring-size", values::size).unwrap_or_default(),
-    };
-    let space = SpaceThresholds {
-        low: given.get(p, "space-low", values::threshold).unwrap_or_default(),
-        urgent: given.get(p, "space-urgent", values::threshold).unwrap_or_default(),
-        reserve: given.get(p, "space-reserve", values::threshold).unwrap_or_default(),
-        floor: given.get(p, "space-floor", values::threshold).unwrap_or_default(),
-    };
-    let slow_disk = SlowDisk {
-        degraded: given.get(p, "disk-degraded", values::duration).unwrap_or_default(),
-        slow: given.get(p, "disk-slow", values::duration).unwrap_or_default(),
-        failed: given.get(p, "disk-failed", values::duration).unwrap_or_default(),
-    };
-    let scrub = Scrub {
-        bytes_per_second: given.get(p, "scrub-rate", values::size).unwrap_or_default(),
-        every: given.get(p, "scrub-interval", values::duration).unwrap_or_default(),
-    };
-    let raft = Raft {
-        heartbeat: given.get(p, "heartbeat", values::duration).unwrap_or_default(),
-        election_min: given.get(p, "election-min", values::duration).unwrap_or_default(),
-        election_max: given.get(p, "election-max", values::duration).unwrap_or_default(),
-    };
-    let reload = given.get(p, "reload-interval", values::duration).unwrap_or_default();
-    // Compare the values with each other only if all of them could be parsed.
-    if p.is_empty() {
-        check_limits(&limits, p);
-        check_thresholds(&space, p);
-        check_times(&slow_disk, &raft, reload, p);
+fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result<Config, LoadError> {
+    let mut given = settings::collect(matches, environment);
+    // If the file is unusable, do not also report each setting that it would have given.
+    if !given.problems.is_empty() {
+        return Err(LoadError::Invalid(given.problems));
     }
 
-    let name = given.get(p, "name", values::node_name).unwrap_or_default();
-    let data_dir = given.path(p, "data-dir").unwrap_or_default();
-    let listen = given.list(p, "listen", values::socket);
-    let tls = build_tls(given, p);
-    let start = build_start(given, p, &name);
+    let limits = Limits {
+        entry_bytes: given.get("entry-max", values::size).unwrap_or_default(),
+        inflight_bytes: given.get("inflight-max", values::size).unwrap_or_default(),
+        segment_bytes: given.get("segment-size", values::size).unwrap_or_default(),
+        ring_bytes: given.get("ring-size", values::size).unwrap_or_default(),
+    };
+    let space = SpaceThresholds {
+        low: given.get("space-low", values::threshold).unwrap_or_default(),
+        urgent: given.get("space-urgent", values::threshold).unwrap_or_default(),
+        reserve: given.get("space-reserve", values::threshold).unwrap_or_default(),
+        floor: given.get("space-floor", values::threshold).unwrap_or_default(),
+    };
+    let slow_disk = SlowDisk {
+        degraded: given.get("disk-degraded", values::duration).unwrap_or_default(),
+        slow: given.get("disk-slow", values::duration).unwrap_or_default(),
+        failed: given.get("disk-failed", values::duration).unwrap_or_default(),
+    };
+    let scrub = Scrub {
+        bytes_per_second: given.get("scrub-rate", values::size).unwrap_or_default(),
+        every: given.get("scrub-interval", values::duration).unwrap_or_default(),
+    };
+    let raft = Raft {
+        heartbeat: given.get("heartbeat", values::duration).unwrap_or_default(),
+        election_min: given.get("election-min", values::duration).unwrap_or_default(),
+        election_max: given.get("election-max", values::duration).unwrap_or_default(),
+    };
+    let reload = given.get("reload-interval", values::duration).unwrap_or_default();
+    // Compare the values with each other only if all of them could be parsed.
+    if given.problems.is_empty() {
+        check_limits(&limits, &mut given.problems);
+        check_thresholds(&space, &mut given.problems);
+        check_times(&slow_disk, &raft, reload, &mut given.problems);
+    }
+
+    for name in ["name", "data-dir"] {
+        if !given.is_given(name) {
+            let variable = settings::variable(name);
+            given.problems.push(format!("{name}: it is not set: use --{name}, {variable} or `{name}` in the file"));
+        }
+    }
+    let name = given.get("name", values::node_name).unwrap_or_default();
+    let data_dir = given.path("data-dir").unwrap_or_default();
+    let listen = given.list("listen", values::socket);
+    let tls = build_tls(&mut given);
+    let start = build_start(&mut given, &name);
     let config = Config {
-        advertise: build_advertise(given, p, &start, &name, &listen),
-        dial: given.list(p, "dial", values::address_override).into_iter().collect(),
-        metrics_listen: given.get(p, "metrics-listen", values::socket),
-        rules: given.path(p, "rules"),
+        advertise: build_advertise(&mut given, &start, &name, &listen),
+        dial: given.list("dial", values::address_override).into_iter().collect(),
+        metrics_listen: given.get("metrics-listen", values::socket),
+        rules: given.path("rules"),
         log: Log {
-            level: given.get(p, "log-level", values::log_level).unwrap_or_default(),
-            json: given.get(p, "log-format", values::log_format).unwrap_or_default(),
+            level: given.get("log-level", values::log_level).unwrap_or_default(),
+            json: given.get("log-format", values::log_format).unwrap_or_default(),
+            outputs: Vec::new(),
         },
-        disk_quota: given.get(p, "disk-quota", values::size::<u64>).filter(|quota| *quota > 0),
-        drain: given.get(p, "drain-timeout", values::duration).unwrap_or_default(),
+        disk_quota: given.get("disk-quota", values::size::<u64>).filter(|quota| *quota > 0),
+        drain: given.get("drain-timeout", values::duration).unwrap_or_default(),
+        notify_socket: environment.get("NOTIFY_SOCKET").cloned(),
         name,
         data_dir,
         listen,
@@ -256,27 +240,27 @@ fn build(given: &GivenValues) -> Result<Config, LoadError> {
         raft,
         reload,
     };
-    check_plaintext(&config, given.get(p, "allow-plaintext", values::boolean).unwrap_or(false), p);
-
-    if problems.is_empty() { Ok(config) } else { Err(LoadError::Invalid(problems)) }
+    let allow_plaintext = given.get("allow-plaintext", values::boolean).unwrap_or(false);
+    check_plaintext(&config, allow_plaintext, &mut given.problems);
+    given.finish(config)
 }
 
-fn build_tls(given: &GivenValues, problems: &mut Vec<String>) -> Option<Tls> {
-    let [ca, cert, key] = ["ca-file", "cert-file", "key-file"].map(|name| (name, given.path(problems, name)));
-    let peer_names = given.list(problems, "tls-peer-names", values::pattern);
+fn build_tls(given: &mut GivenValues) -> Option<Tls> {
+    let [ca, cert, key] = ["ca-file", "cert-file", "key-file"].map(|name| (name, given.path(name)));
+    let peer_names = given.list("tls-peer-names", values::pattern);
     let missing: Vec<_> = [&ca, &cert, &key].iter().filter(|(_, path)| path.is_none()).map(|(name, _)| *name).collect();
     if missing.len() == 3 {
         if !peer_names.is_empty() {
-            problems.push("tls-peer-names: there is no TLS: set ca-file, cert-file and key-file too".into());
+            given.problems.push("tls-peer-names: there is no TLS: set ca-file, cert-file and key-file too".into());
         }
         return None;
     }
     if !missing.is_empty() {
-        problems.push(format!("{}: TLS needs ca-file, cert-file and key-file together", missing.join(", ")));
+        given.problems.push(format!("{}: TLS needs ca-file, cert-file and key-file together", missing.join(", ")));
         return None;
     }
     if peer_names.is_empty() {
-        problems.push(
+        given.problems.push(
             "tls-peer-names: name the certificates of this cluster's nodes (`journal-*.example.org`): without it \
              any client could pose as a node"
                 .into(),
@@ -285,18 +269,18 @@ fn build_tls(given: &GivenValues, problems: &mut Vec<String>) -> Option<Tls> {
     Some(Tls { ca: ca.1?, cert: cert.1?, key: key.1?, peer_names })
 }
 
-fn build_start(given: &GivenValues, problems: &mut Vec<String>, name: &str) -> Start {
-    let join = given.get(problems, "join", values::boolean).unwrap_or(false);
-    let token = given.get(problems, "cluster-token", values::text);
-    let listed = given.list(problems, "initial-cluster", values::member);
+fn build_start(given: &mut GivenValues, name: &str) -> Start {
+    let join = given.get("join", values::boolean).unwrap_or(false);
+    let token = given.get("cluster-token", values::text);
+    let listed = given.list("initial-cluster", values::member);
     if listed.is_empty() {
         if token.is_some() {
-            problems.push("cluster-token: it belongs to initial-cluster, which is not set".into());
+            given.problems.push("cluster-token: it belongs to initial-cluster, which is not set".into());
         }
         return if join { Start::Join } else { Start::Resume };
     }
     if join {
-        problems.push(
+        given.problems.push(
             "join: a node either forms a cluster (initial-cluster) or joins a running one (join): set only one of them"
                 .into(),
         );
@@ -305,25 +289,27 @@ fn build_start(given: &GivenValues, problems: &mut Vec<String>, name: &str) -> S
     let mut addresses = BTreeMap::new();
     for (member, address) in listed {
         if let Some(other) = addresses.insert(address.clone(), member.clone()) {
-            problems.push(format!("initial-cluster: `{member}` and `{other}` have the same address {address}"));
+            given.problems.push(format!("initial-cluster: `{member}` and `{other}` have the same address {address}"));
         }
         if members.insert(member.clone(), address).is_some() {
-            problems.push(format!("initial-cluster: `{member}` is in it twice: give each node a name of its own"));
+            given
+                .problems
+                .push(format!("initial-cluster: `{member}` is in it twice: give each node a name of its own"));
         }
     }
     if !name.is_empty() && !members.contains_key(name) {
         let names: Vec<_> = members.keys().map(String::as_str).collect();
-        problems.push(format!(
+        given.problems.push(format!(
             "initial-cluster: this node is called `{name}`, which is not among {}: set name to one of them, or add \
              `{name}=host:port`",
             names.join(", ")
         ));
     }
     match members.len() {
-        count @ 8.. => problems.push(format!(
+        count @ 8.. => given.problems.push(format!(
             "initial-cluster: {count} nodes: start with 3 or 5 (7 at most), because more voters slow down appends"
         )),
-        count @ (2 | 4 | 6) => problems.push(format!(
+        count @ (2 | 4 | 6) => given.problems.push(format!(
             "initial-cluster: {count} nodes: start with 3 or 5 (or 1, to try it out); an even number of nodes \
              tolerates no more failures than the odd number below it"
         )),
@@ -334,21 +320,15 @@ fn build_start(given: &GivenValues, problems: &mut Vec<String>, name: &str) -> S
 
 /// The address to advertise: `--advertise` if it is set, otherwise this node's address in `--initial-cluster`,
 /// otherwise the first listen address.
-fn build_advertise(
-    given: &GivenValues,
-    problems: &mut Vec<String>,
-    start: &Start,
-    name: &str,
-    listen: &[SocketAddr],
-) -> String {
-    let advertised = given.get(problems, "advertise", values::address);
+fn build_advertise(given: &mut GivenValues, start: &Start, name: &str, listen: &[SocketAddr]) -> String {
+    let advertised = given.get("advertise", values::address);
     let listed = match start {
         Start::Form(initial) => initial.members.get(name).cloned(),
         Start::Resume | Start::Join => None,
     };
     match (advertised, listed) {
         (Some(advertised), Some(listed)) if advertised != listed => {
-            problems.push(format!(
+            given.problems.push(format!(
                 "advertise: {advertised}, but initial-cluster says {listed} for `{name}`: make them the same (or leave \
                  advertise out)"
             ));
@@ -357,7 +337,7 @@ fn build_advertise(
         (Some(address), _) | (None, Some(address)) => address,
         (None, None) => match listen.first() {
             Some(first) if first.ip().is_unspecified() => {
-                problems.push(format!(
+                given.problems.push(format!(
                     "advertise: {first} is a wildcard address, which others cannot connect to: set advertise to the \
                      host:port at which other nodes and clients reach this one"
                 ));
@@ -614,8 +594,14 @@ mod tests {
         let help = help.to_string();
         for setting in settings::SETTINGS {
             assert!(help.contains(&format!("--{}", setting.name)), "--{} is not in the help", setting.name);
-            assert!(help.contains(&setting.variable()), "{} is not in the help", setting.variable());
+            let variable = settings::variable(setting.name);
+            assert!(help.contains(&variable), "{variable} is not in the help");
         }
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        assert_eq!(journal_service::command_line::help_faults(&command()), [""; 0]);
     }
 
     /// The documented file must name every setting, with its default, and be a configuration that works.

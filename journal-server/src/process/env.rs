@@ -8,9 +8,10 @@ use std::fmt::{self, Debug};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use async_trait::async_trait;
+pub use journal_service::env::{Drive, WallClock};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -28,18 +29,10 @@ pub struct Env {
     pub rng: Rng,
     pub drive: Drive,
     pub pace: Pace,
+    /// The time of day that entries are stamped with. No decision may depend on it.
     pub wall_clock: WallClock,
     /// The newest feature level that the node announces. The simulator upgrades a node by raising it.
     pub level: u32,
-}
-
-/// How the server runs its blocking loops, such as the writer of a log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Drive {
-    /// On threads of their own: production.
-    Threads,
-    /// As tasks of the runtime, which runs them one at a time: simulation.
-    Tasks,
 }
 
 impl Env {
@@ -98,35 +91,6 @@ impl Default for Pace {
 impl Debug for Pace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Pace")
-    }
-}
-
-/// The time of day that entries are stamped with. The clock may jump, even backward, so no decision may depend on it.
-#[derive(Clone)]
-pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
-
-impl WallClock {
-    /// `now_ms` returns milliseconds since 1970.
-    pub fn new(now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> WallClock {
-        WallClock(Arc::new(now_ms))
-    }
-
-    pub fn now_ms(&self) -> u64 {
-        (self.0)()
-    }
-}
-
-impl Default for WallClock {
-    /// The clock of the system.
-    fn default() -> WallClock {
-        let since_1970 = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        WallClock::new(move || since_1970().as_millis() as u64)
-    }
-}
-
-impl Debug for WallClock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WallClock")
     }
 }
 

@@ -86,38 +86,11 @@ fn remove(dir: &Path) -> io::Result<()> {
 
 /// Logs a warning if the data directory is not on tmpfs.
 pub fn warn_if_not_in_memory(dir: &Path) {
-    let Ok(mounts) = std::fs::read_to_string("/proc/mounts") else { return };
-    let Ok(dir) = dir.canonicalize() else { return };
-    if let Some(kind) = file_system(&mounts, &dir).filter(|kind| *kind != "tmpfs") {
+    if let Some(kind) = journal_service::mounts::file_system_of(dir).filter(|kind| kind != "tmpfs") {
         tracing::warn!(
             dir = %dir.display(),
             file_system = %kind,
             "the data directory is not on tmpfs: reads are as slow as its disk, and the store needs no durable disk"
         );
-    }
-}
-
-/// The type of the file system that holds a directory, according to the kernel's list of mounts.
-fn file_system<'a>(mounts: &'a str, dir: &Path) -> Option<&'a str> {
-    let mounted = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(1);
-        Some((Path::new(fields.next()?), fields.next()?))
-    });
-    let above = mounted.filter(|(mount, _)| dir.starts_with(mount));
-    // The last of the longest matches, because a mount hides earlier ones at the same place.
-    above.max_by_key(|(mount, _)| mount.as_os_str().len()).map(|(_, kind)| kind)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_directory_belongs_to_its_closest_mount() {
-        let mounts = "/dev/vda1 / ext4 rw 0 0\ntmpfs /run tmpfs rw 0 0\n/dev/vdb /run/slow xfs rw 0 0\n";
-        let of = |dir: &str| file_system(mounts, Path::new(dir));
-        assert_eq!(of("/run/etcd-adapter/store"), Some("tmpfs"));
-        assert_eq!(of("/run/slow/store"), Some("xfs"));
-        assert_eq!(of("/runner"), Some("ext4"));
     }
 }

@@ -1,7 +1,7 @@
 //! Notifications to the service manager (systemd's `sd_notify`): starting, ready, stopping. A unit of `Type=notify`
 //! waits for them.
 //!
-//! The adapter does not depend on their delivery. A notification that cannot be sent is logged.
+//! A server does not depend on their delivery. A notification that cannot be sent is logged.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -20,8 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub struct ServiceManager(pub Option<String>);
 
 impl ServiceManager {
-    /// Awaits `start` and keeps extending the start timeout meanwhile, because a start has to replay the journal, which
-    /// can take any length of time.
+    /// Awaits `start` and keeps extending the start timeout meanwhile, because a start, such as an adapter's replay
+    /// of the journal, can take any length of time.
     pub async fn extend_timeout_during<T>(&self, start: impl Future<Output = T>) -> T {
         let mut start = pin!(start);
         loop {

@@ -1,0 +1,61 @@
+//! The parts of a server's environment that a simulator replaces in the same way for every server.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The time of day. The clock may jump, even backward.
+#[derive(Clone)]
+pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
+
+impl WallClock {
+    pub fn new(now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> WallClock {
+        WallClock(Arc::new(now_ms))
+    }
+
+    /// Milliseconds since 1970.
+    pub fn now_ms(&self) -> u64 {
+        (self.0)()
+    }
+}
+
+impl Default for WallClock {
+    /// The clock of the operating system.
+    fn default() -> WallClock {
+        WallClock::new(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
+    }
+}
+
+impl fmt::Debug for WallClock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("WallClock")
+    }
+}
+
+/// Where blocking work runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Drive {
+    /// On threads of its own, in production.
+    #[default]
+    Threads,
+    /// In tasks of the runtime, in simulation. The runtime then does one thing at a time.
+    Tasks,
+}
+
+impl Drive {
+    /// Runs blocking work and waits for it. Returns `None` if the runtime ends or the work panics.
+    pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        match self {
+            Drive::Threads => tokio::task::spawn_blocking(work).await.ok(),
+            Drive::Tasks => Some(work()),
+        }
+    }
+
+    /// Starts blocking work and does not wait for it.
+    pub fn begin(self, work: impl FnOnce() + Send + 'static) {
+        match self {
+            Drive::Threads => drop(tokio::task::spawn_blocking(work)),
+            Drive::Tasks => drop(tokio::spawn(async move { work() })),
+        }
+    }
+}
