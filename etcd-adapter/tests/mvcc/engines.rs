@@ -1,5 +1,4 @@
 //! Compares the two storage engines, also after a crash.
-#![cfg(feature = "rocksdb")]
 
 use std::io::Write;
 use std::path::Path;

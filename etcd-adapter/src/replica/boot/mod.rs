@@ -2,7 +2,6 @@
 //! state.
 
 mod begin;
-#[cfg(feature = "rocksdb")]
 mod directory;
 mod load;
 
@@ -28,7 +27,6 @@ use crate::replica::progress::{Progress, Step};
 use crate::replica::store::Store;
 use begin::Sources;
 pub use begin::{newest, tail_of};
-#[cfg(feature = "rocksdb")]
 pub use directory::Directory;
 use etcd_state::mvcc::State;
 
@@ -159,7 +157,6 @@ pub async fn boot(
         (Source::Cluster(_), None) => {
             std::fs::create_dir_all(&config.data_dir)
                 .with_context(|| format!("cannot make {}", config.data_dir.display()))?;
-            #[cfg(feature = "rocksdb")]
             directory::warn_if_not_in_memory(&config.data_dir);
             Some(StoreSpace::begin(&config.data_dir, config.space)?)
         }
@@ -233,13 +230,7 @@ fn data_directory(config: &Config, env: &Env) -> Arc<dyn DataDirectory> {
     match (&env.data_directory, &config.source) {
         (Some(data_directory), _) => data_directory.clone(),
         (None, Source::Ephemeral) => Arc::new(InMemory::default()),
-        #[cfg(feature = "rocksdb")]
         (None, Source::Cluster(_)) => Arc::new(directory::Directory::below(&config.data_dir)),
-        #[cfg(not(feature = "rocksdb"))]
-        (None, Source::Cluster(_)) => {
-            tracing::warn!("this build keeps its store in the process: every start rebuilds the store");
-            Arc::new(InMemory::default())
-        }
     }
 }
 

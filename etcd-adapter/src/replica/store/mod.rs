@@ -19,9 +19,7 @@
 
 mod engine;
 mod memory;
-#[cfg(feature = "rocksdb")]
 mod rocks;
-#[cfg(any(feature = "rocksdb", test))]
 mod row;
 mod sweep;
 
@@ -33,7 +31,6 @@ use proto::Position;
 
 pub use engine::{EngineSnapshot, KnownRows, StoreError};
 pub use memory::Memory;
-#[cfg(feature = "rocksdb")]
 pub use rocks::{Rocks, RocksOptions};
 
 use crate::replica::history::Dispute;
@@ -152,13 +149,12 @@ impl EncodedBatch {
 }
 
 impl Store {
-    /// A store in memory: for simulation, tests and pure Rust builds.
+    /// A store in memory: for simulation, tests and ephemeral adapters.
     pub fn memory(engine: Arc<Memory>) -> Store {
         Store { sweeps: Arc::new(Sweeps::new()), engine }
     }
 
     /// A store in a directory, which should be on tmpfs.
-    #[cfg(feature = "rocksdb")]
     pub fn rocks(dir: &std::path::Path, options: &RocksOptions) -> Result<Store, StoreError> {
         let sweeps = Arc::new(Sweeps::new());
         Ok(Store { engine: Arc::new(Rocks::open(dir, options, sweeps.clone())?), sweeps })
