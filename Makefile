@@ -35,7 +35,7 @@ run: prepare ## build, start three nodes and an adapter on this machine, stop th
 release: ## build the optimised programs, to install them on other machines
 	@.ci/prepare tools
 	@echo "==> building the optimised programs in $(TARGET)/release (RocksDB alone takes a quarter of an hour)"
-	@$(RELEASE) --package journal-server --package PROGRAM
+	@$(RELEASE) --package journal-server --package etcd-program
 
 test: prepare ## the tests to run after a change; they need nothing that `make run` does not
 	@.ci/test
