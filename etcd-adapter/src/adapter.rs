@@ -30,6 +30,7 @@ use crate::periodic_tasks::{
 use crate::process::drain::Drain;
 use crate::replica::apply::{ApplyStatus, Fatal, SharedApplyStatus, Subscribers};
 use crate::replica::boot;
+use crate::replica::boot::replay::{self, ReplayedReplica};
 use crate::replica::checkpoint::due::{ENTRIES_PER_SECOND, Schedule};
 use crate::replica::checkpoint::write::Writer;
 use crate::replica::env::{Env, Worker};
@@ -37,7 +38,6 @@ use crate::replica::lease_clock::LeaseClock;
 use crate::replica::linearizable::ReadConfirmation;
 use crate::replica::name;
 use crate::replica::proposal::{EndReason, Proposals, SelfDescription};
-use crate::replica::replay::{self, ReplayedReplica};
 use crate::replica::watch::{CatchUpReader, Hub};
 use etcd_state::command::{Command, StatusReport};
 

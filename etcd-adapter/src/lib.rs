@@ -10,15 +10,17 @@
 //! levels and alarms. [`config`] reads the settings once, [`metrics`] holds the counters, and [`process`] contains the
 //! process infrastructure that is independent of etcd's semantics.
 //!
-//! The process that an operator starts is a supervisor ([`standby`]). It owns the sockets, runs the adapter as its
+//! The process that an operator starts is a supervisor ([`supervisor`]). It owns the sockets, runs the adapter as its
 //! child, and fails clients over to another machine's adapter while the local adapter cannot serve them.
+//! [`failover`] has the parts of this that both processes use.
 //!
-//! Imports go one way: `adapter → front → gateway → api → replica → {memory, metrics, config} → process`.
+//! Imports go one way: `adapter → front → gateway → api → replica → {failover, memory, metrics, config} → process`.
 
 pub mod adapter;
 pub mod api;
 pub mod auth;
 pub mod config;
+pub mod failover;
 pub mod front;
 pub mod gateway;
 pub mod http2;
@@ -27,7 +29,7 @@ pub mod metrics;
 mod periodic_tasks;
 pub mod process;
 pub mod replica;
-pub mod standby;
+pub mod supervisor;
 pub mod transfer;
 
 /// Lets unit tests share files with `tests/`, because those files refer to the crate by name.

@@ -26,7 +26,7 @@ use crate::api::rules::Rules;
 use crate::api::{CatalogueService, ClusterService, JournalService, PeerService, ServiceContext, ServiceGate};
 use crate::config::{Config, Start};
 use crate::identity::{DirLock, Identity};
-use crate::journal::repairs::Repairs;
+use crate::journal::repair::registry::Repairs;
 use crate::journal::{Admission, Limits, NODE_INFLIGHT_BYTES, Pace, RINGS_MAX, Shared};
 use crate::node::catalogue::Groups;
 use crate::node::forming::Forming;

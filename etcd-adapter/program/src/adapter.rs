@@ -10,7 +10,7 @@ use clap::ArgMatches;
 use etcd_adapter::adapter::is_for_good;
 use etcd_adapter::config::{Config, Source, VERSION};
 use etcd_adapter::process::log_format::EtcdJson;
-use etcd_adapter::standby::{self, Launch};
+use etcd_adapter::supervisor::{self, Launch};
 use journal_service::stderr;
 
 use crate::{USAGE, adapter_process, alone};
@@ -55,7 +55,7 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
             Source::Ephemeral => alone::run(config).await,
             Source::Cluster(_) => {
                 let launch = Launch::again(args, &config)?;
-                standby::run(config, launch).await
+                supervisor::run(config, launch).await
             }
         }
     });
@@ -68,9 +68,9 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
 fn code_of(error: &anyhow::Error) -> ExitCode {
     // This process is the supervisor, and its adapter process has exited. Pass on the exit code without logging,
     // because the adapter process has already logged the reason.
-    if let Some(standby::AdapterExited(status)) = error.downcast_ref() {
+    if let Some(supervisor::AdapterExited(status)) = error.downcast_ref() {
         return status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from);
     }
     tracing::error!("the adapter exits with an error: {error:#}");
-    if is_for_good(error) { ExitCode::from(standby::FOR_GOOD) } else { ExitCode::FAILURE }
+    if is_for_good(error) { ExitCode::from(supervisor::FOR_GOOD) } else { ExitCode::FAILURE }
 }

@@ -18,7 +18,7 @@ use etcd_adapter::front::listen::ClientListener;
 use etcd_adapter::front::listen::OpenListeners;
 use etcd_adapter::process::liveness::{self, Liveness};
 use etcd_adapter::replica::env::{Env, Replays};
-use etcd_adapter::standby::{self, Inside, Link, Order, Report};
+use etcd_adapter::supervisor::{self, Inside, Link, Order, Report};
 use parking_lot::Mutex;
 use proto::Trouble;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -43,8 +43,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // A terminal or systemd sends signals to all processes of the group, but only the supervisor should act on them. So
     // install handlers that are never read, which makes this process ignore the signals.
     let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
-    let stream = standby::inherited()?;
-    let sockets = standby::take(&stream)?;
+    let stream = supervisor::inherited()?;
+    let sockets = supervisor::take(&stream)?;
     let status = Arc::new(Status::default());
     tokio::spawn(status.liveness.clone().watch("main".into()));
     let mut process =

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{FromArgMatches, Subcommand};
 use etcd_adapter::config::{self, LoadError};
-use etcd_adapter::standby::CHILD;
+use etcd_adapter::supervisor::CHILD;
 use journal_service::command_line::{completions, print_completions};
 use journal_service::log::Log;
 use journal_service::stderr;

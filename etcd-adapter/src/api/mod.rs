@@ -14,8 +14,6 @@ mod leadership;
 mod lease;
 mod lock;
 mod maintenance;
-mod passwords;
-mod permissions;
 mod quota;
 mod readiness;
 mod request_message;
@@ -23,7 +21,6 @@ mod services;
 mod session;
 mod snapshot;
 pub mod status;
-mod tokens;
 mod unary;
 mod watch;
 
@@ -54,12 +51,11 @@ use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{Reply, Revision};
 use status::{answer_of, status_of_invalid, status_of_refusal, unexpected};
 
+pub use auth::{Passwords, Tokens};
 pub use calls::Calls;
 pub use cluster::NOT_PROMOTED;
 pub use headers::is_malformed_binary;
-pub use passwords::Passwords;
 pub use services::{Services, is_of_service};
-pub use tokens::Tokens;
 pub use unary::Unary;
 
 /// Bytes that a gRPC message may have on top of the largest request.

@@ -24,13 +24,13 @@ use super::{access, http1};
 use crate::api::{Services, Unary, is_of_service};
 use crate::auth::{CommonName, Credentials};
 use crate::config::{Http, Transport};
+use crate::failover::tunnel;
 use crate::gateway;
 use crate::http2::{self, frame::PREFACE};
 use crate::memory::{Account, Budget};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingIo;
 use crate::process::drain::{Drain, SPREAD};
-use crate::process::tunnel;
 
 /// Time for the TLS handshake. Limits how long a client may hold a connection without completing it.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);

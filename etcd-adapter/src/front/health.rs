@@ -13,12 +13,12 @@ use tokio::time::{Instant, timeout};
 use super::metrics;
 use super::pages::{Check, HealthSource};
 use crate::api::Shared;
+use crate::failover::supervisor_stats;
 use crate::metrics::Metrics;
 use crate::metrics::writers::WriteCounts;
-use crate::process::supervisor_stats;
 use crate::replica::apply::ApplyStatus;
+use crate::replica::boot::progress::Progress;
 use crate::replica::linearizable::Unconfirmed;
-use crate::replica::progress::Progress;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{Usage, leading_parts};
 

@@ -9,12 +9,12 @@ use proto::Position;
 use super::health::Health;
 use crate::api::{NOT_PROMOTED, Shared};
 use crate::config::VERSION;
+use crate::failover::supervisor_stats::SupervisorStats;
 use crate::memory::Budget;
 use crate::metrics::writers::WriteCounts;
 use crate::metrics::{DEFRAGMENTATIONS, Histogram, Kind, Requests, TRANSFERS};
-use crate::process::supervisor_stats::SupervisorStats;
 use crate::replica::apply::ApplyStatus;
-use crate::replica::progress::Step;
+use crate::replica::boot::progress::Step;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{State, Usage};
 
@@ -69,7 +69,7 @@ fn serving(page: &mut Page, shared: &Shared, with_users: bool) {
 
 /// Metrics of the supervisor.
 fn supervisor(page: &mut Page) {
-    let Some(stats) = crate::process::supervisor_stats::stats() else { return };
+    let Some(stats) = crate::failover::supervisor_stats::stats() else { return };
     let SupervisorStats { children, at_one_place, standby_adapters, forwarded, forwarded_total } = stats;
     page.counter("adapter_starts_total", &children);
     page.gauge("adapter_ends_at_one_position", &at_one_place);

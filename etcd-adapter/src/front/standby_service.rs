@@ -8,8 +8,8 @@ use proto::{Position, Trouble};
 
 use super::pages::{Check, HealthSource};
 use crate::api::Shared;
+use crate::failover::tunnel::{Answer, Host, TunnelRequest};
 use crate::process::drain::Drain;
-use crate::process::tunnel::{Answer, Host, TunnelRequest};
 
 /// This adapter in its role as standby adapter. Cheap to clone.
 #[derive(Clone)]

@@ -34,9 +34,9 @@ pub use self::destination::Destination;
 pub use self::line::Line;
 use crate::config::{Config, STORAGE_VERSION};
 use crate::replica::boot::cluster_id;
+use crate::replica::boot::replay::replay_once;
 use crate::replica::checkpoint::write::bytes_max;
 use crate::replica::env::Env;
-use crate::replica::replay::replay_once;
 use crate::replica::store::{Batch, Origin, Staged, Store};
 
 /// The first position of the new journal. It must be above 1, because an adapter assumes that a journal that begins at

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use etcd_adapter::process::supervisor_stats::SupervisorStats;
+use etcd_adapter::failover::supervisor_stats::SupervisorStats;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
     HashKvRequest, HashRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,

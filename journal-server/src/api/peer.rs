@@ -16,7 +16,7 @@ use crate::api::caller::Caller;
 use crate::api::rules::Rules;
 use crate::identity::Identity;
 use crate::identity::handshake::Handshake;
-use crate::journal::repairs::{Answer, Repairs};
+use crate::journal::repair::registry::{Answer, Repairs};
 use crate::node::Node;
 use crate::process::disk::DiskHealth;
 use crate::process::offload::Offload;

@@ -9,8 +9,6 @@ mod engine;
 mod intake;
 pub(crate) mod leadership;
 pub mod repair;
-pub mod repairs;
-mod scrub_pace;
 mod shared;
 pub(crate) mod successor;
 mod tail;
@@ -20,7 +18,7 @@ pub(crate) mod test_group;
 pub use append::{AppendStream, OfferedEntry};
 pub use intake::Intake;
 pub use leadership::Leadership;
-pub use scrub_pace::Pace;
+pub use repair::Pace;
 pub use shared::{Admission, Limits, NODE_INFLIGHT_BYTES, RINGS_MAX, Shared};
 pub use tail::{Run, TailCursor, TailEnd};
 

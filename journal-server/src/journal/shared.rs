@@ -12,8 +12,8 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::repairs::Repairs;
-use super::scrub_pace::Pace;
+use super::repair::Pace;
+use super::repair::registry::Repairs;
 use crate::identity::Identity;
 use crate::process::env::Env;
 use crate::process::fatal::Failure;

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::identity::{Identity, Member};
-use crate::journal::repairs::Repairs;
+use crate::journal::repair::registry::Repairs;
 use crate::journal::{Admission, Leadership};
 use crate::node::catalogue::Groups;
 use crate::node::forming::Forming;

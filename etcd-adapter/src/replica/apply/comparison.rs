@@ -5,8 +5,8 @@ use proto::{Position, Trouble};
 use tokio::time::Instant;
 
 use super::{Applier, Fatal};
-use crate::replica::agreement::Verdict;
-use crate::replica::history::Dispute;
+use crate::replica::divergence::agreement::Verdict;
+use crate::replica::divergence::history::Dispute;
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 

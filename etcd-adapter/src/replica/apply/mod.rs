@@ -25,13 +25,13 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::FORGET_AFTER;
+use crate::failover::served::ServedPosition;
 use crate::metrics::Metrics;
 use crate::process::liveness::Work;
-use crate::process::served::ServedPosition;
-use crate::replica::agreement::Agreement;
 use crate::replica::checkpoint::votes::Votes;
+use crate::replica::divergence::agreement::Agreement;
+use crate::replica::divergence::history::{Dispute, History};
 use crate::replica::env::{Drive, Replays};
-use crate::replica::history::{Dispute, History};
 use crate::replica::lease_clock::LeaseClock;
 use crate::replica::linearizable::ReadConfirmation;
 use crate::replica::proposal::{AppliedEntry, Proposer};

@@ -24,8 +24,8 @@ use tokio::time::sleep;
 
 use super::load::{self, CheckpointError};
 use super::{RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
+use crate::replica::boot::progress::{Loading, Progress, Step};
 use crate::replica::env::{DataDirectory, Drive};
-use crate::replica::progress::{Loading, Progress, Step};
 use crate::replica::store::{Origin, Store, StoreError};
 
 /// Maximum attempts to find a source in the journal before the start fails, and the pause between attempts.

@@ -27,8 +27,8 @@ use tokio::time::{sleep, timeout};
 
 use super::begin::Mismatch;
 use crate::replica::apply::JournalSource;
+use crate::replica::boot::progress::Loading;
 use crate::replica::env::Drive;
-use crate::replica::progress::Loading;
 use crate::replica::store::{Batch, Origin, Store, StoreError};
 
 /// Bytes of keys and values that are written at once.

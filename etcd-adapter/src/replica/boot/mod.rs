@@ -1,9 +1,13 @@
 //! Bootstrap: opens the journal, and opens a store that holds the adapter's starting state. `begin.rs` chooses that
-//! state.
+//! state. The adapter then applies the entries that the store lacks ([`replay`]), and notices a restored journal
+//! ([`generation`]). It reports its [`progress`] meanwhile.
 
 mod begin;
 mod directory;
+pub mod generation;
 mod load;
+pub mod progress;
+pub mod replay;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,13 +21,13 @@ use proto::Trouble;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{Config, Source, request_bytes_max};
+use crate::failover::served::{ServedPosition, Writer};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingConnector;
-use crate::process::served::{ServedPosition, Writer};
 use crate::process::store_space::StoreSpace;
+use crate::replica::boot::progress::{Progress, Step};
 use crate::replica::env::{DataDirectory, Env, InMemory};
 use crate::replica::name::Identity;
-use crate::replica::progress::{Progress, Step};
 use crate::replica::store::Store;
 use begin::Sources;
 pub use begin::{newest, tail_of};

@@ -33,7 +33,7 @@ pub use engine::{EngineSnapshot, KnownRows, StoreError};
 pub use memory::Memory;
 pub use rocks::{Rocks, RocksOptions};
 
-use crate::replica::history::Dispute;
+use crate::replica::divergence::history::Dispute;
 use engine::{Engine, Record};
 use etcd_state::command::wire::{FieldReader, Malformed, put_uint};
 use etcd_state::mvcc::{At, MetaKey, Restore, Revision, Row, RowRef, State, ValueLost, Values};

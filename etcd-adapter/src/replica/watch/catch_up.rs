@@ -35,8 +35,8 @@ use super::behind::Ready;
 use super::queue::{Item, Queue};
 use super::{Event, Hub, HubState, Intervals, StagedEvents, SyncState, WatchOptions, WatcherKey};
 use crate::memory::READ_TIMEOUT;
-use crate::replica::past::History;
 use crate::replica::view::ReadError;
+use crate::replica::watch::past::History;
 use etcd_state::mvcc::{At, Revision, Row};
 
 /// Maximum number of watchers that are served at once, as members of one [`Group`]. Limited because the reader holds

@@ -9,8 +9,8 @@ use proto::etcd::WatchResponse;
 use proto::mvccpb;
 
 use crate::memory::{Pool, PoolShare};
-use crate::replica::past::size_of_row;
 use crate::replica::view::key_value;
+use crate::replica::watch::past::size_of_row;
 use etcd_state::mvcc::Row;
 
 /// Field number of `events` in a watch response.

@@ -13,6 +13,7 @@ mod behind;
 mod catch_up;
 mod event;
 mod intervals;
+mod past;
 mod queue;
 mod ring;
 mod session;

@@ -7,7 +7,7 @@ use proto::JournalId;
 use proto::peer::FetchRequest;
 
 use crate::journal::Shared;
-use crate::journal::repairs::Answer;
+use crate::journal::repair::registry::Answer;
 use crate::raft::log_entry_in;
 use journal_log::{Hole, LogEntry, LogId, Vote};
 

@@ -56,7 +56,7 @@
 use std::collections::BTreeSet;
 
 use super::ask::PeerAnswer;
-use crate::journal::repairs::Answer;
+use crate::journal::repair::registry::Answer;
 use journal_log::{Hole, LogId, Vote};
 
 /// The facts about this node's lowest hole that decide whether it may be cut.

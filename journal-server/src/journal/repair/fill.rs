@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ask::{self, Source};
 use crate::journal::Shared;
-use crate::journal::repairs::{Holder, Registration};
+use crate::journal::repair::registry::{Holder, Registration};
 use crate::raft::progress::ProgressTracker;
 use crate::raft::reading::READ_TIMEOUT;
 use crate::raft::{Replica, Role};

@@ -12,11 +12,14 @@
 mod ask;
 mod cut;
 mod fill;
+pub mod registry;
 mod scrub;
+mod scrub_pace;
 mod start;
 
 pub use fill::HoleFiller;
 pub use scrub::scrub;
+pub use scrub_pace::Pace;
 pub use start::before_start;
 
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use super::OnWait;
 use super::ask::{self, PeerAnswer};
 use super::cut::{Decision, HoleFacts};
 use crate::journal::Shared;
-use crate::journal::repairs::{Holder, LogUnderRepair};
+use crate::journal::repair::registry::{Holder, LogUnderRepair};
 use crate::raft;
 use journal_log::{Damaged, Error, Hole, LogEntry, Opened};
 

@@ -2,11 +2,11 @@
 //! No client is served before the end of the replay, which may take long ([`super::progress`]).
 //!
 //! The result is compared with the journal's history: the hashes that adapters reported when they first applied these
-//! entries ([`super::history`]). If the result differs, the replay is repeated once, because a fault in this machine's
-//! memory may have caused the difference. If the result still differs, the adapter is not ready and proposes nothing,
-//! because its own status reports would count as votes for a state that may be wrong. The adapter keeps applying
-//! entries. It becomes ready once an operator has accepted the replay, here or on another adapter, or once it can load
-//! a checkpoint from after the position where the states began to differ.
+//! entries ([`history`](crate::replica::divergence::history)). If the result differs, the replay is repeated once,
+//! because a fault in this machine's memory may have caused the difference. If the result still differs, the adapter is
+//! not ready and proposes nothing, because its own status reports would count as votes for a state that may be wrong.
+//! The adapter keeps applying entries. It becomes ready once an operator has accepted the replay, here or on another
+//! adapter, or once it can load a checkpoint from after the position where the states began to differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +20,11 @@ use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::process::store_space::StoreSpace;
 use crate::replica::apply::{Applier, Fatal, JournalSource};
+use crate::replica::boot::generation;
+use crate::replica::boot::progress::{Progress, Replay, Step};
 use crate::replica::boot::{self, Boot, tail_of};
+use crate::replica::divergence::history::Dispute;
 use crate::replica::env::{Drive, Env, WallClock, Worker};
-use crate::replica::generation;
-use crate::replica::history::Dispute;
-use crate::replica::progress::{Progress, Replay, Step};
 use crate::replica::store::Store;
 use etcd_state::mvcc::State;
 

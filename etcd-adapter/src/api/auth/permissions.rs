@@ -9,7 +9,7 @@ use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{Refusal, State};
 use tonic::Status;
 
-use super::{Shared, status, status_of_refusal};
+use crate::api::{Shared, status, status_of_refusal};
 use crate::auth::Credentials;
 
 impl Shared {
@@ -80,7 +80,7 @@ impl Shared {
 
     /// Refuses a command early if an alarm or a missing permission would make apply refuse it. Returns the caller on
     /// whose behalf the command is to be proposed.
-    pub(super) async fn may_propose(&self, client: &Credentials, command: &Command) -> Result<Caller, Status> {
+    pub(in crate::api) async fn may_propose(&self, client: &Credentials, command: &Command) -> Result<Caller, Status> {
         self.permitted_after_catch_up(client, |state, caller| state.check_command(Some(caller), command)).await
     }
 }

@@ -5,9 +5,9 @@
 //! Only one of the two processes accepts clients at a time, except during the handover. The adapter process accepts
 //! them while it is ready. While the adapter process is starting, dead, or cut off from the journal, the supervisor
 //! accepts the clients and forwards them to a standby adapter on another machine. This is the failover; see
-//! [`tunnel`](crate::process::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues, with
-//! one exception: an adapter process that is merely cut off from the journal then keeps its clients, and serves the
-//! requests that work without the journal. `policy` makes these decisions.
+//! [`tunnel`](crate::failover::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues,
+//! with one exception: an adapter process that is merely cut off from the journal then keeps its clients, and serves
+//! the requests that work without the journal. `policy` makes these decisions.
 //!
 //! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although entries
 //! are waiting. It is not killed for a journal outage or for an entry that takes long
@@ -31,16 +31,16 @@ use proto::{Position, Trouble};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-pub use crate::standby::process::{CHILD, Launch};
+pub use crate::supervisor::process::{CHILD, Launch};
 pub use link::{Inside, Link, Order, Report, inherited, take};
 
 use crate::config::Config;
+use crate::failover::served;
+use crate::failover::supervisor_stats::SupervisorStats;
 use crate::front::listen::ClientListener;
-use crate::process::served;
-use crate::process::supervisor_stats::SupervisorStats;
-use crate::standby::failover::{Failover, Forwarding};
-use crate::standby::peers::StandbyAdapters;
-use crate::standby::process::AdapterProcess;
+use crate::supervisor::failover::{Failover, Forwarding};
+use crate::supervisor::peers::StandbyAdapters;
+use crate::supervisor::process::AdapterProcess;
 use journal_service::service_manager::{STARTING_EVERY, ServiceManager};
 use policy::{Restarts, Step, SupervisionPolicy};
 

@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 use super::peers::StandbyAdapters;
 use crate::auth::CommonName;
 use crate::config::Config;
+use crate::failover::served::{self, ServedPosition, Writer};
+use crate::failover::tunnel::{Client, Tunnel};
 use crate::front::connection::{Certificates, Stream, admitted, certificates};
 use crate::front::listen::{ClientListener, connections_max};
-use crate::process::served::{self, ServedPosition, Writer};
-use crate::process::tunnel::{Client, Tunnel};
 
 /// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel is replaced, because
 /// its standby adapter may not be ready any more.

@@ -340,7 +340,7 @@ mod tests {
     use tokio::io::duplex;
 
     use super::*;
-    use crate::process::served::{self, ServedPosition, Writer};
+    use crate::failover::served::{self, ServedPosition, Writer};
 
     const REQUEST: TunnelRequest = TunnelRequest { journal: 7, adapter: 1 };
 

@@ -205,7 +205,7 @@ impl Restarts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::standby::link::Inside;
+    use crate::supervisor::link::Inside;
 
     /// An adapter process that executes orders at once, and a clock in milliseconds.
     struct Scene {

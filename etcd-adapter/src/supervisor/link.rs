@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 
 use crate::config::{Url, url};
+use crate::failover::supervisor_stats::SupervisorStats;
 use crate::front::listen::ClientListener;
-use crate::process::supervisor_stats::SupervisorStats;
 
 /// Maximum number of file descriptors in one message. The kernel accepts at most 253.
 const SOCKETS_MAX: usize = 250;

@@ -14,7 +14,7 @@ use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{Shared, answer_of};
+use crate::api::{Shared, answer_of};
 use crate::config;
 use crate::replica::env::{Random, WallClock};
 

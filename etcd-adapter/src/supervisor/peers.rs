@@ -18,8 +18,8 @@ use tokio_util::task::AbortOnDropHandle;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{Config, Place};
-use crate::process::served;
-use crate::process::tunnel::{Answer, Tunnel, TunnelRequest};
+use crate::failover::served;
+use crate::failover::tunnel::{Answer, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! Reads past changes for watchers: the store's rows in the order of their revisions, and the versions that these rows
 //! replaced.
 
-use super::view::{ReadError, View};
+use crate::replica::view::{ReadError, View};
 use etcd_state::mvcc::{At, Revision, Row, State, Version};
 
 /// Maximum number of rows in one piece of history.

@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+mod passwords;
+mod permissions;
+mod tokens;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use proto::authpb;
@@ -10,11 +14,14 @@ use proto::etcd::*;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use super::passwords::TooLong;
 use super::{Shared, answer_of, status, status_of_refusal};
 use crate::auth::Credentials;
 use etcd_state::command::{Access, AuthCommand, Caller, Command, PasswordHash, Permission, convert};
 use etcd_state::mvcc::{self, AuthRefusal};
+use passwords::TooLong;
+
+pub use passwords::Passwords;
+pub use tokens::Tokens;
 
 /// The role that permits everything.
 const ROOT: &str = "root";
