@@ -4,8 +4,24 @@
 //! Entries are counted when a node reports their outcome, with one counter update per message. If a leader rejects an
 //! entry because leadership is moving, the client sends the entry to the next leader, and counts it again.
 
-use metrics::{Counter, Gauge, Unit};
+use proto::metric::{Counter, Gauge};
 use tokio::time::Instant;
+
+proto::declare_metrics! {
+    /// The metrics of the library.
+    CLIENT:
+    Counter journal_client_entries_total(journal, answer)
+        "Entries sent, by answer: `committed`, `rejected` or `unknown`";
+    Counter journal_client_append_streams_total(journal) "Append streams opened; all but the first are reconnections";
+    Counter journal_client_append_streams_lost_total(journal) "Append streams that ended without a final message";
+    Counter journal_client_tail_streams_total(journal) "Tail streams opened; all but the first are reconnections";
+    Counter journal_client_retries_total(journal) "Failed attempts that were retried; rises while there is no leader";
+    Gauge journal_client_unanswered_bytes(journal)
+        "Entries queued or in flight; appends wait at `unanswered_bytes_max`";
+    Counter journal_client_connections_total(outcome) "Connection attempts: `ok` or `failed`";
+    Histogram journal_client_connect_seconds "Time to connect, TLS handshake included";
+    Counter journal_reload_failures_total "Changed certificates or rules that could not be used";
+}
 
 /// The metrics of one journal.
 pub(crate) struct Metrics {
@@ -27,17 +43,17 @@ pub(crate) struct Metrics {
 impl Metrics {
     /// `journal` is the value of the metric label `journal`.
     pub fn of(journal: String) -> Metrics {
-        describe();
-        let entries = |answer: &'static str| metrics::counter!("journal_client_entries_total", "journal" => journal.clone(), "answer" => answer);
+        proto::metric::describe(CLIENT);
+        let entries = |answer| journal_client_entries_total.series([&journal, answer]);
         Metrics {
             committed: entries("committed"),
             rejected: entries("rejected"),
             unknown: entries("unknown"),
-            streams: metrics::counter!("journal_client_append_streams_total", "journal" => journal.clone()),
-            streams_lost: metrics::counter!("journal_client_append_streams_lost_total", "journal" => journal.clone()),
-            tails: metrics::counter!("journal_client_tail_streams_total", "journal" => journal.clone()),
-            retries: metrics::counter!("journal_client_retries_total", "journal" => journal.clone()),
-            unanswered_bytes: metrics::gauge!("journal_client_unanswered_bytes", "journal" => journal.clone()),
+            streams: journal_client_append_streams_total.series([&journal]),
+            streams_lost: journal_client_append_streams_lost_total.series([&journal]),
+            tails: journal_client_tail_streams_total.series([&journal]),
+            retries: journal_client_retries_total.series([&journal]),
+            unanswered_bytes: journal_client_unanswered_bytes.series([&journal]),
         }
     }
 }
@@ -45,21 +61,6 @@ impl Metrics {
 /// Records a connection attempt, its outcome and its duration.
 pub(crate) fn connected(ok: bool, since: Instant) {
     let outcome = if ok { "ok" } else { "failed" };
-    metrics::counter!("journal_client_connections_total", "outcome" => outcome).increment(1);
-    metrics::histogram!("journal_client_connect_seconds").record(since.elapsed());
-}
-
-fn describe() {
-    use metrics::{describe_counter, describe_gauge, describe_histogram};
-    describe_counter!("journal_client_entries_total", "Entries sent, by the node's answer");
-    describe_counter!(
-        "journal_client_append_streams_total",
-        "Append streams opened; all but the first are reconnections"
-    );
-    describe_counter!("journal_client_append_streams_lost_total", "Append streams that ended without a final message");
-    describe_counter!("journal_client_tail_streams_total", "Tail streams opened; all but the first are reconnections");
-    describe_counter!("journal_client_retries_total", "Failed attempts that were retried");
-    describe_gauge!("journal_client_unanswered_bytes", Unit::Bytes, "Entries queued or in flight");
-    describe_counter!("journal_client_connections_total", "Connection attempts, by outcome");
-    describe_histogram!("journal_client_connect_seconds", Unit::Seconds, "Time to connect, TLS handshake included");
+    journal_client_connections_total.series([outcome]).increment(1);
+    journal_client_connect_seconds.series([]).record(since.elapsed());
 }

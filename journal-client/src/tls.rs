@@ -288,7 +288,7 @@ impl<T, P: CertificateSource> Reloading<T, P> {
                     let why = error.to_string();
                     // The same failure of the same files is reported once.
                     if changed || current.failure.as_ref().is_none_or(|failure| failure.why != why) {
-                        metrics::counter!("journal_reload_failures_total").increment(1);
+                        crate::metrics::journal_reload_failures_total.series([]).increment(1);
                         tracing::error!(
                             trouble = %Trouble::RELOAD_FAILED,
                             %error,

@@ -9,11 +9,12 @@ use proto::Trouble;
 use crate::api::rules::Rules;
 use crate::config::Config;
 use crate::process::env::Env;
+use crate::process::metrics;
 
 pub(crate) fn acceptor(config: &Config) -> Result<Option<Arc<Reloading<rustls::ServerConfig>>>, String> {
     let Some(tls) = client_tls(config) else { return Ok(None) };
     // Install the metrics recorder first, because the expiry of the certificate is recorded right away.
-    crate::process::metrics::handle();
+    metrics::handle();
     let tls = Reloading::new(tls, |tls| tls.server_config(&[b"h2", b"http/1.1"])).map_err(|error| error.to_string())?;
     export_expiry(&tls);
     Ok(Some(Arc::new(tls)))
@@ -23,7 +24,7 @@ pub(crate) fn acceptor(config: &Config) -> Result<Option<Arc<Reloading<rustls::S
 /// also reloads the certificate files if they have changed.
 fn export_expiry(tls: &Reloading<rustls::ServerConfig>) {
     if let Some(certificate) = tls.certificate() {
-        metrics::gauge!("journal_tls_certificate_expiry_seconds").set(certificate.ends as f64);
+        metrics::journal_tls_certificate_expiry_seconds.series([]).set(certificate.ends as f64);
     }
 }
 
@@ -67,7 +68,7 @@ pub(crate) async fn reload_rules(rules: Rules, path: std::path::PathBuf, every: 
         match env.blocking(move || std::fs::read_to_string(read)).await {
             Ok(text) if last.as_ref() != Some(&text) => {
                 if let Err(why) = rules.replace(&path, &text) {
-                    metrics::counter!("journal_reload_failures_total").increment(1);
+                    metrics::journal_reload_failures_total.series([]).increment(1);
                     tracing::error!(
                         trouble = %Trouble::RELOAD_FAILED,
                         "changed rules cannot be used, the old ones stay: {why}"

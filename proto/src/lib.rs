@@ -4,6 +4,7 @@
 //! and the crate `journal-log`) uses bare `u64` for nodes, groups and positions.
 
 pub mod codec;
+pub mod metric;
 pub mod schema;
 mod status;
 mod trouble;

@@ -41,6 +41,7 @@ mod types;
 #[path = "../../../journal-server/log/src/write/mod.rs"]
 pub(crate) mod write;
 
+pub use crate::metrics::METRICS;
 pub use crate::read::scrub::{Scrubbed, Scrubber};
 pub use crate::recover::Report;
 pub use crate::recover::replay::Finding;

@@ -3,6 +3,7 @@
 pub mod command_line;
 pub mod env;
 pub mod log;
+pub mod metrics;
 pub mod mounts;
 pub mod service_manager;
 pub mod settings;

@@ -23,6 +23,7 @@ mod shared;
 mod types;
 pub(crate) mod write;
 
+pub use crate::metrics::METRICS;
 pub use crate::read::scrub::{Scrubbed, Scrubber};
 pub use crate::recover::Report;
 pub use crate::recover::replay::Finding;

@@ -1,8 +1,30 @@
 //! Metrics of the storage engine, labelled by journal. The handles are created once for each log.
 
-use metrics::{Counter, Gauge, Histogram};
+use proto::metric::{Counter, Gauge, Histogram};
 
 use crate::types::{Ids, Options};
+
+proto::declare_metrics! {
+    /// The metrics of a log.
+    METRICS:
+    Histogram journal_segment_durable_seconds(journal)
+        "Append: from being given to this node's log until it is synced; the oldest entry of each write";
+    Histogram journal_segment_sync_seconds(journal) "One sync of a journal's segment";
+    Histogram journal_segment_write_seconds(journal) "One write of a journal's segment, without the sync";
+    Histogram journal_segment_batch_bytes(journal) "Bytes that one write put into a segment";
+    Histogram journal_segment_batch_entries(journal) "Entries that one write put into a segment";
+    Histogram journal_segment_queue_age_seconds(journal) "How long the oldest entry of a write waited in the queue";
+    Counter journal_segment_rotations_total(journal) "Segments begun";
+    Gauge journal_segment_disk_bytes(journal) "Disk space that the journal's segments use on this node";
+    Counter journal_segment_torn_frames_cut_total(journal)
+        "Torn log ends (no proof of a sync) that were cut at a start";
+    Counter journal_segment_damaged_frames_found_total(journal) "Synced frames that could not be read";
+    Counter journal_segment_frames_repaired_total(journal) "Damaged frames filled from other nodes";
+    Gauge journal_segment_damaged_segments(journal) "Segments with open holes";
+    Counter journal_segment_scrubbed_bytes_total(journal) "Bytes that the scrubber has read";
+    Counter journal_segment_scrub_passes_total(journal) "Times that the scrubber has read all of the journal";
+    Gauge journal_segment_scrub_progress_ratio(journal) "Completed share of the scrubber's current pass";
+}
 
 pub(crate) struct Metrics {
     pub sync_seconds: Histogram,
@@ -27,24 +49,22 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn new(ids: &Ids, options: &Options) -> Self {
         let journal = options.metrics_label.map_or_else(|| ids.group.to_string(), str::to_owned);
-        let histogram = |name: &'static str| metrics::histogram!(name, "journal" => journal.clone());
-        let counter = |name: &'static str| metrics::counter!(name, "journal" => journal.clone());
         Metrics {
-            sync_seconds: histogram("journal_segment_sync_seconds"),
-            write_seconds: histogram("journal_segment_write_seconds"),
-            batch_bytes: histogram("journal_segment_batch_bytes"),
-            batch_entries: histogram("journal_segment_batch_entries"),
-            queue_age_seconds: histogram("journal_segment_queue_age_seconds"),
-            durable_seconds: histogram("journal_segment_durable_seconds"),
-            rotations: counter("journal_segment_rotations_total"),
-            torn_frames: counter("journal_segment_torn_frames_cut_total"),
-            damaged_frames: counter("journal_segment_damaged_frames_found_total"),
-            repaired: counter("journal_segment_frames_repaired_total"),
-            damaged_segments: metrics::gauge!("journal_segment_damaged_segments", "journal" => journal.clone()),
-            scrub_bytes: counter("journal_segment_scrubbed_bytes_total"),
-            scrub_passes: counter("journal_segment_scrub_passes_total"),
-            scrub_progress: metrics::gauge!("journal_segment_scrub_progress_ratio", "journal" => journal.clone()),
-            disk_bytes: metrics::gauge!("journal_segment_disk_bytes", "journal" => journal.clone()),
+            sync_seconds: journal_segment_sync_seconds.series([&journal]),
+            write_seconds: journal_segment_write_seconds.series([&journal]),
+            batch_bytes: journal_segment_batch_bytes.series([&journal]),
+            batch_entries: journal_segment_batch_entries.series([&journal]),
+            queue_age_seconds: journal_segment_queue_age_seconds.series([&journal]),
+            durable_seconds: journal_segment_durable_seconds.series([&journal]),
+            rotations: journal_segment_rotations_total.series([&journal]),
+            torn_frames: journal_segment_torn_frames_cut_total.series([&journal]),
+            damaged_frames: journal_segment_damaged_frames_found_total.series([&journal]),
+            repaired: journal_segment_frames_repaired_total.series([&journal]),
+            damaged_segments: journal_segment_damaged_segments.series([&journal]),
+            scrub_bytes: journal_segment_scrubbed_bytes_total.series([&journal]),
+            scrub_passes: journal_segment_scrub_passes_total.series([&journal]),
+            scrub_progress: journal_segment_scrub_progress_ratio.series([&journal]),
+            disk_bytes: journal_segment_disk_bytes.series([&journal]),
         }
     }
 }

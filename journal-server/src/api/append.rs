@@ -13,6 +13,7 @@ use crate::api::clients::Charge;
 use crate::api::front::Charges;
 use crate::api::rules::Permission;
 use crate::journal::{AppendStream, Group, OfferedEntry};
+use crate::process::metrics;
 use crate::raft::outcomes::Outcomes;
 use crate::refusal::Refusal;
 
@@ -164,8 +165,8 @@ fn own_small_payloads(entries: &mut [wire::Entry]) {
 
 /// Counts a refusal of entries, by journal and reason.
 fn refused(journal: &str, why: &Refusal) {
-    let (journal, reason) = (journal.to_owned(), wire::Reason::from(why.reason).as_str_name().to_lowercase());
-    metrics::counter!("journal_append_refusals_total", "journal" => journal, "reason" => reason).increment(1);
+    let reason = wire::Reason::from(why.reason).as_str_name().to_lowercase();
+    metrics::journal_append_refusals_total.series([journal, &reason]).increment(1);
 }
 
 fn outcome_out(journal: &str, run: Outcomes) -> append_reply::Outcome {
@@ -175,7 +176,7 @@ fn outcome_out(journal: &str, run: Outcomes) -> append_reply::Outcome {
             append_reply::Outcome::Rejected(wire::Rejected { count, why: Some(why.into()) })
         }
         Outcomes::Unknown { count, why } => {
-            metrics::counter!("journal_append_unknown_total", "journal" => journal.to_owned()).increment(count);
+            metrics::journal_append_unknown_total.series([journal]).increment(count);
             append_reply::Outcome::Unknown(wire::Unknown { count, why })
         }
     }

@@ -32,6 +32,7 @@ use crate::api::pages::{Pages, is_grpc};
 use crate::api::rules::Rules;
 use crate::process::env::{BoxedIo, Listener};
 use crate::process::fatal::{self, FatalError};
+use crate::process::metrics;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -84,7 +85,7 @@ impl Front {
             };
             match accepted {
                 Ok((io, address)) => {
-                    metrics::counter!("journal_connections_total").increment(1);
+                    metrics::journal_connections_total.series([]).increment(1);
                     let (front, watcher) = (self.clone(), graceful.watcher());
                     let close_connections = close_connections.clone();
                     let served = fatal::contained(async move { front.serve(io, address.ip(), watcher).await });
@@ -112,7 +113,7 @@ impl Front {
                 match under_way.client.clone().run(handshake(tls.clone(), io), || false).await {
                     Ok(secured) => secured,
                     Err(error) => {
-                        metrics::counter!("journal_tls_failures_total").increment(1);
+                        metrics::journal_tls_failures_total.series([]).increment(1);
                         return log_refused(Some(address), &*error);
                     }
                 }
@@ -189,7 +190,7 @@ impl Front {
 
 /// Counts a connection that is closed because there are too many.
 fn refuse(why: &str) {
-    metrics::counter!("journal_connections_refused_total").increment(1);
+    metrics::journal_connections_refused_total.series([]).increment(1);
     tracing::debug!("refused a connection: {why}");
 }
 

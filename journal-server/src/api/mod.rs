@@ -33,6 +33,7 @@ use crate::api::rules::{Action, Permission, Rules};
 use crate::identity::handshake;
 use crate::journal::Group;
 use crate::node::catalogue::Groups;
+use crate::process::metrics;
 use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{Checkpoint, JournalRecord, Registered, TrimPolicy};
@@ -104,7 +105,7 @@ fn caller(extensions: &Extensions) -> &Caller {
 
 /// Counts a denial, and turns it into the refusal that the caller gets.
 fn denied(denied: crate::api::rules::AccessDenied) -> Refusal {
-    metrics::counter!("journal_denied_total").increment(1);
+    metrics::journal_denied_total.series([]).increment(1);
     Refusal::new(Reason::Forbidden, denied.to_string())
 }
 

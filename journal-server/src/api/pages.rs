@@ -52,7 +52,7 @@ impl Pages {
         match request.uri().path() {
             "/metrics" => {
                 let page = crate::process::metrics::render(&self.metrics);
-                respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", page)
+                respond(StatusCode::OK, journal_service::metrics::CONTENT_TYPE, page)
             }
             "/livez" => self.state(request, "live", |line| line.live),
             "/readyz" => self.state(request, "ready", |line| line.ready),

@@ -20,12 +20,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use metrics::Histogram;
 use proto::ENTRY_OVERHEAD_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 
 use super::{Group, Leadership, NODE_INFLIGHT_BYTES};
+use crate::process::metrics::{self, Histogram};
 use crate::raft::outcomes::{AppendOutcomes, EntryResources, Outcomes, Settled};
 use crate::refusal::{self, Reason, Refusal};
 use journal_log::{Kind, Stamp};
@@ -61,11 +61,10 @@ pub(super) struct Stages {
 
 impl Stages {
     pub fn of(journal: &str) -> Stages {
-        let histogram = |name: &'static str| metrics::histogram!(name, "journal" => journal.to_owned());
         Stages {
-            admission: histogram("journal_append_admission_seconds"),
-            commit: histogram("journal_append_commit_seconds"),
-            answer: histogram("journal_append_answer_seconds"),
+            admission: metrics::journal_append_admission_seconds.series([journal]),
+            commit: metrics::journal_append_commit_seconds.series([journal]),
+            answer: metrics::journal_append_answer_seconds.series([journal]),
         }
     }
 }

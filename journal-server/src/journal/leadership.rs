@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::process::metrics;
 use crate::raft::progress::ProgressTracker;
 use crate::raft::{Replica, ReplicaStatus, Role, Timing};
 use crate::refusal::{self, Refusal};
@@ -71,7 +72,7 @@ pub(super) fn new(
 ) -> (Handle, impl Future<Output = ()> + Send) {
     let (publish, leadership) = watch::channel(Leadership::Not(refusal::not_leader(None)));
     let transfer = Arc::new(watch::Sender::new(None));
-    let changes = metrics::counter!("journal_leader_changes_total", "journal" => metrics_label);
+    let changes = metrics::journal_leader_changes_total.series([&metrics_label]);
     let task = follow(replica, progress, timing, stop, publish, transfer.subscribe(), changes);
     (Handle { leadership, transfer }, task)
 }

@@ -3,12 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use metrics::Gauge;
-
 use crate::journal::{Group, Intake, Leadership};
 use crate::node::Node;
 use crate::node::catalogue::Groups;
 use crate::node::checkpoints::{Trim, trim_of};
+use crate::process::metrics::{self, Gauge};
 use crate::state::TrimPolicy;
 
 /// The gauges of every group that ever ran in this process. A metrics recorder never removes a gauge, so obsolete
@@ -44,7 +43,7 @@ impl Gauges {
         for group in running.iter().filter(|group| matches!(group.intake(), Intake::Entries { .. })) {
             let of_group = self.groups.entry(group.id()).or_insert_with(|| {
                 let name = groups.name_of(group.id()).unwrap_or_default();
-                OfGroup::new(&group.id().to_string(), name)
+                OfGroup::new(&group.id().to_string(), &name)
             });
             of_group.update(group);
             of_group.update_checkpoints(node, groups, group);
@@ -56,15 +55,14 @@ impl Gauges {
 }
 
 impl OfGroup {
-    fn new(journal: &str, name: String) -> OfGroup {
-        let gauge = |metric: &'static str| metrics::gauge!(metric, "journal" => journal.to_owned());
-        metrics::gauge!("journal_info", "journal" => journal.to_owned(), "name" => name).set(1.0);
+    fn new(journal: &str, name: &str) -> OfGroup {
+        metrics::journal_info.series([journal, name]).set(1.0);
         OfGroup {
-            leads: gauge("journal_leads"),
-            start: gauge("journal_start_position"),
-            committed: gauge("journal_commit_position"),
-            applied: gauge("journal_applied_position"),
-            quota: gauge("journal_quota_bytes"),
+            leads: metrics::journal_leads.series([journal]),
+            start: metrics::journal_start_position.series([journal]),
+            committed: metrics::journal_commit_position.series([journal]),
+            applied: metrics::journal_applied_position.series([journal]),
+            quota: metrics::journal_quota_bytes.series([journal]),
             lags: BTreeMap::new(),
             checkpoints: None,
         }
@@ -83,10 +81,10 @@ impl OfGroup {
         self.lags.values().for_each(|lag| lag.set(0.0));
         let own = group.replica().node();
         for (node, member) in status.nodes.iter().filter(|(node, _)| leads && **node != own) {
-            let lag = self.lags.entry(member.name.clone()).or_insert_with(|| {
-                let (journal, peer) = (group.id().to_string(), member.name.clone());
-                metrics::gauge!("journal_peer_lag_positions", "journal" => journal, "peer" => peer)
-            });
+            let lag = self
+                .lags
+                .entry(member.name.clone())
+                .or_insert_with(|| metrics::journal_peer_lag_positions.series([&group.id().to_string(), &member.name]));
             let next = status.matched.get(node).map_or(0, |matched| matched + 1);
             lag.set(progress.tail.saturating_sub(next) as f64);
         }
@@ -120,12 +118,11 @@ impl OfGroup {
 
 impl OfCheckpoints {
     fn new(journal: &str) -> OfCheckpoints {
-        let gauge = |metric: &'static str| metrics::gauge!(metric, "journal" => journal.to_owned());
         OfCheckpoints {
-            registered: gauge("journal_checkpoint_registered_seconds"),
-            bytes: gauge("journal_checkpoint_bytes"),
-            tail_bytes: gauge("journal_checkpoint_tail_bytes"),
-            trim_waits: gauge("journal_checkpoint_trim_waits"),
+            registered: metrics::journal_checkpoint_registered_seconds.series([journal]),
+            bytes: metrics::journal_checkpoint_bytes.series([journal]),
+            tail_bytes: metrics::journal_checkpoint_tail_bytes.series([journal]),
+            trim_waits: metrics::journal_checkpoint_trim_waits.series([journal]),
         }
     }
 

@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use metrics::Counter;
 use parking_lot::Mutex;
 use proto::peer::NodeHealth;
 use proto::{NodeId, Trouble, journal as wire};
@@ -33,6 +32,7 @@ use crate::node::history::History;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
 use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::health::{Check, Health};
+use crate::process::metrics::{self, Counter};
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::Command;
 
@@ -100,7 +100,7 @@ struct Urgent {
 
 impl Urgent {
     fn new() -> Urgent {
-        let counter = |outcome: &'static str| metrics::counter!("journal_urgent_entries_total", "outcome" => outcome);
+        let counter = |outcome: &'static str| metrics::journal_urgent_entries_total.series([outcome]);
         Urgent {
             urgent_rate_limit: Mutex::new(UrgentRateLimit::new(Instant::now())),
             admitted: counter("admitted"),

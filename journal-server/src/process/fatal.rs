@@ -20,6 +20,8 @@ use journal_service::stderr;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::process::metrics;
+
 /// How long the process may take to shut down after a fatal error. After that it is terminated, because a process that
 /// hangs must not keep its sockets open.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -178,7 +180,7 @@ pub fn exit_on_panic() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if CONTAINED.get() {
-            metrics::counter!("journal_request_panics_total").increment(1);
+            metrics::journal_request_panics_total.series([]).increment(1);
             return tracing::error!("a client's call ended by a panic, which is a bug: {panic}");
         }
         // Start the timer first, because printing the panic may block for ever.

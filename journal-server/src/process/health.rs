@@ -9,6 +9,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use proto::Trouble;
 
+use crate::process::metrics;
+
 /// The registry of health checks. A part of the node registers with [`Health::check`], and unregisters by dropping the
 /// [`Check`].
 #[derive(Debug, Clone, Default)]
@@ -96,7 +98,7 @@ impl Health {
     fn replace(&self, name: &str, state: Option<State>) {
         let gauge = |state: &Option<State>| {
             let (trouble, _) = state.as_ref()?.trouble()?;
-            Some(metrics::gauge!("journal_trouble", "trouble" => trouble.to_string()))
+            Some(metrics::journal_trouble.series([&trouble.to_string()]))
         };
         let mut checks = self.0.lock();
         if let Some(gauge) = gauge(&state) {

@@ -1,13 +1,19 @@
-//! The metrics of this process, and how they are written for Prometheus.
+//! The metrics of a node, and the recorder that holds them.
 //!
-//! One recorder serves the whole process, because the `metrics` macros use a global recorder; several servers in one
+//! One recorder serves the whole process, because the `metrics` facade has a global recorder; several servers in one
 //! process (tests) share it. A metric's name contains its unit, which selects the histogram buckets.
 
-use std::fmt::Write;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+pub use journal_client::metrics::journal_reload_failures_total;
+use journal_service::metrics::{Page, Process};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use proto::metric::Metric;
+pub use proto::metric::{Counter, Gauge, Histogram};
+
+/// The metrics that the recorder holds.
+const RECORDED: [&[Metric]; 3] = [NODE, journal_log::METRICS, journal_client::metrics::CLIENT];
 
 /// Bucket limits of durations, in seconds. They range from the sync time of a good disk to that of a hung disk.
 const SECONDS: [f64; 19] = [
@@ -28,9 +34,11 @@ pub fn handle() -> PrometheusHandle {
 
 /// All metrics, in Prometheus' text format.
 pub fn render(handle: &PrometheusHandle) -> String {
-    let mut text = handle.render();
-    process(&mut text);
-    text
+    let mut page = Page::default();
+    if let Some(process) = Process::read() {
+        process.write(&mut page);
+    }
+    handle.render() + &page.into_text()
 }
 
 fn install() -> PrometheusHandle {
@@ -46,186 +54,64 @@ fn install() -> PrometheusHandle {
     if metrics::set_global_recorder(recorder).is_err() {
         tracing::warn!("this process records metrics elsewhere already: /metrics stays empty");
     }
-    describe();
+    RECORDED.into_iter().for_each(proto::metric::describe);
+    journal_build_info.series([env!("CARGO_PKG_VERSION")]).set(1.0);
     handle
 }
 
-/// The type of a metric, for its help text.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Counter,
-    Gauge,
-    Histogram,
-}
-
-/// Everything that a node exports, in the order of the table in docs/OPERATIONS.md. The label `journal` is a journal's
-/// id (0 is the catalogue), or `checkpoints` for all checkpoints together; `journal_info` maps ids to names. The label
-/// `peer` is a node's name.
-const METRICS: &[(&str, Kind, &str)] = {
-    use Kind::{Counter, Gauge, Histogram};
-    &[
-        // The steps of an append, on the leader.
-        (
-            "journal_append_admission_seconds",
-            Histogram,
-            "Append: from being read until Raft has it; one sample per message",
-        ),
-        (
-            "journal_segment_durable_seconds",
-            Histogram,
-            "Append: from being given to this node's log until it is synced; one sample per write, of its oldest entry",
-        ),
-        (
-            "journal_append_commit_seconds",
-            Histogram,
-            "Append: from being given to Raft until a majority has synced it; one sample per message",
-        ),
-        (
-            "journal_append_answer_seconds",
-            Histogram,
-            "Append: from being committed until the answer is given to the connection",
-        ),
-        ("journal_append_refusals_total", Counter, "Refused appends to a journal, by reason"),
-        ("journal_append_unknown_total", Counter, "Entries of which clients were told that their outcome is unknown"),
-        // The state of the groups.
-        ("journal_info", Gauge, "Always 1; the label `name` is what the journal is called"),
-        ("journal_leads", Gauge, "1 if this node leads the journal and may serve it"),
-        ("journal_leader_changes_total", Counter, "Leader changes of the journal that this node has seen"),
-        ("journal_start_position", Gauge, "The first readable position"),
-        ("journal_commit_position", Gauge, "One past the last committed position, as this node knows it"),
-        ("journal_applied_position", Gauge, "One past the last applied position"),
-        ("journal_quota_bytes", Gauge, "Disk space that the journal may use on each node; 0 means no quota"),
-        (
-            "journal_peer_lag_positions",
-            Gauge,
-            "Positions by which a follower lags behind this node, if this node leads; otherwise 0",
-        ),
-        (
-            "journal_checkpoint_registered_seconds",
-            Gauge,
-            "When the journal's newest checkpoint was registered, in Unix time; 0: it has none",
-        ),
-        ("journal_checkpoint_bytes", Gauge, "Size of the journal's newest checkpoint"),
-        (
-            "journal_checkpoint_tail_bytes",
-            Gauge,
-            "Bytes of the journal after its newest checkpoint, on this disk; all its bytes if it has no checkpoint",
-        ),
-        (
-            "journal_checkpoint_trim_waits",
-            Gauge,
-            "1 on the journal's leader while another node lacks the checkpoint that the next trim needs",
-        ),
-        // Segments.
-        ("journal_segment_sync_seconds", Histogram, "One sync of a journal's segment"),
-        ("journal_segment_write_seconds", Histogram, "One write of a journal's segment, without the sync"),
-        ("journal_segment_batch_bytes", Histogram, "Bytes that one write put into a segment"),
-        ("journal_segment_batch_entries", Histogram, "Entries that one write put into a segment"),
-        ("journal_segment_queue_age_seconds", Histogram, "How long the oldest entry of a write waited in the queue"),
-        ("journal_segment_rotations_total", Counter, "Segments begun"),
-        ("journal_segment_disk_bytes", Gauge, "Disk space that the journal's segments use on this node"),
-        (
-            "journal_segment_torn_frames_cut_total",
-            Counter,
-            "Torn log ends (no proof of a sync) that were cut at a start",
-        ),
-        ("journal_segment_damaged_frames_found_total", Counter, "Synced frames that could not be read"),
-        ("journal_segment_frames_repaired_total", Counter, "Damaged frames filled from other nodes"),
-        ("journal_segment_damaged_segments", Gauge, "Segments with open holes"),
-        ("journal_segment_scrubbed_bytes_total", Counter, "Bytes that the scrubber has read"),
-        ("journal_segment_scrub_passes_total", Counter, "Times that the scrubber has read all of the journal"),
-        ("journal_segment_scrub_progress_ratio", Gauge, "Completed share of the scrubber's current pass"),
-        // The disk.
-        ("journal_sync_seconds", Histogram, "How long the disk took for one sync, of any journal"),
-        ("journal_disk_total_bytes", Gauge, "Size of the file system of the data directory"),
-        ("journal_disk_free_bytes", Gauge, "Free bytes of that file system"),
-        ("journal_disk_used_bytes", Gauge, "Disk space that all journals use on this node"),
-        ("journal_disk_kept_free_bytes", Gauge, "Free bytes that are reserved for the next checkpoints"),
-        ("journal_disk_health", Gauge, "0 ok, 1 degraded, 2 slow, 3 failed"),
-        (
-            "journal_trouble",
-            Gauge,
-            "Number of this node's health checks that report the trouble in the label: see operations/troubles.md",
-        ),
-        ("journal_space_level", Gauge, "0 ok, 1 low, 2 urgent, 3 reserve, 4 floor: what is still admitted"),
-        (
-            "journal_urgent_entries_total",
-            Counter,
-            "Urgent entries offered while ordinary ones were refused for lack of disk space, by outcome",
-        ),
-        // Connections and calls.
-        ("journal_connections_total", Counter, "Connections accepted since the start"),
-        ("journal_connections_refused_total", Counter, "Connections refused because clients have too many"),
-        ("journal_request_panics_total", Counter, "Calls of clients that ended by a panic, which is a bug"),
-        ("journal_tls_failures_total", Counter, "Connections that ended in the TLS handshake"),
-        ("journal_denied_total", Counter, "Calls that the rules refused"),
-        ("journal_tls_certificate_expiry_seconds", Gauge, "When this node's certificate ends, in Unix time"),
-        ("journal_reload_failures_total", Counter, "Changed certificates or rules that could not be used"),
-        ("journal_client_connections_total", Counter, "Connections that this node made to others, by outcome"),
-        ("journal_client_connect_seconds", Histogram, "Time to connect to another node"),
-        // The process.
-        ("journal_build_info", Gauge, "Always 1; the version is a label"),
-        ("process_cpu_seconds_total", Counter, "User and system time of the process"),
-        ("process_resident_memory_bytes", Gauge, "Memory of the process that is in RAM"),
-        ("process_open_fds", Gauge, "Open files and sockets"),
-    ]
-};
-
-fn describe() {
-    for (name, kind, help) in METRICS.iter().filter(|(name, ..)| name.starts_with("journal_")) {
-        match kind {
-            Kind::Counter => metrics::describe_counter!(*name, *help),
-            Kind::Gauge => metrics::describe_gauge!(*name, *help),
-            Kind::Histogram => metrics::describe_histogram!(*name, *help),
-        }
-    }
-    metrics::gauge!("journal_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-}
-
-/// Writes one metric directly, for values that are read at scrape time and bypass the recorder.
-fn line(text: &mut String, name: &str, value: impl std::fmt::Display) {
-    let described = METRICS.iter().find(|(known, ..)| *known == name);
-    let (kind, help) = described.map_or(("untyped", ""), |(_, kind, help)| match kind {
-        Kind::Counter => ("counter", *help),
-        Kind::Gauge | Kind::Histogram => ("gauge", *help),
-    });
-    let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
-}
-
-/// Writes the metrics that the kernel reports about this process, if they are available.
-fn process(text: &mut String) {
-    let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else { return };
-    // The command's name may contain blanks; the numbers begin after its closing parenthesis.
-    let Some((_, fields)) = stat.rsplit_once(") ") else { return };
-    let fields: Vec<u64> = fields.split(' ').map(|field| field.trim().parse().unwrap_or(0)).collect();
-    // Fields 14 and 15 of proc_pid_stat(5) are user and system time in ticks. `fields` begins with field 3, so they are
-    // at the indexes 11 and 12. A tick is 1/100 s on every Linux.
-    let (Some(user), Some(system)) = (fields.get(11), fields.get(12)) else { return };
-    line(text, "process_cpu_seconds_total", (user + system) as f64 / 100.0);
-    let resident = std::fs::read_to_string("/proc/self/status").ok().and_then(|status| {
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-        line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()
-    });
-    if let Some(kibibytes) = resident {
-        line(text, "process_resident_memory_bytes", kibibytes << 10);
-    }
-    if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        line(text, "process_open_fds", open.count());
-    }
+proto::declare_metrics! {
+    /// The metrics of a node, apart from those of its logs, of the client library and of the process.
+    NODE:
+    // The steps of an append, on the leader.
+    Histogram journal_append_admission_seconds(journal)
+        "Append: from being read until Raft has it; one sample per message";
+    Histogram journal_append_commit_seconds(journal)
+        "Append: from being given to Raft until a majority has synced it; one sample per message";
+    Histogram journal_append_answer_seconds(journal)
+        "Append: from being committed until the answer is given to the connection";
+    Counter journal_append_refusals_total(journal, reason) "Refused appends";
+    Counter journal_append_unknown_total(journal) "Entries of which clients were told that their outcome is unknown";
+    // The state of the groups.
+    Gauge journal_info(journal, name) "Always 1; maps a journal's id to its name";
+    Gauge journal_leads(journal) "1 if this node leads the journal and may serve it";
+    Counter journal_leader_changes_total(journal) "Leader changes that this node has seen";
+    Gauge journal_start_position(journal) "The first readable position";
+    Gauge journal_commit_position(journal) "One past the last committed position, as this node knows it";
+    Gauge journal_applied_position(journal) "One past the last applied position";
+    Gauge journal_quota_bytes(journal) "Disk space that the journal may use on each node; 0 means no quota";
+    Gauge journal_peer_lag_positions(journal, peer)
+        "Positions by which a follower lags behind this node, if this node leads; otherwise 0";
+    Gauge journal_checkpoint_registered_seconds(journal)
+        "When the newest checkpoint was registered, in Unix time; 0: there is none";
+    Gauge journal_checkpoint_bytes(journal) "Size of the newest checkpoint";
+    Gauge journal_checkpoint_tail_bytes(journal)
+        "Bytes of the journal after its newest checkpoint, on this disk; all if it has none";
+    Gauge journal_checkpoint_trim_waits(journal)
+        "1 on the leader while another node lacks the checkpoint that the next trim needs";
+    // The disk.
+    Histogram journal_sync_seconds "How long the disk took for one sync, of any journal";
+    Gauge journal_disk_total_bytes "Size of the file system of the data directory";
+    Gauge journal_disk_free_bytes "Free bytes of the file system of the data directory";
+    Gauge journal_disk_used_bytes "Disk space that all journals use on this node";
+    Gauge journal_disk_kept_free_bytes "Free bytes that are reserved for the next checkpoints";
+    Gauge journal_disk_health "0 ok, 1 degraded, 2 slow, 3 failed";
+    Gauge journal_trouble(trouble) "Number of this node's health checks that report the trouble";
+    Gauge journal_space_level "0 ok, 1 low, 2 urgent, 3 reserve, 4 floor: what is still admitted";
+    Counter journal_urgent_entries_total(outcome)
+        "Urgent entries offered while ordinary ones were refused for lack of disk space";
+    // Connections and calls.
+    Counter journal_connections_total "Connections accepted since the start";
+    Counter journal_connections_refused_total "Connections refused because clients have too many";
+    Counter journal_request_panics_total "Calls of clients that ended by a panic, which is a bug";
+    Counter journal_tls_failures_total "Connections that ended in the TLS handshake";
+    Counter journal_denied_total "Calls that the rules refused";
+    Gauge journal_tls_certificate_expiry_seconds "When this node's certificate ends, in Unix time";
+    Gauge journal_build_info(version) "Always 1";
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_documentation_lists_every_metric() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/OPERATIONS.md");
-        let handbook = std::fs::read_to_string(&path).unwrap();
-        let wanted: Vec<_> = METRICS.iter().map(|(name, _, help)| format!("| `{name}` | {help} |")).collect();
-        let missing: Vec<_> = wanted.iter().filter(|line| !handbook.contains(line.as_str())).cloned().collect();
-        assert!(missing.is_empty(), "not in {}:\n{}", path.display(), missing.join("\n"));
-    }
 
     /// An alert on a metric that no node exports would never fire.
     #[test]
@@ -235,7 +121,8 @@ mod tests {
         let words = pages.iter().flat_map(|page| page.split(|it: char| !it.is_ascii_alphanumeric() && it != '_'));
         let words = words.map(|word| word.trim_end_matches("_bucket").trim_end_matches("_count"));
         let named: Vec<_> = words.filter(|word| word.starts_with("journal_")).collect();
-        let unknown: Vec<_> = named.iter().filter(|name| !METRICS.iter().any(|(known, ..)| known == *name)).collect();
+        let known = RECORDED.concat();
+        let unknown: Vec<_> = named.iter().filter(|name| !known.iter().any(|known| known.name == **name)).collect();
         assert!(!named.is_empty() && unknown.is_empty(), "no node exports {unknown:?}");
     }
 

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
-use metrics::Gauge;
 use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::sync::watch;
@@ -29,6 +28,7 @@ use crate::process::env::Env;
 use crate::process::fatal::{ExitReason, FatalError};
 use crate::process::health::Check;
 use crate::process::latencies::{Latencies, RecentLatencies};
+use crate::process::metrics::{self, Gauge};
 pub use checkpoint_space::CheckpointSizes;
 use estimate::{Measured, SpaceEstimate};
 use journal_log::disk::{Fs, Space};
@@ -244,7 +244,7 @@ impl Disk {
     pub async fn watch_health(self, check: Check, fatal_error: FatalError) {
         let mut ticks = tokio::time::interval(HEALTH_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let gauge = metrics::gauge!("journal_disk_health");
+        let gauge = metrics::journal_disk_health.series([]);
         gauge.set(0.0);
         loop {
             ticks.tick().await;
@@ -362,7 +362,7 @@ impl SyncTimer {
     pub fn done(self) -> Duration {
         let now = Instant::now();
         let took = now.saturating_duration_since(self.began);
-        metrics::histogram!("journal_sync_seconds").record(took);
+        metrics::journal_sync_seconds.series([]).record(took);
         let mut syncs = self.disk.0.syncs.lock();
         syncs.watch.synced(now, took);
         syncs.recent.record(now, took);
@@ -387,11 +387,11 @@ struct Gauges {
 impl Gauges {
     fn new() -> Gauges {
         Gauges {
-            total: metrics::gauge!("journal_disk_total_bytes"),
-            free: metrics::gauge!("journal_disk_free_bytes"),
-            journal: metrics::gauge!("journal_disk_used_bytes"),
-            kept_free: metrics::gauge!("journal_disk_kept_free_bytes"),
-            space_level: metrics::gauge!("journal_space_level"),
+            total: metrics::journal_disk_total_bytes.series([]),
+            free: metrics::journal_disk_free_bytes.series([]),
+            journal: metrics::journal_disk_used_bytes.series([]),
+            kept_free: metrics::journal_disk_kept_free_bytes.series([]),
+            space_level: metrics::journal_space_level.series([]),
         }
     }
 
