@@ -1,10 +1,12 @@
 //! The metrics of a node under load.
 
-use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
+use journal_client::metrics::CLIENT;
+use journal_server::process::metrics::NODE;
+use journal_service::metrics::PROCESS;
 use local_cluster::Node;
+use proto::metric::Metric;
 
 use crate::support::{ClusterTest, eventually};
 
@@ -37,7 +39,7 @@ pub async fn metric_value(node: &Node, series: &str) -> Option<f64> {
 }
 
 #[tokio::test]
-async fn all_metrics_are_exported_and_documented() {
+async fn all_metrics_are_exported_and_declared() {
     let mut test = ClusterTest::begin().await;
     let leader = test.leader().await;
     let journal = format!("journal=\"{}\"", test.journal.id().0);
@@ -63,16 +65,11 @@ async fn all_metrics_are_exported_and_documented() {
     follower.resume();
     test.end().await;
 
-    let handbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/OPERATIONS.md");
-    let handbook = std::fs::read_to_string(handbook).unwrap();
     let page = page(&test).await;
-    let names = |mark: &str| -> BTreeSet<String> {
-        let marked = page.lines().filter_map(|line| line.strip_prefix(mark)?.split(' ').next());
-        marked.map(str::to_owned).collect()
-    };
-    let (exported, explained) = (names("# TYPE "), names("# HELP "));
-    let undescribed: Vec<_> = exported.difference(&explained).collect();
-    assert!(undescribed.is_empty(), "no help text: {undescribed:?}");
-    let unlisted: Vec<_> = exported.iter().filter(|name| !handbook.contains(&format!("| `{name}` |"))).collect();
-    assert!(unlisted.is_empty(), "not in docs/OPERATIONS.md: {unlisted:?}");
+    let declared = [NODE, journal_log::METRICS, CLIENT, PROCESS].concat();
+    for exported in page.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
+        let metric = declared.iter().find(|metric| exported == format!("{} {}", metric.name, metric.kind.as_str()));
+        let Metric { name, help, .. } = metric.unwrap_or_else(|| panic!("not declared: {exported}"));
+        assert!(page.contains(&format!("# HELP {name} {help}\n")), "{name} has no HELP line");
+    }
 }

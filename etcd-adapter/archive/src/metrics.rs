@@ -10,10 +10,23 @@ use hyper::body::Bytes;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use journal_service::metrics::{Page, Process};
 use tokio::net::TcpListener;
 
+proto::declare_metrics! {
+    /// The archiver's metrics, apart from those of the process.
+    ARCHIVER:
+    Gauge archive_last_entry_timestamp_seconds "When the last archived entry was written to the journal";
+    Gauge archive_last_checkpoint_timestamp_seconds "When the last archived checkpoint was registered";
+    Gauge archive_last_verified_timestamp_seconds "When a trial restore last gave the right state";
+    Counter archive_failures_total "Attempts to archive that failed; the log has the reasons";
+    Counter archive_verify_failures_total "Trial restores that failed; the log has the reasons";
+    Counter archive_gaps_total "Times that entries were trimmed before they were archived";
+    Counter archive_written_bytes_total "Bytes written to the archive";
+}
+
 /// The `last_` fields are times in seconds since 1970, or 0 if the event has not happened in this process. The other
-/// fields are counters. `Metrics::all` has a help text for each field.
+/// fields are counters.
 #[derive(Debug, Default)]
 pub struct Metrics {
     /// When the journal's leader admitted the last archived entry.
@@ -31,34 +44,20 @@ pub fn now_ms() -> u64 {
 }
 
 impl Metrics {
-    /// Each metric with its type and its help text.
-    fn all(&self) -> [(&'static str, &'static str, &'static str, &AtomicU64); 7] {
-        [
-            ("archive_last_entry_timestamp_seconds", "gauge", "Time of the last archived entry", &self.last_entry),
-            (
-                "archive_last_checkpoint_timestamp_seconds",
-                "gauge",
-                "Time of the last archived checkpoint",
-                &self.last_checkpoint,
-            ),
-            (
-                "archive_last_verified_timestamp_seconds",
-                "gauge",
-                "Time of the last successful verification",
-                &self.last_verified,
-            ),
-            ("archive_failures_total", "counter", "Failed attempts to archive", &self.failures),
-            ("archive_verify_failures_total", "counter", "Trial restores that failed", &self.verify_failures),
-            ("archive_gaps_total", "counter", "Times that entries were trimmed before they were archived", &self.gaps),
-            ("archive_written_bytes_total", "counter", "Bytes written to the archive", &self.bytes),
-        ]
-    }
-
     pub fn page(&self) -> String {
-        let lines = |(name, kind, help, value): (&str, &str, &str, &AtomicU64)| {
-            format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {}\n", value.load(Ordering::Relaxed))
-        };
-        self.all().into_iter().map(lines).collect()
+        let get = |value: &AtomicU64| value.load(Ordering::Relaxed);
+        let mut page = Page::default();
+        page.one(archive_last_entry_timestamp_seconds, get(&self.last_entry));
+        page.one(archive_last_checkpoint_timestamp_seconds, get(&self.last_checkpoint));
+        page.one(archive_last_verified_timestamp_seconds, get(&self.last_verified));
+        page.one(archive_failures_total, get(&self.failures));
+        page.one(archive_verify_failures_total, get(&self.verify_failures));
+        page.one(archive_gaps_total, get(&self.gaps));
+        page.one(archive_written_bytes_total, get(&self.bytes));
+        if let Some(process) = Process::read() {
+            process.write(&mut page);
+        }
+        page.into_text()
     }
 }
 
@@ -89,16 +88,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_documentation_and_the_alerts_name_metrics_that_exist() {
-        let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-        let read = |name: &str| std::fs::read_to_string(docs.join(name)).unwrap();
-        let (handbook, page) = (read("OPERATIONS.md"), Metrics::default().page());
-        for (name, ..) in Metrics::default().all() {
-            assert!(handbook.contains(&format!("`{name}`")), "{name}");
-        }
-        for word in read("../etcd-adapter/deploy/alerts.yaml")
-            .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
-        {
+    fn the_alerts_name_only_metrics_that_exist() {
+        let alerts = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/alerts.yaml");
+        let (alerts, page) = (std::fs::read_to_string(alerts).unwrap(), Metrics::default().page());
+        for word in alerts.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_') {
             assert!(!word.starts_with("archive_") || page.contains(&format!("\n{word} ")), "{word}");
         }
     }

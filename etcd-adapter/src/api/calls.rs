@@ -1,6 +1,5 @@
 //! Metrics of gRPC calls: started and handled calls by method, under the names that etcd's dashboards use.
 
-use std::fmt::Write;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,9 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use http_body::{Frame, SizeHint};
+use journal_service::metrics::Page;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
 
+use crate::metrics::declared::*;
 use crate::metrics::{self, Histogram};
 
 const UNARY: &str = "unary";
@@ -201,39 +202,26 @@ impl Calls {
         RunningCall { calls: self.clone(), method, code: None, began: Instant::now(), timeout }
     }
 
-    /// Writes the counters in Prometheus's format. Every method and every code is included even if its count is 0,
-    /// because Prometheus needs the initial zero to compute a rate.
-    pub fn render(&self, page: &mut String) {
-        let labels = |method: usize| {
-            let (path, kind) = METHODS[method];
+    /// Writes the counters. Every method and every code is included even if its count is 0, because Prometheus needs
+    /// the initial zero to compute a rate.
+    pub fn write(&self, page: &mut Page) {
+        let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let methods = METHODS.map(|(path, kind)| {
             let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or((path, ""));
-            format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
-        };
-        page.push_str("# TYPE grpc_server_started_total counter\n");
-        for (method, counts) in self.counts.iter().enumerate() {
-            let started = counts.started.load(Ordering::Relaxed);
-            let _ = writeln!(page, "grpc_server_started_total{{{}}} {started}", labels(method));
-        }
-        page.push_str("# TYPE grpc_server_handled_total counter\n");
-        for (method, counts) in self.counts.iter().enumerate() {
-            let labels = labels(method);
-            for (name, handled) in CODES.iter().zip(&counts.handled) {
-                let handled = handled.load(Ordering::Relaxed);
-                let _ = writeln!(page, "grpc_server_handled_total{{grpc_code=\"{name}\",{labels}}} {handled}");
-            }
-        }
-        page.push_str("# TYPE etcd_server_client_requests_total counter\n");
-        for Client { version, unary, streams } in self.clients.known() {
-            for (kind, count) in [("unary", unary), ("stream", streams)] {
-                let count = count.load(Ordering::Relaxed);
-                let labels = format!("type=\"{kind}\",client_api_version=\"{version}\"");
-                let _ = writeln!(page, "etcd_server_client_requests_total{{{labels}}} {count}");
-            }
-        }
-        let Some(times) = &self.times else { return };
-        page.push_str("# TYPE grpc_server_handling_seconds histogram\n");
-        for (method, times) in times.iter().enumerate() {
-            times.render(page, "grpc_server_handling_seconds", &format!("{},", labels(method)));
+            [name, service, kind]
+        });
+        let counts = || methods.into_iter().zip(&self.counts);
+        page.each(grpc_server_started_total, counts().map(|(method, counts)| (method, get(&counts.started))));
+        let handled = counts().flat_map(|([name, service, kind], counts)| {
+            CODES.into_iter().zip(&counts.handled).map(move |(code, count)| ([code, name, service, kind], get(count)))
+        });
+        page.each(grpc_server_handled_total, handled);
+        let by_version = self.clients.known().flat_map(|Client { version, unary, streams }| {
+            [(["unary", version.as_str()], get(unary)), (["stream", version.as_str()], get(streams))]
+        });
+        page.each(etcd_server_client_requests_total, by_version);
+        if let Some(times) = &self.times {
+            page.each(grpc_server_handling_seconds, methods.into_iter().zip(times));
         }
     }
 }
@@ -385,8 +373,9 @@ mod tests {
         let refused = tonic::Status::not_found("lease").into_http();
         calls.started(put, None).handled(refused);
         drop(calls.started(put, Some(Duration::from_secs(5))));
-        let mut page = String::new();
-        calls.render(&mut page);
+        let mut page = Page::default();
+        calls.write(&mut page);
+        let page = page.into_text();
         let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
         assert!(page.contains(&format!("grpc_server_started_total{{{labels}}} 2\n")), "{page}");
         for code in ["NotFound", "Canceled"] {

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use journal_service::metrics::Page;
 use proto::Trouble;
 use tokio::time::{Instant, timeout};
 
@@ -222,7 +223,7 @@ impl HealthSource for Health {
         Ok(serde_json::json!({ "parts": parts, "clients": clients }).to_string())
     }
 
-    fn metrics(&self, with_users: bool) -> String {
-        metrics::page(self, with_users)
+    fn metrics(&self, page: &mut Page, with_users: bool) {
+        metrics::write(page, self, with_users);
     }
 }

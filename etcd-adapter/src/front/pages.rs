@@ -13,10 +13,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
+use journal_service::metrics::{CONTENT_TYPE, Page, Process};
 use tonic::body::Body;
 
 use crate::config::{STORAGE_VERSION, VERSION};
 use crate::metrics::Count;
+use crate::metrics::declared::*;
 
 /// The state of the adapter that the pages show.
 #[async_trait]
@@ -24,7 +26,7 @@ pub trait HealthSource: Send + Sync + 'static {
     /// Runs one check. The error says what is wrong.
     async fn check(&self, check: Check) -> Result<(), String>;
     /// If `with_users` is set, metrics that contain user names are included even if authentication is enabled.
-    fn metrics(&self, with_users: bool) -> String;
+    fn metrics(&self, page: &mut Page, with_users: bool);
     /// The adapter's applied position and its state hash at that position, as JSON.
     fn hash(&self) -> String;
     /// The number and size of the keys below a prefix, grouped by their next path segment, as JSON. The error says why
@@ -103,9 +105,10 @@ impl Pages {
     /// Renders `/metrics`, including the request counts of the pages.
     fn metrics(&self) -> String {
         self.counts.metrics.add(1);
-        let mut page = self.source.metrics(self.alone);
-        self.counts.render(&mut page);
-        page
+        let mut page = Page::default();
+        self.source.metrics(&mut page, self.alone);
+        self.counts.write(&mut page);
+        page.into_text()
     }
 
     pub async fn answer<B>(&self, request: &Request<B>) -> Response<Body> {
@@ -113,7 +116,7 @@ impl Pages {
         let query: Vec<(String, String)> = parse_query(request.uri().query().unwrap_or_default());
         let get = request.method() == Method::GET;
         match path {
-            "/metrics" => respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", self.metrics()),
+            "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
             "/adapter/usage" => {
                 let prefix = query.iter().find(|(key, _)| key == "prefix").map_or("", |(_, prefix)| prefix);
                 match self.source.usage(prefix) {
@@ -246,40 +249,21 @@ impl PageCounts {
         }
     }
 
-    /// Writes the counts in Prometheus' text format.
-    fn render(&self, page: &mut String) {
-        let mut checks = (String::new(), String::new());
-        for (kind, known, check_counts) in self.pages() {
-            for (check, counts) in known.iter().zip(check_counts) {
-                let labels = format!("type=\"{kind}\",name=\"{}\"", check.name());
-                let last = u8::from(counts.healthy.load(Ordering::Relaxed));
-                let _ = writeln!(checks.0, "etcd_server_healthcheck{{{labels}}} {last}");
-                for (status, count) in [("success", &counts.succeeded), ("error", &counts.failed)] {
-                    let labels = format!("{labels},status=\"{status}\"");
-                    let _ = writeln!(checks.1, "etcd_server_healthchecks_total{{{labels}}} {}", count.get());
-                }
-            }
-        }
-        let scraped = format!("promhttp_metric_handler_requests_total{{code=\"200\"}} {}\n", self.metrics.get());
-        for (kind, name, lines) in [
-            ("counter", "etcd_server_health_success", format!("etcd_server_health_success {}\n", self.healthy.get())),
-            (
-                "counter",
-                "etcd_server_health_failures",
-                format!("etcd_server_health_failures {}\n", self.unhealthy.get()),
-            ),
-            ("gauge", "etcd_server_healthcheck", checks.0),
-            ("counter", "etcd_server_healthchecks_total", checks.1),
-            ("counter", "promhttp_metric_handler_requests_total", scraped),
-            // Always 1, which counts the scrape that is being answered.
-            (
-                "gauge",
-                "promhttp_metric_handler_requests_in_flight",
-                "promhttp_metric_handler_requests_in_flight 1\n".into(),
-            ),
-        ] {
-            let _ = write!(page, "# TYPE {name} {kind}\n{lines}");
-        }
+    fn write(&self, page: &mut Page) {
+        page.one(etcd_server_health_success, self.healthy.get());
+        page.one(etcd_server_health_failures, self.unhealthy.get());
+        let checks = self.pages().into_iter().flat_map(|(kind, checks, counts)| {
+            checks.iter().zip(counts).map(move |(check, counts)| (kind, check.name(), counts))
+        });
+        let last = |counts: &CheckCounts| u8::from(counts.healthy.load(Ordering::Relaxed));
+        page.each(etcd_server_healthcheck, checks.clone().map(|(kind, name, counts)| ([kind, name], last(counts))));
+        let results = checks.flat_map(|(kind, name, counts)| {
+            [([kind, name, "success"], counts.succeeded.get()), ([kind, name, "error"], counts.failed.get())]
+        });
+        page.each(etcd_server_healthchecks_total, results);
+        page.each(promhttp_metric_handler_requests_total, [(["200"], self.metrics.get())]);
+        // Always 1, which counts the scrape that is being answered.
+        page.one(promhttp_metric_handler_requests_in_flight, 1);
     }
 }
 
@@ -297,14 +281,11 @@ fn parse_query(query: &str) -> Vec<(String, String)> {
 /// The page `/debug/vars`, on which etcd publishes Go's `expvar` variables. Only the variables that have an equivalent
 /// here are included.
 fn variables() -> String {
-    let files_max = rlimit::Resource::NOFILE.get_soft().unwrap_or_default();
-    // The second number of proc_pid_statm(5) is the resident memory in pages of 4 KiB.
-    let memory = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages: u64 = memory.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or_default();
+    let (files_max, resident_bytes) = Process::read().map_or((0, 0), |it| (it.max_fds, it.resident_bytes));
     let page = serde_json::json!({
         "cmdline": std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>(),
         "file_descriptor_limit": files_max,
-        "memstats": { "Sys": pages * 4096 },
+        "memstats": { "Sys": resident_bytes },
     });
     format!("{page}\n")
 }
@@ -342,9 +323,7 @@ mod tests {
             if self.0.contains(&check) { Err("test failure".into()) } else { Ok(()) }
         }
 
-        fn metrics(&self, _: bool) -> String {
-            "metric 1\n".into()
-        }
+        fn metrics(&self, _: &mut Page, _: bool) {}
 
         fn hash(&self) -> String {
             "{}".into()

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use journal_service::metrics::Page;
 use parking_lot::Mutex;
 use proto::{Position, Trouble};
 
@@ -61,9 +62,7 @@ impl HealthSource for TunnelPages {
         Err(format!("{}: this adapter cannot serve: its clients are served by {}", Trouble::FAILED_OVER, self.0))
     }
 
-    fn metrics(&self, _: bool) -> String {
-        String::new()
-    }
+    fn metrics(&self, _: &mut Page, _: bool) {}
 
     fn hash(&self) -> String {
         "null".into()

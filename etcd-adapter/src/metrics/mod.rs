@@ -5,11 +5,11 @@
 
 pub mod certificates;
 pub mod changes;
+pub(crate) mod declared;
 pub mod slow_requests;
 pub mod traffic;
 pub mod writers;
 
-use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
@@ -20,6 +20,9 @@ use crate::metrics::writers::Writers;
 use etcd_state::command::Command;
 use etcd_state::mvcc::{Answer, Applied, OpAnswer, OpResult};
 use proto::Trouble;
+
+pub use declared::{ADAPTER, ETCD, SUPERVISOR};
+pub use journal_service::metrics::Histogram;
 
 /// Bucket bounds of a histogram: each is twice the one before it.
 const fn doubles<const N: usize>(first: f64) -> [f64; N] {
@@ -52,57 +55,6 @@ const MEASURED_ENTRIES: u64 = 100_000;
 /// Linearizable reads ask the journal for its tail. If such a request takes longer than this, it counts as a slow read,
 /// as in etcd.
 const SLOW_READ: Duration = Duration::from_millis(500);
-
-/// A histogram of durations.
-pub struct Histogram {
-    bounds: &'static [f64],
-    /// A counter for each bound, and another for everything above the last.
-    buckets: Vec<AtomicU64>,
-    nanos: AtomicU64,
-}
-
-impl Histogram {
-    pub fn new(bounds: &'static [f64]) -> Histogram {
-        let buckets = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
-        Histogram { bounds, buckets, nanos: AtomicU64::new(0) }
-    }
-
-    pub fn observe(&self, took: Duration) {
-        let bucket = self.bounds.partition_point(|bound| *bound < took.as_secs_f64());
-        self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        self.nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
-    }
-
-    /// Like [`Histogram::observe`], for bounds in milliseconds.
-    pub fn observe_millis(&self, took: Duration) {
-        self.observe(took * 1000);
-    }
-
-    /// The sum of everything observed.
-    fn sum(&self) -> Duration {
-        Duration::from_nanos(self.nanos.load(Ordering::Relaxed))
-    }
-
-    /// Whether nothing was observed.
-    pub fn is_empty(&self) -> bool {
-        self.buckets.iter().all(|bucket| bucket.load(Ordering::Relaxed) == 0)
-    }
-
-    /// Writes the histogram in Prometheus's format. `labels` is empty or ends in a comma.
-    pub fn render(&self, page: &mut String, name: &str, labels: &str) {
-        let mut count = 0;
-        for (bucket, bound) in self.buckets.iter().zip(self.bounds) {
-            count += bucket.load(Ordering::Relaxed);
-            let _ = writeln!(page, "{name}_bucket{{{labels}le=\"{bound}\"}} {count}");
-        }
-        count += self.buckets[self.bounds.len()].load(Ordering::Relaxed);
-        let _ = writeln!(page, "{name}_bucket{{{labels}le=\"+Inf\"}} {count}");
-        let labels = labels.trim_end_matches(',');
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
-        let seconds = self.nanos.load(Ordering::Relaxed) as f64 / 1e9;
-        let _ = writeln!(page, "{name}_sum{labels} {seconds}\n{name}_count{labels} {count}");
-    }
-}
 
 /// A counter.
 #[derive(Default)]
@@ -411,28 +363,5 @@ impl Metrics {
                 OpResult::Empty => {}
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_histogram_counts_what_lies_at_or_below_each_bound() {
-        let histogram = Histogram::new(&[0.001, 0.01]);
-        for micros in [500, 1000, 1001, 50_000] {
-            histogram.observe(Duration::from_micros(micros));
-        }
-        let mut page = String::new();
-        histogram.render(&mut page, "t", "a=\"b\",");
-        let lines = [
-            "t_bucket{a=\"b\",le=\"0.001\"} 2",
-            "t_bucket{a=\"b\",le=\"0.01\"} 3",
-            "t_bucket{a=\"b\",le=\"+Inf\"} 4",
-            "t_sum{a=\"b\"} 0.052501",
-            "t_count{a=\"b\"} 4",
-        ];
-        assert_eq!(page.lines().collect::<Vec<_>>(), lines);
     }
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use etcd_adapter::failover::supervisor_stats::SupervisorStats;
+use etcd_adapter::metrics::{ADAPTER, ETCD, SUPERVISOR};
+use journal_service::metrics::PROCESS;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
     HashKvRequest, HashRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
@@ -120,26 +122,8 @@ const EXTRAS: &[(&str, &str)] = &[
     ("process_virtual_memory_bytes", "gauge"),
 ];
 
-/// The adapter's own metrics.
-const OURS: &[(&str, &str)] = &[
-    ("adapter_apply_lag_positions", "gauge"),
-    ("adapter_apply_lag_seconds", "gauge"),
-    ("adapter_view_age_seconds", "gauge"),
-    ("adapter_entries_applied_total", "counter"),
-    ("adapter_commands_applied_total", "counter"),
-    ("adapter_tail_questions_total", "counter"),
-    ("adapter_reads_confirmed_total", "counter"),
-    ("adapter_memory_bytes", "gauge"),
-    ("adapter_memory_bytes_max", "gauge"),
-    ("adapter_requests_refused_total", "counter"),
-    ("adapter_answers_waiting", "gauge"),
-    ("adapter_answers_lost_total", "counter"),
-    ("adapter_disagrees", "gauge"),
-    ("adapter_hash_disagreements_total", "counter"),
-    ("adapter_replays_total", "counter"),
-];
-
 struct Page {
+    helps: BTreeMap<String, String>,
     types: BTreeMap<String, String>,
     values: BTreeMap<String, f64>,
 }
@@ -148,10 +132,15 @@ struct Page {
 async fn scrape(world: &World) -> Page {
     let answer = ask_http1(&world.adapter.addresses[0], "/metrics").await;
     let (_, body) = answer.split_once("\r\n\r\n").unwrap();
-    let mut page = Page { types: BTreeMap::new(), values: BTreeMap::new() };
+    let mut page = Page { helps: BTreeMap::new(), types: BTreeMap::new(), values: BTreeMap::new() };
     for line in body.lines() {
+        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')) {
+            page.helps.insert(name.into(), help.into());
+            continue;
+        }
         if let Some(declaration) = line.strip_prefix("# TYPE ") {
             let (name, kind) = declaration.split_once(' ').unwrap();
+            assert!(page.helps.contains_key(name), "{name} has no HELP line");
             assert!(page.types.insert(name.into(), kind.into()).is_none(), "{name} has two TYPE lines");
             continue;
         }
@@ -173,14 +162,14 @@ async fn srv_3_metrics_of_the_stock_dashboards_exist() {
     SupervisorStats::default().keep();
     let world = World::with(&["--metrics=extensive"]).await;
     let page = scrape(&world).await;
-    for (name, kind) in STOCK.iter().chain(EXTRAS).chain(OURS) {
+    for (name, kind) in STOCK.iter().chain(EXTRAS) {
         assert_eq!(page.types.get(*name).map(String::as_str), Some(*kind), "{name}");
     }
-    let handbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/OPERATIONS.md");
-    let handbook = std::fs::read_to_string(handbook).unwrap();
-    let ours = page.types.keys().filter(|name| name.starts_with("adapter_"));
-    let unlisted: Vec<_> = ours.filter(|name| !handbook.contains(&format!("`{name}`"))).collect();
-    assert!(unlisted.is_empty(), "not in docs/OPERATIONS.md: {unlisted:?}");
+    // The page has exactly the declared metrics, apart from two that only a starting adapter shows.
+    let declared = [ADAPTER, SUPERVISOR, ETCD, PROCESS].concat();
+    let starting = ["adapter_checkpoint_bytes", "adapter_checkpoint_loaded_bytes"];
+    let declared = declared.iter().filter(|metric| !starting.contains(&metric.name));
+    assert_eq!(page.helps, declared.map(|metric| (metric.name.into(), metric.help.into())).collect());
     // Adapters must export every metric that our alerts and panels use. Otherwise the alert would never fire, or the
     // panel would stay empty.
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");

@@ -4,7 +4,6 @@ use proto::JournalId;
 
 use super::maintenance::{FORGET_STEPS, REST_MIN};
 use super::*;
-use crate::metrics::Histogram;
 use crate::replica::checkpoint::note::Note;
 use crate::replica::checkpoint::votes::Verdict;
 use crate::replica::lease_clock::{GRACE, TICK};
@@ -72,13 +71,6 @@ fn run(from: Position, payloads: &[Bytes]) -> Run {
     Run { from, to, entries: entries.collect(), watermark: to, term: 1 }
 }
 
-/// Number of observations in a histogram.
-fn observations(histogram: &Histogram) -> u64 {
-    let mut page = String::new();
-    histogram.render(&mut page, "it", "");
-    page.trim_end().rsplit(' ').next().unwrap().parse().unwrap()
-}
-
 /// A put with `ignore_value` writes the key's existing value again, so an entry of a hundred bytes may write a
 /// megabyte. Batches must therefore be limited by the bytes that they write.
 #[tokio::test]
@@ -90,7 +82,7 @@ async fn a_large_run_of_entries_is_written_in_parts() {
     let mut applier = applier(memory.clone());
     applier.apply(vec![run(Position(1), &payloads(puts))]).unwrap();
     assert_eq!((applier.view.revision(), applier.view.applied()), (41, Position(42)));
-    assert_eq!((memory.len(), observations(&applier.metrics.commit)), (40, 5));
+    assert_eq!((memory.len(), applier.metrics.commit.count()), (40, 5));
 }
 
 /// One sweep should cover all compactions that are due, because each sweep reads the whole store.
