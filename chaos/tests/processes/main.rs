@@ -8,6 +8,7 @@ mod all_killed;
 mod failover;
 mod killed;
 mod lost_for_good;
+mod metrics_page;
 mod two_writers;
 
 #[expect(dead_code, unused_imports, reason = "the long tests use the rest")]

@@ -169,7 +169,8 @@ async fn srv_3_metrics_of_the_stock_dashboards_exist() {
     let declared = [ADAPTER, SUPERVISOR, ETCD, PROCESS].concat();
     let starting = ["adapter_checkpoint_bytes", "adapter_checkpoint_loaded_bytes"];
     let declared = declared.iter().filter(|metric| !starting.contains(&metric.name));
-    assert_eq!(page.helps, declared.map(|metric| (metric.name.into(), metric.help.into())).collect());
+    let helps: BTreeMap<_, _> = declared.map(|metric| (metric.name.to_owned(), metric.help.to_owned())).collect();
+    assert_eq!(page.helps, helps);
     // Adapters must export every metric that our alerts and panels use. Otherwise the alert would never fire, or the
     // panel would stay empty.
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
