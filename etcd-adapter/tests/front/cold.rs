@@ -1,12 +1,14 @@
 //! Cold starts: if the journal has been trimmed, an adapter without a usable store starts from a checkpoint.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::config::Config;
+use etcd_adapter::replica::env::{Env, WallClock};
 use etcd_state::command::{Command, EntryBody, Hello, Put, StatusReport, encode};
 use journal_client::{Entry, Journal, MemoryJournal};
 use proto::Position;
@@ -257,23 +259,45 @@ async fn a_restored_journal_refuses_old_revisions() {
     assert!(raised > seen + 1_000_000_000, "{seen}, then {raised}");
 }
 
-/// An operator finds that the restored point in time was too late, and restores an earlier one. Clients may already
-/// have seen revisions of the first restored cluster, so the second must continue above these, although it restores
-/// fewer puts.
-#[tokio::test]
-async fn a_second_restore_has_higher_revisions_than_the_first() {
-    let mut seen = 0;
-    for puts in [20, 1] {
-        let (journal, dir) = (MemoryJournal::new("restored"), tempfile::tempdir().unwrap());
-        let (one, channel) = start(&FaultyJournal::wrap(&journal), dir.path(), "one").await;
-        for _ in 0..puts {
-            put(&channel, "k", "old", 0).await;
-        }
-        one.shutdown().await;
+const NOW_MS: u64 = 1_800_000_000_000;
+
+/// Restores a new journal at each of these times, and writes 60 puts after each restore. Returns the revisions that
+/// clients see after the last restore.
+async fn revisions_after_restores(times_ms: &[u64]) -> RangeInclusive<i64> {
+    let (journal, mut seen) = (MemoryJournal::new("restored"), 0..=0);
+    for &now_ms in times_ms {
         journal.restore();
-        let (_one, channel) = start(&FaultyJournal::wrap(&journal), dir.path(), "one").await;
-        let raised = put(&channel, "k", "new", 0).await;
-        assert!(raised > seen, "{seen}, then {raised}");
-        seen = raised;
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env { wall_clock: WallClock::new(move || now_ms), ..Env::default() };
+        let faulty = Arc::new(FaultyJournal::wrap(&journal));
+        let adapter = Adapter::start_in(config(dir.path(), "one"), env, Some(faulty), None).await.unwrap();
+        let first = adapter.shared.view.revision();
+        for _ in 0..60 {
+            let put = Command::Put(Put { key: bytes("k"), ..Default::default() });
+            adapter.shared.proposer.propose(put, None).await.unwrap();
+        }
+        seen = first..=adapter.shared.view.revision();
+        adapter.shutdown().await;
     }
+    seen
+}
+
+/// An operator restores a backup A. Then the operator twice restores a backup B that was saved after that, and finally
+/// A again. The restores are a millisecond apart, so the cluster writes 60,000 revisions a second in between.
+#[tokio::test]
+async fn revisions_rise_in_any_order_of_restores() {
+    let mut highest = 0;
+    for times_ms in [&[NOW_MS][..], &[NOW_MS, NOW_MS + 1], &[NOW_MS, NOW_MS + 2], &[NOW_MS + 3]] {
+        let seen = revisions_after_restores(times_ms).await;
+        assert!(*seen.start() > highest, "{highest}, then {seen:?} after restores at {times_ms:?}");
+        highest = *seen.end();
+    }
+    assert!(highest < 10i64.pow(14), "Lua clients cannot print {highest}");
+}
+
+#[tokio::test]
+async fn a_restore_raises_a_revision_that_is_ahead_of_the_clock() {
+    let before = revisions_after_restores(&[NOW_MS]).await;
+    let after = revisions_after_restores(&[NOW_MS, 0]).await;
+    assert_eq!(*after.start(), before.end() + 1_000_000_000);
 }
