@@ -27,6 +27,6 @@ fn database(bytes: &[u8]) -> Result<(), Unreadable> {
 }
 
 fn log(bytes: &[u8]) -> Result<(), Unreadable> {
-    let mut tail = Tail::new(vec![("log".into(), bytes.len() as u64, bytes)], 0, Some([1].into()));
+    let mut tail = Tail::new(vec![("log".into(), bytes.len() as u64, bytes)], 0);
     tail.try_for_each(|command| command.map(drop))
 }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use prost::Message;
 
 pub use reader::Reader;
-pub use wal::Tail;
+pub use wal::{LogEnd, Tail};
 pub use writer::{Differs, Writer};
 
 /// Why a file of etcd cannot be read.

@@ -8,7 +8,6 @@
 //! - That `etcdutl` command raises the revision by writing an empty row, with neither key nor value, at the new
 //!   revision. The reader treats this row as a revision in which nothing changed.
 
-use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
@@ -38,8 +37,6 @@ pub struct Reader<F> {
     pub imported: Imported,
     /// The Raft index of the last log entry that etcd applied to this database.
     pub(crate) index: u64,
-    /// The voting members as of that entry. `None` if the file does not record them.
-    pub(crate) voters: Option<BTreeSet<u64>>,
     database: Database<F>,
     rows: Cursor,
     last: At,
@@ -79,11 +76,6 @@ impl<F: Read + Seek> Reader<F> {
             Some(value) => u64::from_be_bytes(*value.first_chunk().ok_or(Unreadable::Malformed("consistent index"))?),
             None => 0,
         };
-        let voters = match get(&mut database, META, CONF_STATE)? {
-            Some(value) => voters(&value),
-            // Before its first entry, a member has no configuration.
-            None => (index == 0).then(BTreeSet::new),
-        };
         let last = match database.bucket(KEY)? {
             Some(rows) => rows.last(&mut database)?,
             None => None,
@@ -92,7 +84,7 @@ impl<F: Read + Seek> Reader<F> {
         let revision = last.map_or(1, |(at, _)| at.main).max(compact_revision);
         let rows = database.bucket(KEY)?.ok_or(Unreadable::NoDatabase)?;
         let imported = Imported { revision, compact_revision, leases, alarms, auth };
-        Ok(Reader { imported, index, voters, database, rows, last: At::default() })
+        Ok(Reader { imported, index, database, rows, last: At::default() })
     }
 
     /// The next rows, in revision order. They may include rows that the last compaction made unreadable, but that etcd
@@ -232,13 +224,6 @@ fn alarm(key: Bytes) -> Option<Alarm> {
         AlarmType::None => return None,
     };
     Some(Alarm { kind, member })
-}
-
-/// The voters of a Raft configuration. `None` during a joint consensus.
-fn voters(conf_state: &[u8]) -> Option<BTreeSet<u64>> {
-    let state: serde_json::Value = serde_json::from_slice(conf_state).ok()?;
-    let voters = state.get("voters")?.as_array()?.iter().map(serde_json::Value::as_u64).collect();
-    if state.get("voters_outgoing").is_some_and(|old| !old.is_null()) { None } else { voters }
 }
 
 #[cfg(test)]

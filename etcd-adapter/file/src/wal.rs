@@ -9,11 +9,11 @@
 //! Each record has a running CRC-32C, which covers the data of this record and all earlier records, across segments. A
 //! crash may tear the last record. A torn record was never synced, so the reader ignores it.
 //!
-//! The reader returns an entry only if the log records the entry as committed, because another leader may still replace
-//! an uncommitted entry. There is one exception. If the cluster had a single voter, the reader also returns the entries
-//! after the last recorded commit index, because such a voter commits every entry of its own log.
+//! The reader returns all entries up to the end of the log, also those after the last recorded commit index, because
+//! that index lags behind the writes that etcd has acknowledged. This is what the member would commit if it became the
+//! leader. So the member whose log has the highest [`LogEnd`] among a majority has every acknowledged write.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
@@ -43,6 +43,7 @@ mod kind {
     pub const ENTRY: i64 = 2;
     pub const STATE: i64 = 3;
     pub const CRC: i64 = 4;
+    pub const SNAPSHOT: i64 = 5;
 }
 
 /// `walpb.Record`
@@ -66,23 +67,31 @@ struct HardState {
 /// `raftpb.Entry`
 #[derive(Clone, PartialEq, Message)]
 struct Entry {
-    /// 0 for requests, 1 for a [`ConfChange`].
+    /// 0 for requests. The other kinds change the membership.
     #[prost(int32, tag = "1")]
     kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
     #[prost(uint64, tag = "3")]
     index: u64,
     #[prost(bytes = "bytes", tag = "4")]
     data: Bytes,
 }
 
-/// `raftpb.ConfChange`
+/// `walpb.Snapshot`
 #[derive(Clone, Copy, PartialEq, Message)]
-struct ConfChange {
-    /// 0 adds a voter, 1 removes a member, 2 changes its URLs, 3 adds a learner.
-    #[prost(int32, tag = "2")]
-    kind: i32,
-    #[prost(uint64, tag = "3")]
-    member: u64,
+struct Snapshot {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+}
+
+/// The Raft term and index of the last entry in a member's log. As in a Raft election, the term is compared first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogEnd {
+    pub term: u64,
+    pub index: u64,
 }
 
 /// The commands that a member has in its log but has not yet written to its database. Entries without an effect on the
@@ -93,11 +102,13 @@ pub struct Tail<R> {
     /// Index of the last entry that was taken from `waiting`. Initially, the index of the last entry that the database
     /// has applied.
     last: u64,
-    /// The entries after `last` that have been read from the log.
+    /// The term of the entry `last`, once the log has shown it.
+    last_term: Option<u64>,
+    /// The entries after `last` that have been read from the log. They wait until the log records them as committed,
+    /// or ends, because a later record may replace them.
     waiting: VecDeque<Entry>,
     waiting_bytes: usize,
     committed: u64,
-    voters: Option<BTreeSet<u64>>,
     /// Whether authentication is enabled. If so, the reader fails on any command, because it cannot know the command's
     /// outcome: etcd checks permissions when it applies an entry, and the log does not record refusals.
     has_auth: bool,
@@ -126,14 +137,15 @@ impl Tail<BufReader<File>> {
         }
         // Sorting by name gives log order, because names begin with a fixed-width sequence number.
         names.sort();
-        let from = names.iter().rposition(|(_, first)| *first <= database.index.saturating_add(1)).unwrap_or(0);
+        // Begin with the segment that has the database's last entry, because that entry shows the term.
+        let from = names.iter().rposition(|(_, first)| *first <= database.index).unwrap_or(0);
         let segment = |(name, _): (String, u64)| -> io::Result<_> {
             let file = File::open(dir.join(&name))?;
             Ok((name, file.metadata()?.len(), BufReader::new(file)))
         };
         let segments = names.drain(from..).map(segment).collect::<Result<Vec<_>, _>>()?;
         let has_auth = database.imported.auth.is_enabled();
-        Ok(Tail { has_auth, ..Tail::new(segments, database.index, database.voters.clone()) })
+        Ok(Tail { has_auth, ..Tail::new(segments, database.index) })
     }
 }
 
@@ -146,24 +158,21 @@ fn first_index(name: &str) -> Option<u64> {
 
 impl<R: Read> Tail<R> {
     /// Creates a reader that begins after the entry `index`. Each segment is given as its name, length and content.
-    pub(crate) fn new(segments: Vec<(String, u64, R)>, index: u64, voters: Option<BTreeSet<u64>>) -> Tail<R> {
+    pub(crate) fn new(segments: Vec<(String, u64, R)>, index: u64) -> Tail<R> {
         let segments = segments.into_iter().map(|(name, bytes, file)| Segment { name, file, bytes, at: 0 }).collect();
         let (crc, waiting) = (0, VecDeque::new());
-        Tail { segments, crc, last: index, waiting, waiting_bytes: 0, committed: 0, voters, has_auth: false }
+        Tail { segments, crc, last: index, last_term: None, waiting, waiting_bytes: 0, committed: 0, has_auth: false }
     }
 
     fn command(&mut self) -> Result<Option<Command>, Unreadable> {
         loop {
             while let Some(entry) = self.waiting.pop_front_if(|entry| entry.index <= self.committed) {
-                self.last = entry.index;
+                (self.last, self.last_term) = (entry.index, Some(entry.term));
                 self.waiting_bytes -= entry.data.len();
-                match entry.kind {
-                    0 => {
-                        if let Some(command) = command(entry.data)? {
-                            return if self.has_auth { Err(Unreadable::AuthInLog) } else { Ok(Some(command)) };
-                        }
-                    }
-                    _ => self.change(entry),
+                if entry.kind == 0
+                    && let Some(command) = command(entry.data)?
+                {
+                    return if self.has_auth { Err(Unreadable::AuthInLog) } else { Ok(Some(command)) };
                 }
             }
             match self.record()? {
@@ -173,17 +182,15 @@ impl<R: Read> Tail<R> {
                 None if self.committed >= self.end() => {
                     return Err(Unreadable::Gap { from: self.end(), to: self.committed });
                 }
-                None if self.waiting.is_empty() || !self.has_single_voter() => return Ok(None),
+                None if self.waiting.is_empty() => return Ok(None),
                 None => self.committed = self.end() - 1,
             }
         }
     }
 
-    /// Number of entries at the end of the log that the iterator left out, because the log does not show whether they
-    /// were committed. Call this after the iterator has returned its last command. Another member's log may show their
-    /// outcome.
-    pub fn undecided(&self) -> usize {
-        self.waiting.len()
+    /// Where the log ends. Call this after the iterator has returned its last command.
+    pub fn log_end(&self) -> LogEnd {
+        LogEnd { term: self.last_term.unwrap_or(0), index: self.last }
     }
 
     /// The index that the next entry in the log should have: the one after the waiting entries.
@@ -191,20 +198,12 @@ impl<R: Read> Tail<R> {
         self.last.saturating_add(1 + self.waiting.len() as u64)
     }
 
-    /// Whether the cluster has a single voter, and no waiting entry changes the membership.
-    fn has_single_voter(&self) -> bool {
-        let is_single_voter = self.voters.as_ref().is_some_and(|voters| voters.len() == 1);
-        is_single_voter && self.waiting.iter().all(|entry| entry.kind == 0)
-    }
-
-    fn change(&mut self, entry: Entry) {
-        let (Some(voters), Ok(change)) = (&mut self.voters, ConfChange::decode(entry.data)) else { return };
-        match (entry.kind, change.kind) {
-            (1, 0) => drop(voters.insert(change.member)),
-            (1, 1 | 3) => drop(voters.remove(&change.member)),
-            (1, 2) => {}
-            _ => self.voters = None,
+    /// The term of the entry `last`, or of a waiting entry.
+    fn term_at(&self, index: u64) -> Option<u64> {
+        if index == self.last {
+            return self.last_term;
         }
+        self.waiting.iter().find(|entry| entry.index == index).map(|entry| entry.term)
     }
 
     fn take(&mut self, record: Record) -> Result<(), Unreadable> {
@@ -218,7 +217,9 @@ impl<R: Read> Tail<R> {
                 if entry.index > self.end() {
                     return Err(Unreadable::Gap { from: self.end(), to: entry.index - 1 });
                 }
-                if entry.index == self.end() {
+                if entry.index == self.last {
+                    self.last_term = Some(entry.term);
+                } else if entry.index == self.end() {
                     self.waiting_bytes += entry.data.len();
                     self.waiting.push_back(entry);
                 }
@@ -229,6 +230,18 @@ impl<R: Read> Tail<R> {
             kind::STATE => {
                 let state = HardState::decode(record.data).map_err(|_| Unreadable::Malformed("Raft state"))?;
                 self.committed = state.commit.max(self.committed);
+            }
+            kind::SNAPSHOT => {
+                let snapshot = Snapshot::decode(record.data).map_err(|_| Unreadable::Malformed("snapshot record"))?;
+                // A snapshot from the leader replaces the whole log if the log has another entry at the snapshot's
+                // index. The entries after that index then belong to a history that the cluster has given up.
+                if self.term_at(snapshot.index).is_some_and(|term| term != snapshot.term) {
+                    self.waiting.clear();
+                    self.waiting_bytes = 0;
+                }
+                if snapshot.index == self.last {
+                    self.last_term = Some(snapshot.term);
+                }
             }
             _ => {}
         }
@@ -396,48 +409,63 @@ mod tests {
         out
     }
 
-    /// An entry that compacts at `revision`.
+    /// An entry of term 1 that compacts at `revision`.
     fn entry(index: u64, revision: i64) -> (i64, Vec<u8>) {
+        entry_in(1, index, revision)
+    }
+
+    fn entry_in(term: u64, index: u64, revision: i64) -> (i64, Vec<u8>) {
         let request = CompactionRequest { revision, physical: false }.encode_to_vec();
         let data = [&[7 << 3 | 2, request.len() as u8][..], &request].concat().into();
-        (kind::ENTRY, Entry { kind: 0, index, data }.encode_to_vec())
+        (kind::ENTRY, Entry { kind: 0, term, index, data }.encode_to_vec())
     }
 
     fn commit(commit: u64) -> (i64, Vec<u8>) {
         (kind::STATE, HardState { commit }.encode_to_vec())
     }
 
-    /// The revisions of all compactions, and the number of undecided entries.
-    fn read(log: &[u8], voters: &[u64]) -> Result<(Vec<i64>, usize), Unreadable> {
-        let segments = vec![("log".to_owned(), log.len() as u64, log)];
-        let mut tail = Tail::new(segments, 0, Some(voters.iter().copied().collect()));
+    /// The revisions of all compactions after the entry `index`, and the end of the log.
+    fn read(log: &[u8], index: u64) -> Result<(Vec<i64>, LogEnd), Unreadable> {
+        let mut tail = Tail::new(vec![("log".to_owned(), log.len() as u64, log)], index);
         let mut revisions = Vec::new();
         for command in &mut tail {
             let Command::Compact { revision } = command? else { panic!("no compaction") };
             revisions.push(revision);
         }
-        Ok((revisions, tail.undecided()))
+        Ok((revisions, tail.log_end()))
     }
 
+    /// etcd acknowledges a write before any member has recorded it as committed.
     #[test]
-    fn uncommitted_entries_count_only_with_a_single_voter() {
-        let log = segment([entry(1, 10), entry(2, 20), commit(1), entry(3, 30)]);
-        assert_eq!(read(&log, &[1, 2, 3]).unwrap(), (vec![10], 2));
-        assert_eq!(read(&log, &[1]).unwrap(), (vec![10, 20, 30], 0));
+    fn entries_after_the_commit_index_are_returned() {
+        let log = segment([entry(1, 10), entry(2, 20), commit(1), entry_in(4, 3, 30)]);
+        let end = LogEnd { term: 4, index: 3 };
+        assert_eq!(read(&log, 0).unwrap(), (vec![10, 20, 30], end));
+        assert_eq!(read(&log, 3).unwrap(), (vec![], end), "the database has all entries");
     }
 
     #[test]
     fn an_entry_replaces_the_log_suffix_of_a_former_leader() {
-        let log = segment([entry(1, 10), entry(2, 20), entry(3, 30), entry(2, 21), commit(2)]);
-        assert_eq!(read(&log, &[1]).unwrap(), (vec![10, 21], 0));
+        let log = segment([entry(1, 10), entry(2, 20), entry(3, 30), entry_in(2, 2, 21)]);
+        assert_eq!(read(&log, 0).unwrap(), (vec![10, 21], LogEnd { term: 2, index: 2 }));
+    }
+
+    #[test]
+    fn a_snapshot_replaces_a_log_that_differs_from_it() {
+        let log = |term| {
+            let snapshot = (kind::SNAPSHOT, Snapshot { index: 2, term }.encode_to_vec());
+            segment([entry(1, 10), entry(2, 20), entry(3, 30), snapshot, commit(2)])
+        };
+        assert_eq!(read(&log(2), 2).unwrap(), (vec![], LogEnd { term: 2, index: 2 }));
+        assert_eq!(read(&log(1), 2).unwrap(), (vec![30], LogEnd { term: 1, index: 3 }));
     }
 
     #[test]
     fn with_authentication_the_database_must_hold_every_change() {
-        let log = segment([entry(1, 10), entry(2, 20), commit(2)]);
+        let log = segment([entry(1, 10), entry(2, 20), commit(1)]);
         let first_after = |index| {
             let segments = vec![("log".to_owned(), log.len() as u64, &log[..])];
-            Tail { has_auth: true, ..Tail::new(segments, index, None) }.next()
+            Tail { has_auth: true, ..Tail::new(segments, index) }.next()
         };
         assert!(first_after(2).is_none());
         assert!(matches!(first_after(1), Some(Err(Unreadable::AuthInLog))));
@@ -448,18 +476,18 @@ mod tests {
         let mut log = segment([commit(0), entry(1, 10), (1, vec![7; 2000])]);
         let end = log.len();
         log[end - 1000..].fill(0);
-        assert_eq!(read(&log, &[1]).unwrap(), (vec![10], 0));
+        assert_eq!(read(&log, 0).unwrap().0, [10]);
         let entry = segment([commit(0)]).len();
         for damaged in [entry + 5, entry + 15] {
             log[damaged] ^= 1;
-            assert!(matches!(read(&log, &[1]), Err(Unreadable::Log { .. })), "byte {damaged}");
+            assert!(matches!(read(&log, 0), Err(Unreadable::Log { .. })), "byte {damaged}");
             log[damaged] ^= 1;
         }
     }
 
     #[test]
     fn entries_that_are_missing_are_named() {
-        let gap = |log: Vec<u8>| match read(&log, &[1]) {
+        let gap = |log: Vec<u8>| match read(&log, 0) {
             Err(Unreadable::Gap { from, to }) => (from, to),
             other => panic!("{other:?}"),
         };

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use etcd_adapter::replica::store::{RocksOptions, Store};
 use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped};
-use etcd_file::{Reader, Tail};
+use etcd_file::{LogEnd, Reader, Tail};
 
 use crate::flags::{JournalFlags, Work};
 
@@ -55,11 +55,11 @@ pub async fn fill(
     let reading = read(source, wal_dir, Store::rocks(work.path(), &RocksOptions::default())?);
     let mut content = unless_stopped(reading).await.with_context(|| format!("cannot read {}", source.display()))?;
     destination.fill(&mut content, raise).await?;
-    if content.undecided > 0 {
+    if let Some(LogEnd { term, index }) = content.log_end {
         println!(
-            "The last {} entries of the log are left out, because this member did not know whether they were \
-             committed. If another member's directory has more, import that one instead.",
-            content.undecided
+            "This member's log ends at term {term}, index {index}. If the cluster had several members, import each \
+             into a journal of its own, and keep the one with the highest term, and among those the highest index: \
+             another member may lack acknowledged writes."
         );
     }
     Ok(())

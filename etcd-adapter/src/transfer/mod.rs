@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use etcd_file::{Reader, Tail, Writer};
+use etcd_file::{LogEnd, Reader, Tail, Writer};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::command::{EntryBody, Hello, LEVEL};
 use etcd_state::mvcc::{At, ContentHash, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row};
@@ -58,9 +58,8 @@ pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 pub struct Content {
     state: State,
     store: Store,
-    /// Number of entries at the end of etcd's write-ahead log that may or may not have been committed. They are left
-    /// out.
-    pub undecided: usize,
+    /// Where etcd's write-ahead log ended, if the source had one.
+    pub log_end: Option<LogEnd>,
 }
 
 impl Content {
@@ -92,10 +91,10 @@ impl Content {
             }
             yield_now().await;
         }
-        let mut content = Content { state: restore.finish()?, store, undecided: 0 };
+        let mut content = Content { state: restore.finish()?, store, log_end: None };
         if let Some(mut log) = log {
             content.follow(&mut log, done, progress).await?;
-            content.undecided = log.undecided();
+            content.log_end = Some(log.log_end());
         }
         content.state.forget(Revision::MAX, usize::MAX);
         Ok(content)
@@ -153,7 +152,7 @@ impl Content {
         history: &Description,
     ) -> anyhow::Result<Content> {
         let (store, state) = replay_once(config, env, journal, history).await?;
-        Ok(Content { state, store, undecided: 0 })
+        Ok(Content { state, store, log_end: None })
     }
 
     pub fn state(&self) -> &State {

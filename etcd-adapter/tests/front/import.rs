@@ -38,7 +38,6 @@ async fn import<R: Read>(file: &[u8], log: impl FnOnce(&Reader<Cursor<Vec<u8>>>)
     let mut reader = Reader::new(Cursor::new(recorded(file))).unwrap();
     let (log, store) = (log(&reader), Store::memory(Arc::new(Memory::new())));
     let mut content = Content::read(&mut reader, log, store, &mut |_, _| ()).await.unwrap();
-    assert_eq!(content.undecided, 0);
     let journal = empty_journal().await;
     content.write(&journal, &mut |_, _| ()).await.unwrap();
     let dir = tempfile::tempdir().unwrap();

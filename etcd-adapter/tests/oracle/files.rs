@@ -302,7 +302,6 @@ impl Content {
             let applied = apply(&mut self.state, position, &body, &self.rows).unwrap();
             self.rows.0.extend(applied.changes.into_iter().map(|row| (row.at, row)));
         }
-        assert_eq!(tail.undecided(), 0);
         seq as usize
     }
 
