@@ -22,9 +22,6 @@ pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 pub const TERM: &[u8] = b"term";
-/// Keys of `cluster`.
-pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
-pub const DOWNGRADE: &[u8] = b"downgrade";
 /// Keys of `auth`.
 pub const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub const AUTH_REVISION: &[u8] = b"authRevision";

@@ -244,12 +244,22 @@ mod tests {
     #[test]
     fn a_snapshot_that_was_changed_or_cut_is_refused() {
         let mut file = Vec::new();
-        let writer = Writer::new(&State::new(1), 2, "3.7.0", std::iter::empty(), &mut file);
+        let writer = Writer::new(&State::new(1), 2, std::iter::empty(), &mut file);
         writer.finish(&mut file).unwrap();
         assert_eq!(read(&file).unwrap().revision, 1);
         assert!(matches!(read(&file[..file.len() - 4096 - 32]), Err(Unreadable::Short { .. })));
         file[5000] ^= 1;
         assert!(matches!(read(&file), Err(Unreadable::Checksum)));
+    }
+
+    /// etcd 3.6 refuses a storage version or a cluster version above its own.
+    #[test]
+    fn a_written_database_names_no_version_that_an_older_etcd_refuses() {
+        let mut file = Vec::new();
+        Writer::new(&State::new(1), 2, std::iter::empty(), &mut file).finish(&mut file).unwrap();
+        let mut database = Database::open(Cursor::new(file)).unwrap();
+        assert_eq!(get(&mut database, META, STORAGE_VERSION).unwrap().unwrap(), "3.6.0");
+        assert_eq!(get(&mut database, CLUSTER, b"clusterVersion").unwrap(), None);
     }
 
     /// A database with these values in `meta`.
@@ -282,7 +292,7 @@ mod tests {
         let imported =
             Imported { revision: 1, compact_revision: -1, leases: Vec::new(), alarms: Vec::new(), auth: auth.clone() };
         let (state, mut file) = (Restore::import(imported).finish().unwrap(), Vec::new());
-        Writer::new(&state, 2, "3.7.0", std::iter::empty(), &mut file).finish(&mut file).unwrap();
+        Writer::new(&state, 2, std::iter::empty(), &mut file).finish(&mut file).unwrap();
         let found = read(&file).unwrap().auth;
         assert!(found.is_enabled());
         assert_eq!((found.revision(), found.users(), found.roles()), (7, auth.users(), auth.roles()));

@@ -12,6 +12,10 @@ pub use crate::bolt::Differs;
 use crate::bolt::{self, Items, Layout, Tree};
 use crate::buckets::*;
 
+/// The storage version of the file. It is the oldest one that exists, because etcd refuses a version above its own.
+/// etcd 3.7 has the same schema, and releases before 3.6 do not read the version.
+const SCHEMA: &str = "3.6.0";
+
 /// An etcd database that is being written.
 pub struct Writer {
     rows: Tree,
@@ -26,18 +30,11 @@ pub struct Writer {
 impl Writer {
     /// Writes the beginning of the file to `out`. `state` supplies everything except the rows, which the caller adds
     /// afterwards with [`Writer::rows`]. `lengths` are the lengths of those rows ([`etcd_row::length`]), in order.
-    /// `version` is the etcd release that the file claims to come from, such as `3.7.0`.
-    pub fn new(
-        state: &State,
-        term: u64,
-        version: &str,
-        lengths: impl Iterator<Item = usize>,
-        out: &mut Vec<u8>,
-    ) -> Writer {
+    pub fn new(state: &State, term: u64, lengths: impl Iterator<Item = usize>, out: &mut Vec<u8>) -> Writer {
         let layout = Layout::of(lengths);
         let (mut next, mut end) = (bolt::FIRST + layout.pages(), Vec::new());
         let mut buckets = vec![(KEY.to_vec(), layout.bucket(bolt::FIRST))];
-        for (name, mut items) in others(state, term, version) {
+        for (name, mut items) in others(state, term) {
             items.sort();
             buckets.push((name.to_vec(), bolt::bucket(&items, &mut next, &mut end)));
         }
@@ -81,7 +78,7 @@ impl Writer {
 }
 
 /// All buckets except `key`, which holds the rows.
-fn others(state: &State, term: u64, version: &str) -> [(&'static [u8], Items); 9] {
+fn others(state: &State, term: u64) -> [(&'static [u8], Items); 9] {
     let item = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
     let alarm = |alarm: etcd_state::mvcc::Alarm| {
         let kind = convert::alarm_kind(alarm.kind);
@@ -96,17 +93,13 @@ fn others(state: &State, term: u64, version: &str) -> [(&'static [u8], Items); 9
     let mut meta = vec![
         item(CONF_STATE, conf_state.to_string().as_bytes()),
         item(CONSISTENT_INDEX, &(state.applied().0 - 1).to_be_bytes()),
-        item(STORAGE_VERSION, version.as_bytes()),
+        item(STORAGE_VERSION, SCHEMA.as_bytes()),
         item(TERM, &term.to_be_bytes()),
     ];
     if state.compact_revision() >= 0 {
         let mut revision = Vec::new();
         etcd_row::put_key(&mut revision, At::start_of(state.compact_revision()), false);
         meta.extend([item(SCHEDULED_COMPACTION, &revision), item(FINISHED_COMPACTION, &revision)]);
-    }
-    let mut cluster = vec![item(CLUSTER_VERSION, version.as_bytes())];
-    if let Some(target) = state.downgrade() {
-        cluster.push(item(DOWNGRADE, json!({ "target-version": target, "enabled": true }).to_string().as_bytes()));
     }
     let mut auth = vec![item(AUTH_REVISION, &state.auth().revision().to_be_bytes())];
     if state.auth().is_enabled() {
@@ -117,7 +110,9 @@ fn others(state: &State, term: u64, version: &str) -> [(&'static [u8], Items); 9
         (AUTH, auth),
         (AUTH_ROLES, state.auth().roles().iter().map(role).collect()),
         (AUTH_USERS, state.auth().users().iter().map(user).collect()),
-        (CLUSTER, cluster),
+        // No cluster version and no downgrade job, because an older etcd refuses to start with them. The members of
+        // the new cluster agree on a version by themselves.
+        (CLUSTER, Vec::new()),
         (LEASE, state.leases().iter().map(lease).collect()),
         (MEMBERS, state.members().map(member).collect()),
         (MEMBERS_REMOVED, Vec::new()),

@@ -178,7 +178,7 @@ impl File {
         }
         let mut written = Vec::new();
         let state = restore.without_rows();
-        let writer = Writer::new(&state, term, STORAGE_VERSION, snapshot.lengths(), &mut written);
+        let writer = Writer::new(&state, term, snapshot.lengths(), &mut written);
         Ok(File { snapshot, bytes: writer.bytes(), writer: Some(writer), written })
     }
 

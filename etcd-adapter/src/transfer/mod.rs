@@ -32,7 +32,7 @@ use tokio::task::yield_now;
 
 pub use self::destination::Destination;
 pub use self::line::Line;
-use crate::config::{Config, STORAGE_VERSION};
+use crate::config::Config;
 use crate::replica::boot::cluster_id;
 use crate::replica::boot::replay::replay_once;
 use crate::replica::checkpoint::write::bytes_max;
@@ -185,7 +185,7 @@ impl Content {
         }
         buffer.clear();
         let term = self.state.term().max(1);
-        let mut writer = Writer::new(&self.state, term, STORAGE_VERSION, lengths.into_iter(), &mut buffer);
+        let mut writer = Writer::new(&self.state, term, lengths.into_iter(), &mut buffer);
         let (mut from, mut done) = (At::default(), Done::default());
         while let Some(rows) = self.rows(&mut from)? {
             writer.rows(&rows, &mut buffer);

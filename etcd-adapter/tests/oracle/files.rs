@@ -188,8 +188,9 @@ async fn content(channel: &Channel) -> (Vec<KeyValue>, Vec<String>, Vec<Permissi
     (kvs, user.roles, role.perm)
 }
 
-/// Saves a snapshot, restores it to `dir` with `etcdutl`, and starts an etcd there.
-async fn restored(programs: &(PathBuf, PathBuf), endpoint: String, latest: i64, dir: &Path) -> Etcd {
+/// Saves a snapshot, restores it to `dir` with `etcdutl`, and starts an etcd there. `version` is the storage version
+/// that the snapshot must have.
+async fn restored(programs: &(PathBuf, PathBuf), endpoint: String, latest: i64, version: &str, dir: &Path) -> Etcd {
     let (etcdctl, etcdutl) = programs.clone();
     let [saved, data] = ["saved", "data"].map(|name| dir.join(name).to_str().unwrap().to_owned());
     let file = saved.clone();
@@ -199,7 +200,7 @@ async fn restored(programs: &(PathBuf, PathBuf), endpoint: String, latest: i64, 
     // `snapshot status` also checks the order and the references of all pages in the database file.
     let status = run(&etcdutl, &["snapshot", "status", &saved, "-w", "json"]);
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
-    assert_eq!((&status["revision"], &status["version"]), (&latest.into(), &"3.7.0".into()));
+    assert_eq!((&status["revision"], &status["version"]), (&latest.into(), &version.into()));
     let url = peer_url(dir);
     let cluster = format!("m={url}");
     let args = ["snapshot", "restore", &saved, "--data-dir", &data, "--name", "m"];
@@ -218,14 +219,14 @@ async fn mt_10_a_real_etcd_continues_from_an_adapters_snapshot() {
     let latest = write_all(&channel).await;
     let before = (hashes_and_leases(&channel).await, content(&channel).await);
     let [dir, own, theirs] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let etcd = restored(&programs, address, latest, dir.path()).await;
+    let etcd = restored(&programs, address, latest, "3.6.0", dir.path()).await;
     assert_eq!((hashes_and_leases(&etcd.channel).await, content(&etcd.channel).await), before);
 
     // A snapshot of an etcd with the same history must restore to the same content.
     let source = Etcd::start(own.path(), &[]).await;
     assert_eq!(write_all(&source.channel).await, latest);
     let endpoint = format!("unix://{}/client", own.path().display());
-    let reference = restored(&programs, endpoint, latest, theirs.path()).await;
+    let reference = restored(&programs, endpoint, latest, "3.7.0", theirs.path()).await;
     assert_eq!((hashes_and_leases(&reference.channel).await, content(&reference.channel).await), before);
     source.kill();
     reference.kill();
