@@ -10,10 +10,10 @@ use etcd_adapter::config::Config;
 use etcd_adapter::front::listen::ClientListener;
 use etcd_adapter::replica::env::{DataDirectory, Drive, Env, InMemory};
 use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
-use etcd_state::command::{Command, Put};
+use etcd_state::command::{Command, DeleteRange, Put};
 use etcd_state::mvcc::{At, ContentHash, HashKv, Restore, Row, State};
 use futures::StreamExt;
-use journal_client::{Checkpoint, Journal, MemoryJournal, Registered};
+use journal_client::{Checkpoint, Fate, Journal, MemoryJournal, Reason, Registered};
 use proto::Position;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::kv_client::KvClient;
@@ -300,6 +300,35 @@ async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
     let pieces = (registered(&journal).await[0].end.0 - 1) as u32;
     let share = (PIECE * pieces).as_secs_f64() / began.elapsed().as_secs_f64();
     assert!(pieces > 2 && (0.2..=0.25).contains(&share), "{share} for {pieces} pieces");
+}
+
+/// While writes are refused, the entries after the last checkpoint never become as large as that checkpoint.
+#[tokio::test(start_paused = true)]
+async fn a_full_journal_is_trimmed_once_data_is_deleted() {
+    let journal = MemoryJournal::new("checkpoints");
+    let one = Simulated::start(&journal, "one", Arc::default()).await;
+    let shared = &one.adapter.shared;
+    for n in 0..3 {
+        one.put(&format!("k{n}"), 1 << 20).await;
+    }
+    until("there is a checkpoint", async || !registered(&journal).await.is_empty()).await;
+    let checkpoints_after_refusals = async || {
+        for _ in 0..5 {
+            journal.next(Fate::Rejected(Reason::OutOfSpace));
+            let put = Command::Put(Put { key: "refused".into(), ..Default::default() });
+            shared.proposer.propose(put, None).await.unwrap_err();
+            sleep(Duration::from_secs(30)).await;
+        }
+        shared.checkpoints.lock().registered
+    };
+    assert_eq!(checkpoints_after_refusals().await, 1, "a checkpoint of the same data frees nothing");
+
+    let delete = DeleteRange { key: "k1".into(), range_end: "l".into(), ..Default::default() };
+    let revision = shared.proposer.propose(Command::DeleteRange(delete), None).await.unwrap().revision;
+    shared.proposer.propose(Command::Compact { revision }, None).await.unwrap();
+    assert_eq!(checkpoints_after_refusals().await, 2);
+    let [older, newer] = registered(&journal).await[..] else { panic!("two checkpoints are kept") };
+    assert!(newer.bytes < older.bytes / 2 && journal.describe().await.unwrap().start >= older.position);
 }
 
 /// The journal gets entries even without clients, because an adapter writes a status report each second.

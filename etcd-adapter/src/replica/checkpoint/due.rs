@@ -5,6 +5,10 @@
 //! usage stays within a fixed multiple of the state's size. A checkpoint is also due when replaying these entries at a
 //! start would take long, because many small entries take little space but much time to apply.
 //!
+//! While the journal refuses writes for lack of space, the entries after the last checkpoint hardly grow, so those
+//! rules may never apply. A checkpoint is then also due if it would free space, as it does after data has been deleted
+//! and compacted.
+//!
 //! After a checkpoint has been uploaded, the next one waits three times as long as the upload took. Each new checkpoint
 //! lets the journal be trimmed further. So without the pause, a starting adapter might load a checkpoint and then find
 //! the entries after it trimmed. The pause avoids having to track which adapters are loading. There is no pause while
@@ -25,6 +29,11 @@ const REPLAY_MAX: Duration = Duration::from_secs(30);
 pub const ENTRIES_PER_SECOND: f64 = 50_000.0;
 /// Assumed speed of loading a checkpoint, in compressed bytes a second.
 const LOAD_PER_SECOND: f64 = 50e6;
+/// While the journal is full, a checkpoint must free at least this part of the last checkpoint's size. It may also be
+/// larger than the last one by this part, because its size is only an estimate.
+const FULL_PART: u64 = 8;
+/// It must also free this many bytes, so that status reports alone do not make one checkpoint due after another.
+const FREED_BYTES_MIN: u64 = 1 << 20;
 /// The pause after an upload, or after an attempt that failed, in multiples of its duration.
 const PAUSE_FACTOR: u32 = 3;
 /// Upper limit on the upload duration from which the pause is computed. The duration needs a limit because it comes
@@ -45,6 +54,8 @@ pub struct SinceCheckpoint {
     upload: Duration,
     bytes: u64,
     entries: u64,
+    /// The estimated size of a checkpoint of the present state. Known only while the journal is full.
+    pub next_bytes: Option<u64>,
 }
 
 impl SinceCheckpoint {
@@ -62,6 +73,7 @@ impl SinceCheckpoint {
             upload: Duration::from_millis(registered.registered_ms.saturating_sub(*begun_ms)).min(UPLOAD_MAX),
             bytes: registered.tail_bytes,
             entries: journal.tail.0.saturating_sub(registered.position.0 + 1),
+            next_bytes: None,
         }
     }
 
@@ -71,6 +83,17 @@ impl SinceCheckpoint {
         let replay = self.entries as f64 / entries_per_second;
         let load = self.checkpoint_bytes as f64 / LOAD_PER_SECOND;
         self.bytes >= self.checkpoint_bytes.max(bytes_min) || replay > REPLAY_MAX.as_secs_f64().max(load)
+    }
+
+    /// Whether the next checkpoint is clearly smaller than the checkpoint and the entries that it would replace. It
+    /// must also fit into the space that the nodes keep free for it, which is the size of the last checkpoint.
+    /// Otherwise its pieces would use up the space in which the nodes still accept deletes.
+    fn frees_space(&self) -> bool {
+        let part = self.checkpoint_bytes / FULL_PART;
+        self.next_bytes.is_some_and(|next| {
+            let freed = self.checkpoint_bytes.saturating_add(self.bytes).saturating_sub(next);
+            freed >= part.max(FREED_BYTES_MIN) && next.saturating_sub(self.checkpoint_bytes) <= part
+        })
     }
 }
 
@@ -140,7 +163,7 @@ impl Schedule {
         }
         self.last_check = Some(now);
         let may_begin = is_full || self.newest.is_none_or(|(_, until)| until <= now);
-        may_begin && since.is_long(self.bytes_min, self.entries_per_second)
+        may_begin && (since.is_long(self.bytes_min, self.entries_per_second) || since.frees_space())
     }
 
     /// Whether the pause after this adapter's last failed attempt is over.
@@ -199,6 +222,25 @@ mod tests {
             let length =
                 SinceCheckpoint { checkpoint_bytes: checkpoint, bytes: tail, entries, ..SinceCheckpoint::default() };
             assert_eq!(length.is_long(64 * MIB, ENTRIES_PER_SECOND), due, "{length:?}");
+        }
+    }
+
+    #[test]
+    fn a_full_journal_gets_a_checkpoint_that_fits_and_frees_space() {
+        for (checkpoint, tail, next, due) in [
+            (100 * MIB, 0, 10 * MIB, true),
+            (100 * MIB, 0, 95 * MIB, false),
+            // The entries only overwrote keys, or they all added keys.
+            (100 * MIB, 40 * MIB, 105 * MIB, true),
+            (100 * MIB, 40 * MIB, 140 * MIB, false),
+            // This checkpoint would free space, but does not fit.
+            (100 * MIB, 90 * MIB, 150 * MIB, false),
+            (1000, 5000, 100, false),
+        ] {
+            let (checkpoint_bytes, next_bytes) = (checkpoint, Some(next));
+            let since = SinceCheckpoint { checkpoint_bytes, bytes: tail, next_bytes, ..SinceCheckpoint::default() };
+            let mut schedule = Schedule::new(64 * MIB, ENTRIES_PER_SECOND, Duration::from_secs(60));
+            assert_eq!(schedule.is_due(&since, true, Instant::now()), due, "{since:?}");
         }
     }
 

@@ -7,10 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::{Error, Journal, Reason, Registered};
+use futures::StreamExt;
+use journal_client::{Description, Error, Journal, Reason, Registered};
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::due::{Schedule, SinceCheckpoint};
 use super::note::Note;
@@ -22,6 +23,7 @@ use crate::replica::proposal::Proposer;
 use crate::replica::snapshot::{Closed, Snapshots};
 use crate::replica::store::StoreError;
 use crate::replica::view::{ReadError, View};
+use etcd_state::checkpoint::Manifest;
 use etcd_state::mvcc::State;
 
 /// Time within which the adapters must report their content hashes. It is longer than the silence after which an
@@ -33,6 +35,8 @@ const REPORTS_EVERY: Duration = Duration::from_millis(100);
 const REGISTER_MAX: Duration = Duration::from_secs(50);
 /// Pause between two attempts to register.
 const REGISTER_EVERY: Duration = Duration::from_secs(1);
+/// Time limit for reading the manifest of the newest checkpoint. The next check tries again.
+const MANIFEST_MAX: Duration = Duration::from_secs(10);
 /// Extra bytes in [`bytes_max`]. They cover the records of members and producers, and the writes that are applied
 /// between the estimate and the checkpoint's marker.
 const MARGIN_BYTES: u64 = 16 << 20;
@@ -42,8 +46,13 @@ const MARGIN_BYTES: u64 = 16 << 20;
 /// because the logical size leaves them out. Another 1/64 is added, because compression can enlarge data, though by
 /// less than 1 %.
 pub fn bytes_max(state: &State) -> u64 {
-    let bytes = state.logical_bytes() + state.auth().record_bytes();
+    let bytes = plain_bytes(state);
     bytes + bytes / 64 + MARGIN_BYTES
+}
+
+/// The size of a checkpoint of this state before compression, or slightly more.
+fn plain_bytes(state: &State) -> u64 {
+    state.logical_bytes() + state.auth().record_bytes()
 }
 
 /// Everything that the task works with.
@@ -105,7 +114,11 @@ impl Writer {
     /// Begins a checkpoint if one is due and no other adapter is writing one. Returns its id.
     async fn begin(&self, schedule: &mut Schedule) -> Result<Option<JournalId>, Error> {
         let description = self.journal.describe().await?;
-        if !schedule.is_due(&SinceCheckpoint::of(&description), self.proposer.is_out_of_space(), Instant::now()) {
+        let (mut since, is_full) = (SinceCheckpoint::of(&description), self.proposer.is_out_of_space());
+        if is_full {
+            since.next_bytes = timeout(MANIFEST_MAX, self.next_bytes(&description)).await.ok().flatten();
+        }
+        if !schedule.is_due(&since, is_full, Instant::now()) {
             return Ok(None);
         }
         let unfinished = description.checkpoints.iter().find(|it| it.registered.is_none()).map(|it| it.id);
@@ -124,6 +137,21 @@ impl Writer {
             Err(Error::Refused(refusal)) if refusal.reason == Reason::ChangeUnderWay => Ok(None),
             begun => begun.map(Some),
         }
+    }
+
+    /// Estimates the size of a checkpoint of the present state, assuming that it compresses as well as the newest
+    /// checkpoint did. `None` if there is no checkpoint, or if its manifest cannot be read.
+    async fn next_bytes(&self, journal: &Description) -> Option<u64> {
+        let (id, newest) = journal.checkpoints.iter().rev().find_map(|it| Some((it.id, it.registered?)))?;
+        let mut runs = self.journal.checkpoint(id).tail(Position(newest.end.0.checked_sub(1)?)).await.ok()?;
+        let last_piece = loop {
+            if let Some(piece) = runs.next().await?.ok()?.entries.into_iter().next() {
+                break piece;
+            }
+        };
+        let manifest = Manifest::decode(&last_piece.payload).ok()??;
+        let ratio = newest.bytes as f64 / manifest.bytes.max(1) as f64;
+        Some((self.view.with_state(plain_bytes) as f64 * ratio) as u64)
     }
 
     /// Writes and registers the checkpoint that this adapter has begun.
