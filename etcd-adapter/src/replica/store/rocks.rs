@@ -44,11 +44,10 @@ impl Default for RocksOptions {
 
 const LOG: &str = "log";
 const META: &str = "meta";
-/// A sweep drops obsolete rows by compacting `log` in pieces, so that other work gets its turn between two pieces. A
-/// piece starts with this many revisions, and is doubled as long as it stays within [`PIECE_BYTES`].
-const PIECE: Revision = 1 << 16;
-/// Size in bytes up to which a piece of a sweep may grow. It is about the size of a file, because a compaction rewrites
-/// whole files: smaller pieces would rewrite the same file several times.
+/// A sweep drops obsolete rows by compacting `log` in pieces of at most this many bytes, or of one revision. This
+/// limits the extra space of a sweep, because a compaction deletes its input files only at its end. It also lets other
+/// work get its turn between two pieces. The size is about that of a file, because a compaction rewrites whole files:
+/// smaller pieces would rewrite the same file several times.
 const PIECE_BYTES: u64 = 64 << 20;
 /// If the places that one read asks for are on average at most this many revisions apart, they are read with one
 /// iterator, because skipping a few rows costs less than a lookup for each place. A revision may have any number of
@@ -326,16 +325,17 @@ impl Engine for Rocks {
 
     fn piece_end(&self, from: Revision, end: Revision) -> Revision {
         let place = |revision| put_place(At::start_of(revision));
-        let is_small = |length: Revision| {
-            let sizes =
-                self.db.get_approximate_sizes_cf(self.log(), &[Range::new(&place(from), &place(from + length))]);
+        let is_small = |to: Revision| {
+            let sizes = self.db.get_approximate_sizes_cf(self.log(), &[Range::new(&place(from), &place(to))]);
             sizes.first().is_some_and(|bytes| *bytes <= PIECE_BYTES)
         };
-        let mut length = PIECE;
-        while from + length < end && is_small(2 * length) {
-            length *= 2;
+        // Binary search for the last end that keeps the piece small.
+        let (mut low, mut high) = (from + 1, end);
+        while low < high {
+            let middle = high - (high - low) / 2;
+            if is_small(middle) { low = middle } else { high = middle - 1 }
         }
-        (from + length).min(end)
+        low.min(end)
     }
 
     fn compact(&self, from: At, to: At, _sweeps: &Sweeps) -> Result<bool, StoreError> {
@@ -445,6 +445,26 @@ mod tests {
         rocks.flush().unwrap();
         assert_eq!(rocks.piece_end(0, end), end);
         assert_eq!(rocks.piece_end(0, 5), 5);
+    }
+
+    /// A compaction needs as much extra space as its piece has, so a few revisions with large values must not be one
+    /// piece.
+    #[test]
+    fn a_piece_of_a_sweep_is_limited_in_bytes() {
+        const VALUE_BYTES: u64 = 4 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::new(Sweeps::new())).unwrap();
+        let noise = (0..VALUE_BYTES / 8).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
+        let value: Bytes = noise.collect();
+        let revisions = (PIECE_BYTES / VALUE_BYTES) as Revision;
+        let end = 2 * revisions;
+        for main in 1..end {
+            let (at, key) = (At::start_of(main), "k".as_bytes().into());
+            rocks.write(&[Row { at, key, value: value.clone(), create: main, version: 1, lease: 0 }], &[]).unwrap();
+        }
+        rocks.flush().unwrap();
+        let length = rocks.piece_end(1, end) - 1;
+        assert!((revisions / 2..=revisions).contains(&length), "{length} revisions");
     }
 
     #[test]
