@@ -9,6 +9,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The reserve, in percent of the file system. [`reserve`] returns more if a RocksDB compaction needs more.
@@ -40,10 +41,11 @@ pub fn measure(path: &Path) -> io::Result<Space> {
 }
 
 /// The disk space of one data directory.
+#[derive(Clone)]
 pub struct StoreSpace {
     dir: PathBuf,
     measure: Measure,
-    below_reserve: AtomicBool,
+    below_reserve: Arc<AtomicBool>,
 }
 
 impl StoreSpace {
@@ -53,7 +55,7 @@ impl StoreSpace {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        Ok(StoreSpace { dir: dir.to_owned(), measure, below_reserve: AtomicBool::new(false) })
+        Ok(StoreSpace { dir: dir.to_owned(), measure, below_reserve: Arc::default() })
     }
 
     /// Whether the free space was below the reserve at the last [`StoreSpace::refresh`].

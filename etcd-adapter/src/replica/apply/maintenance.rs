@@ -39,6 +39,7 @@ const FORGET_SHARE: u32 = 8;
 const FORGET_AT_ONCE: Duration = Duration::from_millis(2);
 /// During a replay, compacted data is dropped each time that the store has grown by this many bytes and also by half of
 /// its size. The second condition makes drops rarer in a large store, because each drop reads the whole store.
+/// While the free space is below the reserve, the data is dropped after every compaction.
 const GROWN_BYTES: u64 = 64 << 20;
 /// Shortest pause between two pieces of a sweep.
 pub(super) const REST_MIN: Duration = Duration::from_millis(1);
@@ -71,7 +72,10 @@ impl Applier {
     /// clients, so a long replay could otherwise fill the disk.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
-        self.subscribers.is_none() && grown > GROWN_BYTES.max(self.cleared / 2)
+        let is_short = || self.store_space.as_ref().is_some_and(|space| space.falls_short(1).unwrap_or(false));
+        self.subscribers.is_none()
+            && !self.compactions.is_empty()
+            && (grown > GROWN_BYTES.max(self.cleared / 2) || is_short())
     }
 
     /// Background maintenance in small steps: flushes, forgets and sweeps.

@@ -28,6 +28,7 @@ use crate::config::FORGET_AFTER;
 use crate::failover::served::ServedPosition;
 use crate::metrics::Metrics;
 use crate::process::liveness::Work;
+use crate::process::store_space::StoreSpace;
 use crate::replica::checkpoint::votes::Votes;
 use crate::replica::divergence::agreement::Agreement;
 use crate::replica::divergence::history::{Dispute, History};
@@ -173,6 +174,8 @@ pub struct Applier {
     sweep: Option<AbortOnDropHandle<()>>,
     /// The state's logical size in bytes after the last [`Applier::clear`].
     cleared: u64,
+    /// The disk space of the store. `None` if the store is not in a data directory.
+    pub store_space: Option<StoreSpace>,
 }
 
 impl Applier {
@@ -225,6 +228,7 @@ impl Applier {
             forgotten: None,
             sweep: None,
             cleared,
+            store_space: None,
         }
     }
 

@@ -4,6 +4,7 @@ use proto::JournalId;
 
 use super::maintenance::{FORGET_STEPS, REST_MIN};
 use super::*;
+use crate::process::store_space::{Measure, Space};
 use crate::replica::checkpoint::note::Note;
 use crate::replica::checkpoint::votes::Verdict;
 use crate::replica::lease_clock::{GRACE, TICK};
@@ -149,6 +150,25 @@ async fn a_replay_drops_compacted_rows() {
     assert_eq!(applier.view.revision(), 101);
     // The last compaction was to revision 99, so the versions of revisions 99, 100 and 101 remain.
     assert_eq!(memory.len(), 3);
+}
+
+/// A store that fills most of its disk cannot grow by half. Its replay must drop compacted rows sooner, or the store
+/// could run but never be rebuilt.
+#[tokio::test(start_paused = true)]
+async fn a_replay_drops_compacted_rows_when_space_is_short() {
+    let (journal, dir) = (MemoryJournal::new("replaying"), tempfile::tempdir().unwrap());
+    for payload in payloads([vec![put("k"); 10], vec![Command::Compact { revision: 11 }]]) {
+        journal.append(Entry::new(payload)).await.unwrap();
+    }
+    let plenty: Measure = |_| Ok(Space { total: 1000, free: 900 });
+    let little: Measure = |_| Ok(Space { total: 1000, free: 100 });
+    for (measure, rows) in [(plenty, 10), (little, 1)] {
+        let memory = Arc::new(Memory::new());
+        let mut applier = applier(memory.clone());
+        applier.store_space = Some(StoreSpace::begin(dir.path(), measure).unwrap());
+        applier.catch_up(&journal, Position(4)).await.unwrap();
+        assert_eq!(memory.len(), rows);
+    }
 }
 
 /// The snapshot must not change while keys are deleted, compacted and forgotten.

@@ -73,6 +73,7 @@ pub async fn replay(
         applier.metrics = metrics.clone();
         applier.forget_after = config.forget_after;
         applier.served_position = served_position;
+        applier.store_space = store_space.clone();
         applier.resume(dispute);
         applier.replays = env.replays.clone();
         // Fetch the list of checkpoints again, because `boot` may have loaded a checkpoint that is newer than
