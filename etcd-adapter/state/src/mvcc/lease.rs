@@ -13,13 +13,17 @@ use super::types::{Answer, Refusal};
 /// Chooses the id of a new lease. If the client requested an `id`, returns that id unless a lease already has it. If
 /// `id` is 0, derives a free positive id from the entry's `position` and the command's `index` in that entry, so that
 /// every adapter chooses the same id.
+///
+/// Positions repeat after an import or a restore, and the holder of an old lease must not get hold of a new one. So the
+/// id also depends on the cluster id, which an import changes, and on the revision, which a restore raises.
 pub(super) fn choose_id(state: &State, id: i64, position: Position, index: usize) -> Result<i64, Refusal> {
     if id != 0 {
         return if state.leases.contains_key(&id) { Err(Refusal::LeaseExists) } else { Ok(id) };
     }
     let mut attempt = 0u64;
     loop {
-        let id = (ids::number(&[position.0, index as u64, attempt]) & i64::MAX as u64) as i64;
+        let from = [state.cluster, state.revision as u64, position.0, index as u64, attempt];
+        let id = (ids::number(&from) & i64::MAX as u64) as i64;
         if id != 0 && !state.leases.contains_key(&id) {
             return Ok(id);
         }
