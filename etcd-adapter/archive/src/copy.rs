@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use journal_client::{Error, Journal, Registered, Run};
 use object_store::path::Path;
 use proto::Position;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::metrics::{Metrics, now_ms};
 use crate::moment::{Moment, last_part};
@@ -28,6 +28,8 @@ const PART_BYTES: usize = 48 << 20;
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(5);
+/// Time limit for the last write after a stop. It is below the 30 s after which Kubernetes kills a process.
+const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
 
 /// Opens the journal. The copier calls this again after each failure, because the journal may have been restored
 /// meanwhile. A restored journal is archived separately, as a new [`Timeline`].
@@ -45,31 +47,56 @@ pub struct Copier {
     pub metrics: Arc<Metrics>,
 }
 
+/// The runs that were received but are not archived yet. They outlive the stream that delivered them, because the
+/// journal may be gone when that stream fails.
+#[derive(Default)]
+struct Received {
+    directory: Path,
+    runs: Vec<Run>,
+    bytes: usize,
+}
+
 impl Copier {
-    /// Runs until the future is dropped.
-    pub async fn run(&self) {
-        tokio::join!(
-            self.repeat("entries", || self.copy_entries()),
-            self.repeat("checkpoints", || self.copy_checkpoints())
-        );
+    /// Copies until `stop` completes, then archives the entries that it has received. Returns the output of `stop`.
+    pub async fn run<T>(&self, stop: impl Future<Output = T>) -> anyhow::Result<T> {
+        let mut received = Received::default();
+        let entries = async {
+            loop {
+                let copied = self.copy_entries(&mut received).await;
+                let written = self.write_received(&mut received).await;
+                self.pause_after("entries", copied.and(written)).await;
+            }
+        };
+        let checkpoints = async {
+            loop {
+                self.pause_after("checkpoints", self.copy_checkpoints().await).await;
+            }
+        };
+        let stopped = tokio::select! {
+            stopped = stop => stopped,
+            never = entries => never,
+            never = checkpoints => never,
+        };
+        let written = timeout(LAST_WRITE_MAX, self.write_received(&mut received)).await;
+        written.unwrap_or_else(|elapsed| Err(elapsed.into())).context("the last entries are not archived")?;
+        Ok(stopped)
     }
 
-    async fn repeat<F: Future<Output = anyhow::Result<()>>>(&self, what: &str, copy: impl Fn() -> F) {
-        loop {
-            if let Err(error) = copy().await {
-                self.metrics.failures.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(%what, "archiving failed, trying again: {error:#}");
-            }
-            sleep(RETRY).await;
+    async fn pause_after(&self, what: &str, copied: anyhow::Result<()>) {
+        if let Err(error) = copied {
+            self.metrics.failures.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(%what, "archiving failed, trying again: {error:#}");
         }
+        sleep(RETRY).await;
     }
 
     /// Follows the journal from where the archive ends.
-    async fn copy_entries(&self) -> anyhow::Result<()> {
+    async fn copy_entries(&self, received: &mut Received) -> anyhow::Result<()> {
+        self.write_received(received).await?;
         let journal = (self.open)().await.context("cannot open the journal")?;
         let timeline = self.archive.begin(&journal.describe().await?).await?;
-        let directory = self.archive.entries(timeline);
-        let archived = self.archive.parts(&directory).await?.iter().map(|part| part.to).max();
+        received.directory = self.archive.entries(timeline);
+        let archived = self.archive.parts(&received.directory).await?.iter().map(|part| part.to).max();
         let start = journal.check_tail().await?.start;
         if let Some(end) = archived.filter(|end| *end < start) {
             self.metrics.gaps.fetch_add(1, Ordering::Relaxed);
@@ -80,7 +107,7 @@ impl Copier {
         let from = archived.unwrap_or(start).max(start);
         tracing::info!(%timeline, %from, "archiving");
         let mut runs = journal.tail(from).await?;
-        let (mut part, mut part_bytes, mut due) = (Vec::new(), 0, None);
+        let mut due = None;
         loop {
             let next = match due {
                 None => Ok(runs.next().await),
@@ -91,21 +118,31 @@ impl Copier {
                 if run.from == run.to {
                     continue;
                 }
-                part_bytes += bytes_of(&run);
-                part.push(run);
+                received.bytes += bytes_of(&run);
+                received.runs.push(run);
                 due.get_or_insert(Instant::now() + self.every);
-                if part_bytes < PART_BYTES {
+                if received.bytes < PART_BYTES {
                     continue;
                 }
             }
-            let time_ms = self.write(&directory, take(&mut part)).await?;
-            if time_ms > 0 {
-                // An entry's time comes from the clock of the journal's leader. Store it even if it is below the
-                // metric's present value, because that value may come from an earlier leader with a fast clock.
-                self.metrics.last_entry.store(time_ms / 1000, Ordering::Relaxed);
-            }
-            (part_bytes, due) = (0, None);
+            self.write_received(received).await?;
+            due = None;
         }
+    }
+
+    /// Writes the received runs as one part. Keeps them if the write fails or is cancelled.
+    async fn write_received(&self, received: &mut Received) -> anyhow::Result<()> {
+        if received.runs.is_empty() {
+            return Ok(());
+        }
+        let time_ms = self.write(&received.directory, received.runs.clone()).await?;
+        (received.runs, received.bytes) = (Vec::new(), 0);
+        if time_ms > 0 {
+            // An entry's time comes from the clock of the journal's leader. Store it even if it is below the metric's
+            // present value, because that value may come from an earlier leader with a fast clock.
+            self.metrics.last_entry.store(time_ms / 1000, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<u64> {
@@ -196,11 +233,51 @@ fn bytes_of(run: &Run) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use journal_client::ContentHash;
+    use futures::FutureExt;
+    use journal_client::{ContentHash, Entry, MemoryJournal};
 
     use super::*;
     use crate::moment::end_in_archive;
     use crate::moment::tests::written;
+
+    /// A journal with two entries, and a copier that would archive them only after an hour.
+    async fn slow_copier() -> (MemoryJournal, Copier, Timeline) {
+        let journal = MemoryJournal::new("copied");
+        for payload in ["one", "two"] {
+            journal.append(Entry::new(payload)).await.unwrap();
+        }
+        let timeline = Timeline::of(&journal.describe().await.unwrap());
+        // The journal can be opened only at the start, so the copier cannot read the entries a second time.
+        let (opened, began) = (Arc::new(journal.clone()) as Arc<dyn Journal>, Instant::now());
+        let open: Open = Arc::new(move || {
+            let opened = began.elapsed().is_zero().then(|| opened.clone());
+            async { opened.ok_or_else(|| Error::Unavailable("the journal is gone".into())) }.boxed()
+        });
+        let (archive, every) = (Archive::open("memory:///copied").unwrap(), Duration::from_secs(3600));
+        let copier = Copier { open, archive, every, checkpoint_every: every, keep: None, metrics: Arc::default() };
+        (journal, copier, timeline)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn received_entries_are_archived_at_a_stop() {
+        let (_journal, copier, timeline) = slow_copier().await;
+        copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+        assert_eq!(copier.archive.contents(timeline).await.unwrap().end(), Some(Position(3)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn received_entries_are_archived_when_the_stream_fails() {
+        let (journal, copier, timeline) = slow_copier().await;
+        let archived = copier.run(async {
+            sleep(Duration::from_secs(1)).await;
+            // The copier does not run between these two calls, so its stream fails with a gap.
+            journal.append(Entry::new("three")).now_or_never().unwrap().unwrap();
+            journal.trim(Position(4)).now_or_never().unwrap().unwrap();
+            sleep(Duration::from_secs(1)).await;
+            copier.archive.contents(timeline).await.unwrap().end()
+        });
+        assert_eq!(archived.await.unwrap(), Some(Position(3)));
+    }
 
     /// The journal has one entry per hour for 40 days. Its clock begins in 1970, decades behind the local clock. So all
     /// entries would be too old to keep if retention used only the local clock.

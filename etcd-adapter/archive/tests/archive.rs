@@ -91,7 +91,7 @@ impl World {
         });
         let (every, metrics) = (Duration::from_millis(20), self.metrics.clone());
         let copier = Copier { open, archive: archive.clone(), every, checkpoint_every, keep, metrics };
-        tokio::spawn(async move { copier.run().await })
+        tokio::spawn(async move { copier.run(std::future::pending()).await.unwrap() })
     }
 
     async fn timeline(&self) -> Timeline {

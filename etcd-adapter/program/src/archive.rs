@@ -214,7 +214,7 @@ async fn archive(run: Run) -> anyhow::Result<()> {
             sleep(verify_every).await;
         }
     };
-    until_stopped(async { tokio::join!(copier.run(), verifying, metrics::serve(listener, metrics.clone())) }).await?;
+    copier.run(until_stopped(async { tokio::join!(verifying, metrics::serve(listener, metrics.clone())) })).await??;
     Ok(())
 }
 
