@@ -180,13 +180,14 @@ impl Archive {
         written.map(drop).with_context(|| format!("cannot write {path} to the archive"))
     }
 
-    /// All timelines, each with the metadata of its journal.
-    pub async fn timelines(&self) -> anyhow::Result<Vec<(Timeline, JournalRecord)>> {
+    /// All timelines, each with the metadata of its journal if that can be read. A timeline that was partly deleted
+    /// must not make the others unusable. It is still listed, so that a restore never takes an older one in its place.
+    pub async fn timelines(&self) -> anyhow::Result<Vec<(Timeline, Option<JournalRecord>)>> {
         let listed = self.store.list_with_delimiter(Some(&self.root)).await.context("cannot list the archive")?;
         let mut timelines = Vec::new();
         for directory in listed.common_prefixes {
             if let Some(timeline) = directory.filename().and_then(Timeline::parse) {
-                timelines.push((timeline, self.record(timeline).await?));
+                timelines.push((timeline, self.record(timeline).await.ok()));
             }
         }
         timelines.sort_by_key(|(timeline, _)| *timeline);
@@ -461,7 +462,7 @@ impl Contents {
 
 #[cfg(test)]
 mod tests {
-    use journal_client::{Entry, TailEntry};
+    use journal_client::{Entry, Journal, MemoryJournal, TailEntry};
 
     use super::*;
 
@@ -544,6 +545,15 @@ mod tests {
         let record = archive.checkpoint(TIMELINE, Position(25)).join("registered");
         archive.put(&record, Vec::new()).await.unwrap();
         assert_eq!(archive.contents(TIMELINE).await.unwrap().checkpoints, [checkpoint(12)]);
+    }
+
+    #[tokio::test]
+    async fn a_timeline_without_its_record_hides_no_other_timeline() {
+        let archive = archive(&[(10, 30)], &[]).await;
+        let whole = archive.begin(&MemoryJournal::new("whole").describe().await.unwrap()).await.unwrap();
+        let timelines = archive.timelines().await.unwrap().into_iter();
+        let names: BTreeSet<_> = timelines.map(|(timeline, record)| (timeline, record.map(|it| it.name))).collect();
+        assert_eq!(names, [(TIMELINE, None), (whole, Some("whole".to_owned()))].into());
     }
 
     #[tokio::test]

@@ -285,11 +285,12 @@ async fn list(archive: &Archive) -> anyhow::Result<()> {
     };
     row(["TIMELINE", "JOURNAL", "FIRST MOMENT (UTC)", "LAST MOMENT (UTC)", "CHECKPOINTS", "SIZE"]);
     for (timeline, record) in archive.timelines().await? {
+        let name = record.map_or_else(|| "(unreadable)".to_owned(), |record| record.name);
         let contents = archive.contents(timeline).await?;
         for stretch in contents.stretches() {
             let size = format!("{:.1} MB", stretch.bytes as f64 / 1e6);
             let (from, to) = (time(stretch.from_ms), time(stretch.to_ms));
-            row([&timeline.to_string(), &record.name, &from, &to, &stretch.checkpoints.to_string(), &size]);
+            row([&timeline.to_string(), &name, &from, &to, &stretch.checkpoints.to_string(), &size]);
         }
     }
     Ok(())
