@@ -33,6 +33,7 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 use prost::Message;
 use proto::journal::TailRun;
 use proto::{Lineage, Position};
+use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
@@ -123,6 +124,9 @@ pub struct Archive {
 impl Archive {
     /// Opens `s3://BUCKET/PREFIX`, `gs://...`, `az://...` or a directory. Credentials and endpoints come from the
     /// variables that the providers' own tools use, as in `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT`.
+    ///
+    /// Opening a directory sets the umask of the process, so that only the owner can read the files and directories
+    /// that the process creates. The archive holds all Secrets, and `object_store` has no setting for the mode.
     pub fn open(place: &str) -> anyhow::Result<Archive> {
         let variables = std::env::vars_os();
         Archive::open_with(
@@ -148,7 +152,10 @@ impl Archive {
         let store: Arc<dyn ObjectStore> = match url.scheme() {
             // Enable fsync, because the copier writes each part only once, so a part that a power failure damaged would
             // stay damaged.
-            "file" => Arc::new(LocalFileSystem::new().with_fsync(true)),
+            "file" => {
+                rustix::process::umask(Mode::RWXG | Mode::RWXO);
+                Arc::new(LocalFileSystem::new().with_fsync(true))
+            }
             _ => store.into(),
         };
         Ok(Archive { store, root })
@@ -462,6 +469,8 @@ impl Contents {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+
     use journal_client::{Entry, Journal, MemoryJournal, TailEntry};
 
     use super::*;
@@ -554,6 +563,18 @@ mod tests {
         let timelines = archive.timelines().await.unwrap().into_iter();
         let names: BTreeSet<_> = timelines.map(|(timeline, record)| (timeline, record.map(|it| it.name))).collect();
         assert_eq!(names, [(TIMELINE, None), (whole, Some("whole".to_owned()))].into());
+    }
+
+    #[tokio::test]
+    async fn only_the_owner_can_read_an_archive_in_a_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("archive");
+        let archive = Archive::open(root.to_str().unwrap()).unwrap();
+        let part = archive.write(&archive.entries(TIMELINE), vec![run(1, 5)]).await.unwrap();
+        let file = std::path::Path::new("/").join(part.path.as_ref());
+        let created = file.ancestors().take_while(|path| path.starts_with(&root));
+        let modes: Vec<u32> = created.map(|path| path.metadata().unwrap().mode() & 0o777).collect();
+        assert_eq!(modes, [0o600, 0o700, 0o700, 0o700]);
     }
 
     #[tokio::test]
