@@ -123,7 +123,7 @@ fn verify_reads_a_sound_directory_without_changes() {
     let before = data.files();
     let output = journal(&["verify", "DIR"], data.path());
     assert_eq!(code(&output), 0, "{}", text(&output));
-    assert!(text(&output).contains("journal 7: sound: positions 0..=59"), "{}", text(&output));
+    assert!(text(&output).contains("journal 7: sound: positions 0..=59, last term 1,"), "{}", text(&output));
     let report = object(&journal(&["verify", "DIR", "--json"], data.path()));
     assert_eq!(report["sound"], true);
     assert_eq!(report["groups"][0]["last"]["position"], 59);

@@ -104,8 +104,11 @@ fn print(out: &mut impl Write, group: &GroupDir, verdict: &Verification) -> std:
     let what = if verdict.is_sound() { "sound" } else { "DAMAGED" };
     let first = verdict.purged.map_or(0, |mark| mark.position + 1);
     let range = match verdict.last {
-        Some(last) if last.position >= first => format!("positions {first}..={}", last.position),
-        _ => "no entries".to_owned(),
+        Some(last) if last.position >= first => {
+            format!("positions {first}..={}, last term {}", last.position, last.term)
+        }
+        Some(last) => format!("no entries after position {}, last term {}", last.position, last.term),
+        None => "no entries".to_owned(),
     };
     let trimmed = verdict.findings.iter().filter(|finding| matches!(finding, Finding::Trimmed { .. })).count();
     let below = match trimmed {
