@@ -10,7 +10,7 @@ use journal_client::{Admin, Error, NodeStatus};
 use proto::{JournalId, Lineage, NodeId, Trouble};
 use serde::Serialize;
 
-/// The cluster as `status` prints it and `top` draws it.
+/// The cluster as `status` prints it and the live page draws it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct View {
     pub cluster_id: String,

@@ -106,7 +106,6 @@ async fn the_commands_of_the_tool_match_their_help() {
         assert!(since.elapsed() < Duration::from_secs(30), "{}", tool.stdout(&["status"]));
         std::thread::sleep(Duration::from_millis(500));
     }
-    tool.stdout(&["top", "--once", "--every", "0.2"]);
     tool.stdout(&["quota", "audit", "1GiB"]);
     assert!(tool.stdout(&["quota", "audit"]).contains("1.0 GiB"));
     tool.stdout(&["transfer-leader", "audit"]);

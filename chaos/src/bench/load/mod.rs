@@ -2,18 +2,16 @@
 //! The client needs so little CPU time that it does not dominate the measurement.
 //!
 //! `plan` has the parameters of a load, and `profile` builds its requests. `connection` and `headers` implement HTTP/2.
-//! `run` has the loop that sends the requests. `report` and `plot` present the results.
+//! `run` has the loop that sends the requests. `report` presents the results.
 
 mod connection;
 mod headers;
 mod plan;
-mod plot;
 mod profile;
 mod report;
 mod run;
 
 pub use plan::{Commits, LoadPlan};
-pub use plot::svg;
 pub use profile::{Profile, sample_values, stamp_of};
 pub use report::{Latency, Outcome};
 pub use run::run;

@@ -59,9 +59,6 @@ pub struct Outcome {
     pub event_lag: Option<Latency>,
     pub event_after_commit: Option<Latency>,
     pub each_second: Vec<u64>,
-    /// Points for a plot, in rising order: (a share of the answers, the latency in microseconds that this share does
-    /// not exceed).
-    pub curve: Vec<(f64, u64)>,
 }
 
 /// Latency percentiles, in microseconds.
@@ -180,7 +177,6 @@ impl Counters {
         let has_servers = !self.pids.is_empty();
         let watched = self.events > 0;
         let kinds = KINDS.iter().zip(&self.kinds).filter(|(_, kind)| !kind.is_empty());
-        let shares = (0..=40).map(|step| 1.0 - 10f64.powf(-f64::from(step) / 10.0));
         let mut each_second = self.seconds;
         each_second.truncate(seconds as usize);
         Outcome {
@@ -203,7 +199,6 @@ impl Counters {
             event_lag: watched.then(|| latency(&self.event_lags)),
             event_after_commit: (watched && plan.commits.is_some()).then(|| latency(&self.commit_lags)),
             each_second,
-            curve: shares.map(|share| (share, all.value_at_quantile(share))).collect(),
             all: latency(&all),
         }
     }

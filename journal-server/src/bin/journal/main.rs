@@ -18,8 +18,6 @@ mod repair;
 mod salvage;
 mod status;
 mod tail;
-mod term;
-mod top;
 mod transfer;
 mod trim;
 mod verify;
@@ -55,8 +53,6 @@ struct Cli {
 enum Command {
     /// Show members, leaders, lag, disks and sync times
     Status(status::Args),
-    /// Show the cluster's status, updated live
-    Top(top::Args),
 
     /// Create a journal
     Create(journals::Create),
@@ -127,7 +123,6 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let connection = &cli.connection;
     match cli.command {
         Command::Status(args) => status::run(connection, args).await,
-        Command::Top(args) => top::run(connection, args).await,
         Command::Create(args) => journals::create(connection, args).await,
         Command::Delete(args) => journals::delete(connection, args).await,
         Command::List(args) => journals::list(connection, args).await,

@@ -69,7 +69,7 @@ pub fn lines(view: &View) -> Vec<String> {
 }
 
 /// A summary in one line.
-pub fn summary(view: &View) -> String {
+fn summary(view: &View) -> String {
     let ready = view.nodes.iter().filter(|node| node.ready).count();
     let journals = view.journals.iter().filter(|journal| journal.id != 0).count();
     let cluster = if view.cluster_id.is_empty() { "no cluster yet" } else { &view.cluster_id };
@@ -157,7 +157,7 @@ fn journals(journals: &[Journal]) -> Table {
 }
 
 /// The lag and name of the slowest follower.
-pub fn lag(journal: &Journal) -> String {
+fn lag(journal: &Journal) -> String {
     match journal.peers.iter().max_by_key(|peer| peer.lag) {
         Some(peer) if peer.lag > 0 => format!("{} ({})", count(peer.lag), peer.name),
         Some(_) => "0".into(),

@@ -1,6 +1,5 @@
 //! `chaos load`: runs a load against an etcd endpoint, or against two in turn, and reports the results.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use chaos::bench::load::{self, LoadPlan, Outcome, Profile};
@@ -52,9 +51,6 @@ pub struct Args {
     /// Print all results as JSON
     #[arg(long)]
     json: bool,
-    /// Plot the last run against each set of endpoints
-    #[arg(long, value_name = "FILE.svg")]
-    plot: Option<PathBuf>,
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
@@ -99,12 +95,6 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         println!("{}", serde_json::to_string_pretty(&serde_json::json!({ "runs": ours, "against": theirs }))?);
     } else if !theirs.is_empty() {
         compare(&ours, &theirs);
-    }
-    if let (Some(file), Some(last)) = (&args.plot, ours.last()) {
-        let (name, other) = (args.endpoints.join(","), args.against.join(","));
-        let mut sides = vec![(name.as_str(), last)];
-        sides.extend(theirs.last().map(|outcome| (other.as_str(), outcome)));
-        std::fs::write(file, load::svg(&format!("{}, {} clients", last.profile, last.clients), &sides))?;
     }
     Ok(())
 }
