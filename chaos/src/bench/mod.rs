@@ -1,2 +1,3 @@
 pub mod figures;
+pub mod journal;
 pub mod load;

@@ -129,14 +129,10 @@ async fn the_commands_of_the_tool_match_their_help() {
     assert!(!tool.stdout(&["list"]).contains("audit"));
     assert!(tool.stdout(&["completions", "bash"]).contains("journal"));
 
-    let load = ["--appenders", "4", "--sizes", "256", "--warm-up", "0", "--duration", "0.2"];
-    let measured = tool.stdout(&[&["bench", "--json", "--only", "closed"][..], &load].concat());
+    let disk = cluster.node(0).dir().parent().unwrap().display().to_string();
+    let measured = tool.stdout(&["bench", "--json", "--duration", "200ms", "--disk-dir", &disk]);
     let measured: Value = serde_json::from_str(&measured).unwrap();
-    assert!(measured["loads"][0]["server_cpu_us"].is_number(), "the servers were not found: {measured}");
-    tool.stdout(&["create", "kept"]);
-    tool.stdout(&["append", "kept", "an entry"]);
-    assert_eq!(tool.code(&[&["bench", "--journal", "kept", "--only", "closed"][..], &load].concat()), 1);
-    assert!(tool.stdout(&["tail", "kept"]).contains("an entry"), "the benchmark deleted an existing journal's entry");
+    assert_eq!(measured[1]["streams"], 3, "{measured}");
 
     cluster.stop().await;
     assert_eq!(tool.code(&["--timeout", "1s", "list"]), 3);

@@ -1,4 +1,4 @@
-//! Append performance compared with the raw disk and with etcd, measured with `journal bench` in pairs of runs.
+//! Append performance compared with the raw disk and with etcd, measured in pairs of runs.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -11,6 +11,7 @@ use tokio::process::Command;
 
 use super::adapters::closed_loop;
 use super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use crate::bench::journal::{self, Bench, ping};
 use crate::bench::load::{self, Profile};
 use local_cluster::etcd::{self, Etcd};
 use local_cluster::{Cluster, Options, sibling_program};
@@ -46,7 +47,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         print_step(format!("pair {number} of {}: disk, ping, journal, etcd", plan.pairs));
         pairs.push(pair(plan, etcd.as_deref(), &mut lines).await?);
     }
-    table.appendix.push(("Every load of the pairs, as `journal bench` and `chaos load` reported it".into(), lines));
+    table.appendix.push(("Every load of the pairs".into(), lines));
 
     let all = |of: &dyn Fn(&Pair) -> Option<f64>| -> Vec<f64> { pairs.iter().filter_map(of).collect() };
     let mut push = |name, what, comparison, target, unit, values: Vec<f64>| {
@@ -107,108 +108,73 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
 async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyhow::Result<Pair> {
     let dir = plan.fresh("pair")?;
-    let baseline = bench(plan, lines, &["--only", "disk,ping", "--disk-dir", &text(dir.path())]).await?;
-    let sync = number(&baseline["disk"][1]["p50_us"])?;
-    let ping = number(&baseline["ping"]["p50_us"])?;
+    let (warm_up, duration) = (Duration::from_secs(plan.warm_up_s), Duration::from_secs(plan.duration_s));
+    let sync_us = sync_p50_us(plan, dir.path(), lines).await?;
+    let ping = ping::measure(duration).await?;
+    note(lines, format!("ping: {}", ping.line()));
 
     let cluster = Cluster::start(Options { dir: Some(dir.path().join("journal")), ..Options::default() }).await?;
-    // Create the journal here instead of leaving that to `journal bench`. Then the same journal serves both runs of
-    // `journal bench`, and we can find its leader and choose a follower for the tail reader.
-    let journal = cluster.journal("figures").await?;
-    let leader = cluster.leader_of(journal.id()).await?;
+    let id = cluster.journal("figures").await?.id();
+    let leader = cluster.leader_of(id).await?;
     let follower = cluster.others(leader).next().context("three nodes run")?.1.endpoint().to_string();
-    let endpoints = cluster.endpoints().join(",");
-    let pids = joined(cluster.nodes().iter().filter_map(|node| node.pid()));
-    let ours = [
-        "--endpoints",
-        &endpoints,
-        "--journal",
-        "figures",
-        "--delete-entries",
-        "--server-pids",
-        &pids,
-        "--sizes",
-        "256",
-    ];
-    let appends = bench(plan, lines, &[&ours[..], &["--only", "closed", "--appenders", "1,256,1000"]].concat()).await?;
-    let (rate_256, _, _) = of_load(&appends, 256)?;
+    let server_pids = cluster.nodes().iter().filter_map(|node| node.pid()).collect();
+    let bench =
+        Bench { endpoints: cluster.endpoints(), journal: id, plan: journal::Plan { warm_up, duration, server_pids } };
+    let mut closed = async |appenders| {
+        let load = bench.closed(appenders).await?;
+        note(lines, format!("journal, {appenders} appenders: {}", load.line()));
+        ensure!(load.failed == 0, "{} entries failed: {:?}", load.failed, load.first_failure);
+        Ok(load)
+    };
+    let (appender_1, appenders_256, appenders_1000) = (closed(1).await?, closed(256).await?, closed(1000).await?);
     tokio::time::sleep(PAUSE_AFTER_LOAD).await;
-    let half = format!("{}", (rate_256 / 2.0) as u64);
-    let open =
-        bench(plan, lines, &[&ours[..], &["--only", "open", "--rates", &half, "--tail-node", &follower]].concat())
-            .await?;
-    let tail_lag_ms = number(&open["loads"][0]["tail_lag"]["p99_us"])? / 1000.0;
+    let half = (appenders_256.per_second / 2.0) as u64;
+    let (open, tail_lag) = bench.open(half, follower).await?;
+    note(lines, format!("journal, {half}/s due: {}", open.line()));
+    note(lines, format!("  tail lag after the acknowledgement: {}", tail_lag.line()));
     let killed = cluster.stop().await;
     ensure!(killed.is_empty(), "nodes did not stop after the load: {}", killed.join(", "));
     drop(cluster);
 
-    let mut pair = Pair { p50_ratio: of_load(&appends, 1)?.1 / (sync + 2.0 * ping), tail_lag_ms, ..Pair::default() };
+    let p50_ratio = appender_1.latency.p50_us as f64 / (sync_us + 2.0 * ping.p50_us as f64);
+    let mut pair = Pair { p50_ratio, tail_lag_ms: tail_lag.p99_us as f64 / 1000.0, ..Pair::default() };
     let Some(etcd) = etcd else { return Ok(pair) };
     let members = Etcd::start(etcd, &dir.path().join("etcd")).await?;
-    for appenders in [256, 1000] {
+    for (appenders, ours) in [(256, appenders_256), (1000, appenders_1000)] {
         let theirs = load::LoadPlan {
             endpoints: vec![members.leader().await?],
             server_pids: members.pids(),
-            warm_up: Duration::from_secs(plan.warm_up_s),
+            warm_up,
             ..closed_loop(Profile::Put, appenders, 100_000, 256, plan.duration_s)
         };
         let theirs = tokio::task::spawn_blocking(move || load::run(&theirs)).await??;
         ensure!(theirs.failed == 0, "{} puts failed: {:?}", theirs.failed, theirs.first_failure);
         lines.extend(theirs.lines().into_iter().map(|line| format!("etcd: {line}")));
-        let (our_rate, _, our_p99) = of_load(&appends, appenders as u64)?;
-        let ratios = (our_rate / theirs.per_second, our_p99 / theirs.all.p99_us as f64);
+        let ratios = (ours.per_second / theirs.per_second, ours.latency.p99_us as f64 / theirs.all.p99_us as f64);
         pair.against_etcd.push((appenders as u64, ratios.0, ratios.1));
     }
     members.stop().await;
     Ok(pair)
 }
 
-/// (answers per second, p50, p99) of the load with this number of appenders.
-fn of_load(report: &Value, appenders: u64) -> anyhow::Result<(f64, f64, f64)> {
-    let loads = report["loads"].as_array().context("the load program reports its loads")?;
-    let load = loads.iter().find(|load| load["appenders"] == appenders).context("a load is missing")?;
-    let failed = load["rejected"].as_u64().unwrap_or(0) + load["unknown"].as_u64().unwrap_or(0);
-    ensure!(failed == 0, "{failed} entries failed: {}", load["first_failure"]);
-    Ok((number(&load["per_second"])?, number(&load["p50_us"])?, number(&load["p99_us"])?))
-}
-
-/// Runs `journal bench`, shows its progress, and returns its report.
-async fn bench(plan: &Plan, lines: &mut Vec<String>, args: &[&str]) -> anyhow::Result<Value> {
-    let program = sibling_program("journal")?;
-    let output = Command::new(program)
-        .args(["bench", "--json"])
-        .args(["--warm-up", &plan.warm_up_s.to_string(), "--duration", &plan.duration_s.to_string()])
-        .args(args)
+/// Measures the disk of `dir` with `journal bench`. Returns the p50 of three concurrent streams.
+async fn sync_p50_us(plan: &Plan, dir: &Path, lines: &mut Vec<String>) -> anyhow::Result<f64> {
+    let output = Command::new(sibling_program("journal")?)
+        .args(["bench", "--json", "--duration", &format!("{}s", plan.duration_s), "--disk-dir"])
+        .arg(dir)
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output()
         .await
         .context("cannot run journal bench")?;
-    let progress = String::from_utf8_lossy(&output.stderr);
-    for line in progress.lines() {
-        eprintln!("    {line}");
-        lines.push(without_directory(line));
-    }
-    ensure!(output.status.success(), "journal bench {args:?} failed");
-    serde_json::from_slice(&output.stdout).context("journal bench did not print JSON")
+    String::from_utf8_lossy(&output.stderr).lines().for_each(|line| note(lines, format!("disk: {line}")));
+    ensure!(output.status.success(), "journal bench failed");
+    let report: Value = serde_json::from_slice(&output.stdout).context("journal bench did not print JSON")?;
+    report[1]["p50_us"].as_f64().context("a number is missing in the report of journal bench")
 }
 
-/// Removes the disk's directory from a line, because the table must not contain local paths.
-fn without_directory(line: &str) -> String {
-    match line.strip_prefix("disk of ").and_then(|rest| rest.split_once(": ")) {
-        Some((_, what)) => format!("disk: {what}"),
-        None => line.to_owned(),
-    }
-}
-
-fn number(value: &Value) -> anyhow::Result<f64> {
-    value.as_f64().context("a number is missing in the report of journal bench")
-}
-
-fn joined(pids: impl Iterator<Item = u32>) -> String {
-    pids.map(|pid| pid.to_string()).collect::<Vec<_>>().join(",")
-}
-
-fn text(path: &Path) -> String {
-    path.display().to_string()
+/// Shows a line as progress, and keeps it for the table's appendix.
+fn note(lines: &mut Vec<String>, line: String) {
+    eprintln!("    {line}");
+    lines.push(line);
 }

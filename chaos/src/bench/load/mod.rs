@@ -14,4 +14,5 @@ mod run;
 pub use plan::{Commits, LoadPlan};
 pub use profile::{Profile, sample_values, stamp_of};
 pub use report::{Latency, Outcome};
+pub(crate) use report::{histogram, latency};
 pub use run::run;

@@ -71,12 +71,20 @@ pub struct Latency {
     pub max_us: u64,
 }
 
-fn histogram() -> Histogram<u64> {
+impl Latency {
+    pub fn line(&self) -> String {
+        let [p50, p99, p999, max] = [self.p50_us, self.p99_us, self.p999_us, self.max_us].map(time);
+        format!("p50 {p50}   p99 {p99}   p99.9 {p999}   max {max}")
+    }
+}
+
+/// An empty histogram of microseconds.
+pub(crate) fn histogram() -> Histogram<u64> {
     // From a microsecond to a minute, with a resolution of 0.1 %.
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are in order")
 }
 
-fn latency(histogram: &Histogram<u64>) -> Latency {
+pub(crate) fn latency(histogram: &Histogram<u64>) -> Latency {
     Latency {
         count: histogram.len(),
         p50_us: histogram.value_at_quantile(0.5),
@@ -207,16 +215,8 @@ impl Counters {
 impl Outcome {
     /// A human-readable summary.
     pub fn lines(&self) -> Vec<String> {
-        let mut lines = vec![format!(
-            "{:<16} {:>9.0}/s   p50 {}   p99 {}   p99.9 {}   max {}   failed {}",
-            self.profile,
-            self.per_second,
-            time(self.all.p50_us),
-            time(self.all.p99_us),
-            time(self.all.p999_us),
-            time(self.all.max_us),
-            self.failed,
-        )];
+        let Outcome { profile, per_second, failed, .. } = self;
+        let mut lines = vec![format!("{profile:<16} {per_second:>9.0}/s   {}   failed {failed}", self.all.line())];
         if self.kinds.len() > 1 {
             lines.extend(self.kinds.iter().map(|(name, one)| {
                 let share = one.count as f64 * 100.0 / self.answers.max(1) as f64;

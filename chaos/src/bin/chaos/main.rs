@@ -3,6 +3,7 @@
 mod commands;
 mod interpose;
 
+use chaos::bench::journal::ping;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
@@ -24,6 +25,8 @@ enum Command {
     Load(commands::load::Args),
     /// Simulate whole clusters under faults, by seed.
     Sim(commands::sim::Args),
+    #[command(name = ping::SERVE, hide = true)]
+    PingServer,
 }
 
 fn main() -> std::process::ExitCode {
@@ -32,6 +35,7 @@ fn main() -> std::process::ExitCode {
         Command::Figures(args) => commands::figures::run(args),
         Command::Load(args) => commands::load::run(args),
         Command::Sim(args) => commands::sim::run(args),
+        Command::PingServer => ping::serve(),
     };
     match done {
         Ok(()) => std::process::ExitCode::SUCCESS,

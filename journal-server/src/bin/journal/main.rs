@@ -36,7 +36,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[command(
     name = "journal",
     version,
-    about = "Operate, monitor, repair and benchmark a journal cluster",
+    about = "Operate, monitor and repair a journal cluster",
     after_help = exit::HELP,
     after_long_help = exit::HELP,
     propagate_version = true,
@@ -85,10 +85,8 @@ enum Command {
     /// Copy the journals of a stopped node of a lost cluster into a new cluster
     Salvage(salvage::Args),
 
-    /// Measure disk, network and journal on this machine
+    /// Measure how long a disk of this machine takes to write and sync
     Bench(bench::Args),
-    #[command(name = bench::PING_SERVER, hide = true)]
-    PingServer,
 }
 
 fn command() -> clap::Command {
@@ -136,8 +134,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Dump(args) => dump::run(args),
         Command::Repair(args) => repair::run(args),
         Command::Salvage(args) => salvage::run(connection, args).await,
-        Command::Bench(args) => bench::run(connection, args).await,
-        Command::PingServer => bench::serve_pings().await,
+        Command::Bench(args) => bench::run(args),
     }
 }
 

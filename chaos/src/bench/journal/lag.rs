@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use futures::StreamExt;
+use hdrhistogram::Histogram;
 use journal_client::{Cluster, Journal};
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 
-use super::report::{Latencies, Latency};
+use crate::bench::load::{Latency, histogram, latency};
 
 /// Matches acknowledgements with arrivals, in whatever order they come.
 #[derive(Default)]
@@ -22,7 +23,7 @@ struct Pairs {
     /// Positions for which only one of the two events, acknowledgement or arrival, was seen so far. The value is the
     /// time of that event, and whether it was the acknowledgement.
     unmatched: HashMap<Position, (Instant, bool)>,
-    latencies: Option<Latencies>,
+    latencies: Option<Histogram<u64>>,
 }
 
 impl Lag {
@@ -34,11 +35,11 @@ impl Lag {
         self.pair(position, at, false);
     }
 
-    /// Summarises the latencies since the last call. `window` is the time over which they were collected.
-    pub fn take(&self, window: Duration) -> Latency {
+    /// Summarises the latencies since the last call.
+    pub fn take(&self) -> Latency {
         let mut pairs = self.0.lock();
         pairs.unmatched.clear();
-        pairs.latencies.take().unwrap_or_else(Latencies::new).over(window)
+        latency(&pairs.latencies.take().unwrap_or_else(histogram))
     }
 
     /// Notes one event for the position: its acknowledgement if `answer` is true, otherwise its arrival at the reader.
@@ -54,7 +55,7 @@ impl Lag {
         }
         let (answered, seen) = if answer { (at, other) } else { (other, at) };
         let lag = seen.saturating_duration_since(answered);
-        pairs.latencies.get_or_insert_with(Latencies::new).record(lag);
+        pairs.latencies.get_or_insert_with(histogram).saturating_record(lag.as_micros() as u64);
     }
 }
 
@@ -126,9 +127,9 @@ mod tests {
         lag.seen(Position(2), at(20));
         lag.answered(Position(2), at(25));
         lag.answered(Position(3), at(30));
-        let figures = lag.take(Duration::from_secs(1));
+        let figures = lag.take();
         assert_eq!(figures.count, 2, "one entry was never read");
-        assert!((2_990.0..3_010.0).contains(&figures.max_us), "{figures:?}");
-        assert_eq!(figures.p50_us, 0.0);
+        assert!((2_990..3_010).contains(&figures.max_us), "{figures:?}");
+        assert_eq!(figures.p50_us, 0);
     }
 }

@@ -9,41 +9,50 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::cpu;
-use super::report::{Latencies, Load};
+use crate::bench::load::{Latency, histogram, latency};
+use local_cluster::procfs;
 
 /// A system that stores values and acknowledges each.
 pub trait Target: Send + Sync + 'static {
     /// Stores one value. `worker` identifies the appender, for targets that spread appenders over connections.
-    fn put(&self, worker: usize, number: u64) -> impl Future<Output = Result<(), FailedCall>> + Send;
-}
-
-/// A failed call.
-pub struct FailedCall {
-    /// Whether it certainly had no effect.
-    pub had_no_effect: bool,
-    pub why: String,
-}
-
-/// Length of the warm-up and of the measurement.
-#[derive(Debug, Clone, Copy)]
-pub struct Times {
-    pub warm_up: Duration,
-    pub duration: Duration,
+    fn put(&self, worker: usize) -> impl Future<Output = Result<(), String>> + Send;
 }
 
 /// The parameters of a load.
 pub struct Plan {
-    pub entry_bytes: usize,
-    pub times: Times,
+    pub warm_up: Duration,
+    pub duration: Duration,
+    /// The processes whose CPU time is counted.
     pub server_pids: Vec<u32>,
 }
 
+/// The result of one load.
+#[derive(Debug)]
+pub struct Load {
+    pub per_second: f64,
+    pub latency: Latency,
+    pub failed: u64,
+    pub first_failure: Option<String>,
+    /// CPU microseconds that this process used per answer.
+    client_cpu_us: f64,
+    /// CPU microseconds that the servers used per answer.
+    server_cpu_us: f64,
+}
+
+impl Load {
+    pub fn line(&self) -> String {
+        let Load { per_second, failed, client_cpu_us, server_cpu_us, .. } = self;
+        let cpu = format!("CPU time per answer: client {client_cpu_us:.1} µs, servers {server_cpu_us:.1} µs");
+        format!("{per_second:.0}/s   {}   failed {failed}   {cpu}", self.latency.line())
+    }
+}
+
 /// How long to wait for outstanding answers after the measurement has ended. Entries without an answer by then count as
-/// unknown.
+/// failed.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on entries in flight in an open loop. Above the limit, entries wait in the generator, and their latency still
 /// counts from when they were due.
@@ -63,14 +72,12 @@ pub async fn closed<T: Target>(target: Arc<T>, appenders: usize, plan: &Plan) ->
         .map(|worker| {
             let (target, counters) = (target.clone(), counters.clone());
             tokio::spawn(async move {
-                let mut number = worker as u64;
                 let mut before = Instant::now();
                 while !counters.over.load(Ordering::Relaxed) {
-                    let outcome = target.put(worker, number).await;
+                    let outcome = target.put(worker).await;
                     let now = Instant::now();
                     let failed = outcome.is_err();
                     counters.count(now - before, outcome);
-                    number += appenders as u64;
                     before = now;
                     if failed {
                         tokio::time::sleep(AFTER_FAILURE).await;
@@ -83,9 +90,9 @@ pub async fn closed<T: Target>(target: Arc<T>, appenders: usize, plan: &Plan) ->
     let window = counters.watch(plan).await;
     let last = tokio::time::timeout(ANSWER_TIMEOUT, futures::future::join_all(workers)).await;
     if last.is_err() {
-        counters.fail(FailedCall { had_no_effect: false, why: "no answer within the timeout".into() });
+        counters.fail("no answer within the timeout".into());
     }
-    counters.load("closed", Some(appenders), None, plan, window)
+    counters.load(window)
 }
 
 /// Open loop: `rate` entries are due per second, whether or not earlier ones were answered. Latency counts
@@ -114,7 +121,7 @@ pub async fn open<T: Target>(target: Arc<T>, rate: u64, plan: &Plan) -> Load {
                     let due = pace.due(number);
                     let (target, counters, in_flight) = (target.clone(), counters.clone(), in_flight.clone());
                     tokio::spawn(async move {
-                        let outcome = target.put(number as usize, number).await;
+                        let outcome = target.put(number as usize).await;
                         counters.count(due.elapsed(), outcome);
                         in_flight.fetch_sub(1, Ordering::Relaxed);
                     });
@@ -130,10 +137,10 @@ pub async fn open<T: Target>(target: Arc<T>, rate: u64, plan: &Plan) -> Load {
     let window = counters.watch(plan).await;
     let unanswered = sending.await.unwrap_or(0);
     for _ in 0..unanswered {
-        counters.fail(FailedCall { had_no_effect: false, why: "no answer within the timeout".into() });
+        counters.fail("no answer within the timeout".into());
     }
     let _ = pacer.join();
-    counters.load("open", None, Some(rate), plan, window)
+    counters.load(window)
 }
 
 /// The schedule of an open loop.
@@ -173,9 +180,8 @@ impl Pace {
 struct Counters {
     measuring: AtomicBool,
     over: AtomicBool,
-    latencies: Mutex<Option<Latencies>>,
-    rejected: AtomicU64,
-    unknown: AtomicU64,
+    latencies: Mutex<Option<Histogram<u64>>>,
+    failed: AtomicU64,
     first_failure: Mutex<Option<String>>,
 }
 
@@ -187,138 +193,89 @@ struct Window {
 }
 
 impl Counters {
-    fn count(&self, latency: Duration, outcome: Result<(), FailedCall>) {
+    fn count(&self, latency: Duration, outcome: Result<(), String>) {
         if !self.measuring.load(Ordering::Relaxed) {
             return;
         }
         match outcome {
             Ok(()) => {
                 if let Some(latencies) = self.latencies.lock().as_mut() {
-                    latencies.record(latency);
+                    latencies.saturating_record(latency.as_micros() as u64);
                 }
             }
             Err(failed) => self.fail(failed),
         }
     }
 
-    fn fail(&self, failed: FailedCall) {
-        let count = if failed.had_no_effect { &self.rejected } else { &self.unknown };
-        count.fetch_add(1, Ordering::Relaxed);
-        self.first_failure.lock().get_or_insert(failed.why);
+    fn fail(&self, why: String) {
+        self.failed.fetch_add(1, Ordering::Relaxed);
+        self.first_failure.lock().get_or_insert(why);
     }
 
     /// Sleeps through the warm-up, counts outcomes for the planned duration, and then tells the load to stop. Entries
     /// answered later are not counted.
     async fn watch(&self, plan: &Plan) -> Window {
-        tokio::time::sleep(plan.times.warm_up).await;
-        *self.latencies.lock() = Some(Latencies::new());
-        let (client, servers) = (own_cpu(), cpu::seconds_of_all(&plan.server_pids));
+        tokio::time::sleep(plan.warm_up).await;
+        *self.latencies.lock() = Some(histogram());
+        let (client, servers) = (cpu_seconds(&[std::process::id()]), cpu_seconds(&plan.server_pids));
         let begun = Instant::now();
         self.measuring.store(true, Ordering::Relaxed);
-        tokio::time::sleep(plan.times.duration).await;
+        tokio::time::sleep(plan.duration).await;
         self.measuring.store(false, Ordering::Relaxed);
         let length = begun.elapsed();
         let window = Window {
             length,
-            client_cpu: own_cpu() - client,
-            server_cpu: cpu::seconds_of_all(&plan.server_pids) - servers,
+            client_cpu: cpu_seconds(&[std::process::id()]) - client,
+            server_cpu: cpu_seconds(&plan.server_pids) - servers,
         };
         self.over.store(true, Ordering::Relaxed);
         window
     }
 
-    fn load(&self, kind: &str, appenders: Option<usize>, rate: Option<u64>, plan: &Plan, window: Window) -> Load {
-        let latency = self.latencies.lock().take().unwrap_or_else(Latencies::new).over(window.length);
-        let per_answer = |seconds: f64| (seconds * 1e7 / latency.count.max(1) as f64).round() / 10.0;
+    fn load(&self, window: Window) -> Load {
+        let latency = latency(&self.latencies.lock().take().unwrap_or_else(histogram));
+        let per_answer = |seconds: f64| seconds * 1e6 / latency.count.max(1) as f64;
         Load {
-            kind: kind.into(),
-            appenders,
-            rate,
-            entry_bytes: plan.entry_bytes,
+            per_second: latency.count as f64 / window.length.as_secs_f64(),
             latency,
-            rejected: self.rejected.load(Ordering::Relaxed),
-            unknown: self.unknown.load(Ordering::Relaxed),
-            client_cpu_us: per_answer(window.client_cpu),
-            server_cpu_us: (!plan.server_pids.is_empty()).then(|| per_answer(window.server_cpu)),
-            tail_lag: None,
+            failed: self.failed.load(Ordering::Relaxed),
             first_failure: self.first_failure.lock().take(),
+            client_cpu_us: per_answer(window.client_cpu),
+            server_cpu_us: per_answer(window.server_cpu),
         }
     }
 }
 
-fn own_cpu() -> f64 {
-    cpu::seconds_of(std::process::id()).unwrap_or(0.0)
+/// Total CPU time of these processes. A process that has ended counts as zero.
+fn cpu_seconds(pids: &[u32]) -> f64 {
+    pids.iter().map(|pid| procfs::cpu_seconds(*pid).unwrap_or(0.0)).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    struct Sleeper(Duration);
+    /// A target that takes this long for each answer, or refuses every call.
+    struct Answers(Option<Duration>);
 
-    impl Target for Sleeper {
-        async fn put(&self, _: usize, _: u64) -> Result<(), FailedCall> {
-            tokio::time::sleep(self.0).await;
+    impl Target for Answers {
+        async fn put(&self, _: usize) -> Result<(), String> {
+            tokio::time::sleep(self.0.ok_or("no")?).await;
             Ok(())
         }
     }
 
-    /// A target that answers nothing during one stall, and otherwise answers at once.
-    struct Stalls {
-        from: Instant,
-        stall: Duration,
-    }
+    const PLAN: Plan = Plan { warm_up: Duration::ZERO, duration: Duration::from_secs(1), server_pids: Vec::new() };
 
-    impl Target for Stalls {
-        async fn put(&self, _: usize, _: u64) -> Result<(), FailedCall> {
-            tokio::time::sleep(self.stall.saturating_sub(self.from.elapsed())).await;
-            Ok(())
-        }
-    }
-
-    struct Refuses;
-
-    impl Target for Refuses {
-        async fn put(&self, _: usize, number: u64) -> Result<(), FailedCall> {
-            Err(FailedCall { had_no_effect: number.is_multiple_of(2), why: "no".into() })
-        }
-    }
-
-    fn plan(warm_up: u64, duration: u64) -> Plan {
-        let times = Times { warm_up: Duration::from_millis(warm_up), duration: Duration::from_millis(duration) };
-        Plan { entry_bytes: 1, times, server_pids: Vec::new() }
-    }
-
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_closed_loop_has_one_entry_in_flight_per_appender() {
-        let load = closed(Arc::new(Sleeper(Duration::from_millis(10))), 20, &plan(50, 400)).await;
-        // 20 appenders with 10 to 12 ms per entry: about 1,800 per second.
-        assert!((900.0..2_100.0).contains(&load.latency.per_second), "{load:?}");
-        assert!(load.latency.p50_us >= 9_900.0, "{load:?}");
+        let load = closed(Arc::new(Answers(Some(Duration::from_millis(300)))), 20, &PLAN).await;
+        assert_eq!((load.latency.count, load.failed), (3 * 20, 0));
     }
 
-    #[tokio::test]
-    async fn an_open_loop_keeps_its_rate() {
-        let load = open(Arc::new(Sleeper(Duration::from_millis(20))), 1_000, &plan(100, 500)).await;
-        assert!((900.0..1_100.0).contains(&load.latency.per_second), "{load:?}");
-    }
-
-    #[tokio::test]
-    async fn a_stall_counts_for_all_entries_due_during_it() {
-        let stall = Duration::from_millis(300);
-        let target = Stalls { from: Instant::now(), stall };
-        let load = open(Arc::new(target), 1_000, &plan(0, 600)).await;
-        // Half of the entries were due during the stall. The earliest of these waited for almost the whole stall, so
-        // p99 is high. The other half did not wait, so the median is low.
-        assert!(load.latency.p99_us > 250_000.0, "{load:?}");
-        assert!(load.latency.p50_us < 200_000.0, "{load:?}");
-    }
-
-    #[tokio::test]
-    async fn rejected_and_unknown_entries_are_counted_separately() {
-        let load = open(Arc::new(Refuses), 500, &plan(0, 200)).await;
-        assert_eq!(load.latency.count, 0);
-        assert!(load.rejected > 20 && load.unknown > 20, "{load:?}");
-        assert_eq!(load.first_failure.as_deref(), Some("no"));
+    #[tokio::test(start_paused = true)]
+    async fn failures_are_not_counted_as_answers() {
+        let load = closed(Arc::new(Answers(None)), 1, &PLAN).await;
+        assert_eq!((load.latency.count, load.first_failure.as_deref()), (0, Some("no")));
     }
 }

@@ -18,10 +18,10 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::report::{Latencies, Latency};
+use crate::bench::load::{Latency, histogram, latency};
 
-/// The hidden command that runs the echo server.
-pub const SERVE: &str = "bench-ping-server";
+/// The hidden command of `chaos` that runs the echo server.
+pub const SERVE: &str = "ping-server";
 
 const BALL_BYTES: usize = 256;
 /// Round trips that are not measured.
@@ -34,7 +34,7 @@ pub async fn measure(duration: Duration) -> anyhow::Result<Latency> {
     let mut back = PingClient::new(channel).ping(ReceiverStream::new(balls)).await?.into_inner();
     let ball = Ball { payload: Bytes::from(vec![0x5a; BALL_BYTES]) };
 
-    let mut latencies = Latencies::new();
+    let mut latencies = histogram();
     let mut begun = Instant::now();
     let mut number = 0;
     while begun.elapsed() < duration {
@@ -44,15 +44,19 @@ pub async fn measure(duration: Duration) -> anyhow::Result<Latency> {
         number += 1;
         if number == WARM_UP {
             begun = Instant::now();
-            latencies = Latencies::new();
+            latencies = histogram();
         }
-        latencies.record(before.elapsed());
+        latencies.saturating_record(before.elapsed().as_micros() as u64);
     }
-    Ok(latencies.over(duration))
+    Ok(latency(&latencies))
 }
 
 /// Runs the echo server until standard input ends. Prints its port.
-pub async fn serve() -> anyhow::Result<()> {
+pub fn serve() -> anyhow::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(echo())
+}
+
+async fn echo() -> anyhow::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?.port());
     std::io::stdout().flush()?;
