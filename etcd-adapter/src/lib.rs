@@ -6,9 +6,8 @@
 //! metrics pages, and uses [`http2`] for HTTP/2. [`memory`] bounds the memory that is held for clients. [`adapter`]
 //! starts and stops these parts in order. [`transfer`] moves a whole state between etcd's files and journals.
 //!
-//! [`auth`] identifies clients. `periodic_tasks` does the background work: lease expiry, auto-compaction, feature
-//! levels and alarms. [`config`] reads the settings once, [`metrics`] holds the counters, and [`process`] contains the
-//! process infrastructure that is independent of etcd's semantics.
+//! [`auth`] identifies clients. [`config`] reads the settings once, [`metrics`] holds the counters, and [`process`]
+//! contains the process infrastructure that is independent of etcd's semantics.
 //!
 //! The process that an operator starts is a supervisor ([`supervisor`]). It owns the sockets, runs the adapter as its
 //! child, and fails clients over to another machine's adapter while the local adapter cannot serve them.
@@ -26,7 +25,6 @@ pub mod gateway;
 pub mod http2;
 pub mod memory;
 pub mod metrics;
-mod periodic_tasks;
 pub mod process;
 pub mod replica;
 pub mod supervisor;

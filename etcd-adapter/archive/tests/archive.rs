@@ -74,7 +74,7 @@ impl World {
     async fn put(&self, value: usize) -> (u64, i64) {
         let now = self.clock.fetch_add(1, Ordering::Relaxed) + 1;
         put(&self.adapter, value).await;
-        (now, self.adapter.shared.view.revision())
+        (now, self.adapter.shared.replica.view.revision())
     }
 
     /// Starts an archiver, which copies the journal's entries and every checkpoint until the returned task is aborted.

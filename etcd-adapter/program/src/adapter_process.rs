@@ -78,12 +78,12 @@ impl Status {
 
     fn report(&self, stuck: Option<String>) -> Report {
         let State { orders, accepts, adapter } = self.state.lock().clone();
-        let is_apply_stuck = adapter.as_ref().is_some_and(|adapter| adapter.stuck_for().is_some());
+        let is_apply_stuck = adapter.as_ref().is_some_and(|adapter| adapter.replica.stuck_for().is_some());
         let progress = self.liveness.work.progress().filter(|progress| progress.since.elapsed() > LONG_APPLY);
         Report {
             orders,
             accepts,
-            ready: adapter.as_ref().is_some_and(|adapter| adapter.is_ready()),
+            ready: adapter.as_ref().is_some_and(|adapter| adapter.replica.is_ready()),
             stuck: stuck.or_else(|| is_apply_stuck.then(|| "apply".into())),
             inside: progress.map(|progress| Inside {
                 position: progress.position.0,

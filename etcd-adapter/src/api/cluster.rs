@@ -34,8 +34,8 @@ impl Shared {
     /// Peer URLs of the other running adapters of this journal. The URLs go into a report to the supervisor, which must
     /// not be delayed. So if apply has locked the state, this returns `None` instead of waiting.
     pub fn others(&self) -> Option<Vec<String>> {
-        let own = self.member_id.get().copied();
-        self.view.try_with_state(|state| {
+        let own = self.replica.member_id.get().copied();
+        self.replica.view.try_with_state(|state| {
             let others = state.members().filter(|member| Some(member.id) != own && member.producer.is_some());
             others.flat_map(|member| member.peer_urls.iter().cloned()).collect()
         })
@@ -67,7 +67,7 @@ impl ClusterService {
     /// adapter to serve clients.
     fn is_the_last(&self, id: u64) -> bool {
         let runs = |member: &StateMember| !member.learner && member.producer.is_some();
-        self.0.view.with_state(|state| {
+        self.0.replica.view.with_state(|state| {
             state.member(id).is_some_and(runs) && !state.members().any(|other| other.id != id && runs(other))
         })
     }
@@ -76,7 +76,7 @@ impl ClusterService {
     /// added. As an exception, a second member may always join the first. Adapters need no majority, because they do
     /// not vote. Adapters still enforce the rule, because it prevents a long list of members that never start.
     fn may_add_a_voter(&self) -> bool {
-        self.0.view.with_state(|state| {
+        self.0.replica.view.with_state(|state| {
             let voters = || state.members().filter(|member| !member.learner);
             let (begun, all) = (voters().filter(|member| !member.name.is_empty()).count(), voters().count() + 1);
             begun > all / 2 || (begun, all) == (1, 2)
@@ -86,7 +86,7 @@ impl ClusterService {
     /// Whether a learner is running and has applied nearly all entries, according to its status reports. Also returns
     /// true if `id` is not a learner, because apply then refuses the promotion with its own error.
     fn may_be_promoted(&self, id: u64) -> bool {
-        let status_report = self.0.view.with_state(|state| {
+        let status_report = self.0.replica.view.with_state(|state| {
             let member = state.member(id).filter(|member| member.learner)?;
             let id = member.producer.unwrap_or(Position::NONE);
             let last_report =
@@ -97,7 +97,8 @@ impl ClusterService {
             None => true,
             Some((_, None)) => false,
             Some((producer, Some((at, status_report)))) => {
-                let is_live = self.0.leases.lock().silent_for(producer).is_some_and(|silent| silent < LIVE_WITHIN);
+                let is_live =
+                    self.0.replica.leases.lock().silent_for(producer).is_some_and(|silent| silent < LIVE_WITHIN);
                 is_live && at.0.saturating_sub(status_report.applied.0) <= BEHIND_MAX
             }
         }
@@ -186,7 +187,7 @@ impl Cluster for ClusterService {
             self.0.confirm().await?;
         }
         self.0.check_known(&client).await?;
-        let state_members = self.0.view.published(|state| state.members().cloned().collect()).await;
+        let state_members = self.0.replica.view.published(|state| state.members().cloned().collect()).await;
         Ok(Response::new(MemberListResponse { header: self.header(), members: members(state_members) }))
     }
 

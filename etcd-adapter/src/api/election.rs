@@ -72,7 +72,7 @@ impl ElectionService {
         responses: &tokio::sync::mpsc::Sender<Result<LeaderResponse, Status>>,
     ) -> Result<(), Status> {
         let prefix = prefix_of(&name);
-        let mut session = Session::open(&self.0.hub);
+        let mut session = Session::open(&self.0.replica.hub);
         let keys = Keys::of_request(prefix.clone().into(), end_of(&prefix)).expect("a prefix is a valid key range");
         session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
         let mut leader: Option<KeyValue> = None;

@@ -68,7 +68,7 @@ impl Shared {
         client: &Credentials,
         request: RangeRequest,
     ) -> Result<BuiltResponse<RangeResponse>, Status> {
-        if !request.serializable && self.is_learner() {
+        if !request.serializable && self.replica.is_learner() {
             return Err(status::NOT_SUPPORTED_FOR_LEARNER.into());
         }
         let (key, began) = (request.key.clone(), tokio::time::Instant::now());
@@ -98,7 +98,7 @@ impl Shared {
         let caller = self.may_read(client, &range).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
-            let page = self.view.range(&range, attempt.claim()).await?;
+            let page = self.replica.view.range(&range, attempt.claim()).await?;
             if let Some(response) = attempt.finish(page).await? {
                 break response;
             }
@@ -109,7 +109,7 @@ impl Shared {
             && self.config.prompt_progress
             && let Some(keys) = watch_cache_keys(&range, page)
         {
-            self.hub.prompt(&keys, page.revision);
+            self.replica.hub.prompt(&keys, page.revision);
         }
         Ok(response.map(|page| self.range_response(page)))
     }
@@ -129,7 +129,7 @@ impl Shared {
                 let header = Some(self.header(revision));
                 let mut attempt = self.attempt_after_apply();
                 loop {
-                    let prev_kv = self.view.replaced(prev.as_slice(), revision, attempt.claim()).await?.pop();
+                    let prev_kv = self.replica.view.replaced(prev.as_slice(), revision, attempt.claim()).await?.pop();
                     if let Some(response) = attempt.finish(PutResponse { header, prev_kv }).await? {
                         return Ok(response);
                     }
@@ -151,7 +151,7 @@ impl Shared {
                 let header = Some(self.header(revision));
                 let mut attempt = self.attempt_after_apply();
                 loop {
-                    let prev_kvs = self.view.replaced(&prev, revision, attempt.claim()).await?;
+                    let prev_kvs = self.replica.view.replaced(&prev, revision, attempt.claim()).await?;
                     if let Some(response) = attempt.finish(DeleteRangeResponse { header, deleted, prev_kvs }).await? {
                         return Ok(response);
                     }
@@ -202,7 +202,7 @@ impl Shared {
         let caller = self.permitted(client, |state, caller| state.check_txn(caller, txn)).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
-            let read = self.view.txn(txn, attempt.claim()).await?;
+            let read = self.replica.view.txn(txn, attempt.claim()).await?;
             if let Some(response) = attempt.finish(read).await? {
                 break response;
             }
@@ -276,15 +276,15 @@ impl Shared {
         let header = Some(ResponseHeader { revision: answer.revision, ..Default::default() });
         let response = match &answer.result {
             OpResult::Range { request, bound } => {
-                let page = self.view.range_in_txn(request.clone(), *bound, claim).await?;
+                let page = self.replica.view.range_in_txn(request.clone(), *bound, claim).await?;
                 return Ok(range_op_response(answer.revision, page));
             }
             OpResult::Put { prev } => {
-                let prev_kv = self.view.replaced(prev.as_slice(), revision, claim).await?.pop();
+                let prev_kv = self.replica.view.replaced(prev.as_slice(), revision, claim).await?.pop();
                 OpResponse::ResponsePut(PutResponse { header, prev_kv })
             }
             OpResult::DeleteRange { deleted, prev } => {
-                let prev_kvs = self.view.replaced(prev, revision, claim).await?;
+                let prev_kvs = self.replica.view.replaced(prev, revision, claim).await?;
                 OpResponse::ResponseDeleteRange(DeleteRangeResponse { header, deleted: *deleted, prev_kvs })
             }
             OpResult::Txn(nested) => {
@@ -419,7 +419,7 @@ async fn stream_range(
     pieces: &mpsc::Sender<Result<Piece, Status>>,
 ) -> Result<(), Status> {
     if range.count_only {
-        let response = shared.range_response(shared.view.range(&range, &mut Claim::unbounded()).await?);
+        let response = shared.range_response(shared.replica.view.range(&range, &mut Claim::unbounded()).await?);
         shared.check_unchanged(caller)?;
         let _ = pieces.send(Ok((RangeStreamResponse { range_response: Some(response) }, None))).await;
         return Ok(());
@@ -437,7 +437,7 @@ async fn stream_range(
         range.limit = keys.min(left);
         let mut attempt = shared.attempt(shared.memory.answers.claim_of(sending), status::TOO_MANY_REQUESTS);
         let response = loop {
-            let page = shared.view.range(&range, attempt.claim()).await?;
+            let page = shared.replica.view.range(&range, attempt.claim()).await?;
             if let Some(response) = attempt.finish(page).await.transpose() {
                 break response;
             }
@@ -468,7 +468,7 @@ async fn stream_range(
             response.header = Some(shared.header(revision));
             response.count = if sorted && page.more {
                 let rest = command::Range { count_only: true, limit: 0, ..range.clone() };
-                sent + shared.view.range(&rest, &mut Claim::unbounded()).await?.count
+                sent + shared.replica.view.range(&rest, &mut Claim::unbounded()).await?.count
             } else if sorted {
                 sent
             } else {

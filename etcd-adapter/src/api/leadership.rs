@@ -1,5 +1,4 @@
-//! Leadership: whether this adapter leads the adapters, whether the journal has a leader, and the errors for clients
-//! that require a leader.
+//! Leadership: the errors for clients that require a leader, when the journal has none.
 
 use std::time::Duration;
 
@@ -7,29 +6,16 @@ use tonic::Status;
 
 use super::{Shared, status};
 
-/// The journal's leader counts as lost if it has not answered for this many election timeouts.
-const LEADER_LOST_AFTER: u32 = 3;
 /// Interval between checks for a journal leader.
 const LEADER_EVERY: Duration = Duration::from_millis(500);
 /// If this many checks in a row find no journal leader, the adapter ends the streams that require a leader.
 const LEADERLESS_CHECKS: u32 = 5;
 
 impl Shared {
-    /// Whether this adapter is the leader of the adapters, which does the work that exactly one adapter must do.
-    pub fn leads(&self) -> bool {
-        self.view.with_state(|state| Some(&state.leader()) == self.member_id.get())
-    }
-
-    /// Whether the journal answered recently, which means that it has a leader.
-    pub fn has_leader(&self) -> bool {
-        let lost_after = self.config.limits.election_timeout.max(Duration::from_secs(1)) * LEADER_LOST_AFTER;
-        self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
-    }
-
     /// The error for a client that requires a leader when the journal has none. During a failover this is
     /// `status::elsewhere`, which makes the client retry on a standby adapter. Otherwise it is `NO_LEADER`.
     pub(super) fn no_leader(&self) -> Status {
-        if self.proposer.is_failed_over() { status::elsewhere() } else { status::NO_LEADER.into() }
+        if self.replica.proposer.is_failed_over() { status::elsewhere() } else { status::NO_LEADER.into() }
     }
 
     /// Returns once the journal has had no leader for several checks in a row. The caller then ends its stream, if the
@@ -43,7 +29,8 @@ impl Shared {
             checks.tick().await;
             // A check does not count as failed during a failover, because the failover's drain already ends the
             // streams, and does so gradually instead of all at once.
-            failed_checks = if self.has_leader() || self.proposer.is_failed_over() { 0 } else { failed_checks + 1 };
+            failed_checks =
+                if self.replica.has_leader() || self.replica.proposer.is_failed_over() { 0 } else { failed_checks + 1 };
         }
     }
 }

@@ -43,10 +43,10 @@ impl Shared {
         self.check_known(client).await?;
         if ttl > TTL_MAX {
             // Like etcd, report an alarm before the invalid TTL.
-            if self.view.has_alarm(AlarmKind::Corrupt) {
+            if self.replica.view.has_alarm(AlarmKind::Corrupt) {
                 return Err(status::CORRUPT.into());
             }
-            if self.view.has_alarm(AlarmKind::NoSpace) {
+            if self.replica.view.has_alarm(AlarmKind::NoSpace) {
                 return Err(status::NO_SPACE.into());
             }
             return Err(status::LEASE_TTL_TOO_LARGE.into());
@@ -109,10 +109,10 @@ impl Shared {
         claim: &mut Claim,
     ) -> Option<Result<LeaseTimeToLiveResponse, Status>> {
         let LeaseTimeToLiveRequest { id, keys } = *request;
-        let header = Some(self.header(self.view.revision()));
+        let header = Some(self.header(self.replica.view.revision()));
         // This closure blocks apply, so it only clones references to the keys. Their bytes are copied into the response
         // afterwards.
-        let read = self.view.published(|state| {
+        let read = self.replica.view.published(|state| {
             let lease = state.lease(id).map(|lease| {
                 let mut attached: Vec<Key> = Vec::new();
                 if keys {
@@ -140,14 +140,14 @@ impl Shared {
         } else {
             Vec::new()
         };
-        let ttl = self.leases.lock().remaining(id, Instant::now()).unwrap_or(granted_ttl);
+        let ttl = self.replica.leases.lock().remaining(id, Instant::now()).unwrap_or(granted_ttl);
         Some(Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys }))
     }
 
     /// Lists all leases, ordered by expiry time, earliest first.
     pub async fn all_leases(&self, client: &Credentials) -> Result<BuiltResponse<LeaseLeasesResponse>, Status> {
         self.check_known(client).await?;
-        if self.view.has_auth() {
+        if self.replica.view.has_auth() {
             self.may_list_leases(client).await?;
         }
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
@@ -155,7 +155,7 @@ impl Shared {
             let mut ends = self.lease_expiries(attempt.claim()).await;
             ends.sort_unstable();
             let leases = ends.into_iter().map(|(_, id)| LeaseStatus { id }).collect();
-            let header = Some(self.header(self.view.revision()));
+            let header = Some(self.header(self.replica.view.revision()));
             if let Some(response) = attempt.finish(LeaseLeasesResponse { header, leases }).await? {
                 return Ok(response);
             }
@@ -168,7 +168,7 @@ impl Shared {
     async fn lease_expiries(&self, claim: &mut Claim) -> Vec<(Duration, i64)> {
         let (mut ends, mut next) = (Vec::new(), Some(i64::MIN));
         while let Some(from) = next {
-            let some = self.leases.lock().ends(from, LEASES_AT_ONCE);
+            let some = self.replica.leases.lock().ends(from, LEASES_AT_ONCE);
             next = some.last().filter(|_| some.len() == LEASES_AT_ONCE).and_then(|(_, id)| id.checked_add(1));
             if claim.grow(LEASE_BYTES * some.len()) {
                 ends.extend(some);

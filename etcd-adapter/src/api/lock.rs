@@ -43,7 +43,7 @@ impl Drop for Contender {
     fn drop(&mut self) {
         if let Some(key) = self.key.take() {
             let delete = etcd_state::command::DeleteRange { key, ..Default::default() };
-            self.shared.proposer.submit(etcd_state::command::Command::DeleteRange(delete));
+            self.shared.replica.proposer.submit(etcd_state::command::Command::DeleteRange(delete));
         }
     }
 }
@@ -77,7 +77,7 @@ impl Lock for LockService {
             // may retry as soon as it gets the error, and a later delete would remove the key of that retry.
             Err(status) => {
                 let delete = etcd_state::command::DeleteRange { key, ..Default::default() };
-                let _ = shared.proposer.propose_here(etcd_state::command::Command::DeleteRange(delete)).await;
+                let _ = shared.replica.proposer.propose_here(etcd_state::command::Command::DeleteRange(delete)).await;
                 contender.keep();
                 return Err(status);
             }

@@ -27,12 +27,12 @@ pub struct MaintenanceService(pub Arc<Shared>);
 
 impl MaintenanceService {
     fn header(&self) -> Option<ResponseHeader> {
-        Some(self.0.header(self.0.view.revision()))
+        Some(self.0.header(self.0.replica.view.revision()))
     }
 
     /// The hash of all rows up to a revision. It is computed concurrently with apply and in bounded memory.
     async fn hash_kv(&self, requested: Revision) -> Result<KvHash, Status> {
-        let view = &self.0.view;
+        let view = &self.0.replica.view;
         loop {
             // Read the compacted revision first. In the other order, a compaction between the two reads could leave
             // `compacted` above `current`.
@@ -123,8 +123,8 @@ impl Maintenance for MaintenanceService {
         let alarms = match (action, kind) {
             (None, _) => {
                 self.0.confirm().await?;
-                let own = self.0.journal_alarm();
-                let all: Vec<_> = self.0.view.published(|state| state.alarms().chain(own).collect()).await;
+                let own = self.0.replica.journal_alarm();
+                let all: Vec<_> = self.0.replica.view.published(|state| state.alarms().chain(own).collect()).await;
                 // As in etcd, the request's member id is ignored: the response lists the alarms of all members.
                 let is_requested = |alarm: &Alarm| kind.is_none_or(|kind| alarm.kind == kind);
                 all.into_iter().filter(is_requested).collect()
@@ -145,17 +145,17 @@ impl Maintenance for MaintenanceService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let shared = &self.0;
         shared.check_known(&Credentials::of(&request)).await?;
-        let own_alarm = shared.journal_alarm();
-        let read = shared.view.published(|state| {
+        let own_alarm = shared.replica.journal_alarm();
+        let read = shared.replica.view.published(|state| {
             let alarms: Vec<_> = state.alarms().chain(own_alarm).collect();
             // Never 0, because etcdctl divides by it.
             let size = state.logical_bytes().max(1) as i64;
             (state.leader(), size, state.downgrade().map(str::to_owned), alarms)
         });
         let (leader, size, target, alarms) = read.await;
-        let has_leader = shared.has_leader();
-        let applied = shared.view.applied();
-        let tail = shared.reads.last_answer().map_or(applied, |answer| answer.tail.max(applied));
+        let has_leader = shared.replica.has_leader();
+        let applied = shared.replica.view.applied();
+        let tail = shared.replica.reads.last_answer().map_or(applied, |answer| answer.tail.max(applied));
         Ok(Response::new(StatusResponse {
             header: self.header(),
             version: VERSION.into(),
@@ -166,7 +166,7 @@ impl Maintenance for MaintenanceService {
             raft_applied_index: applied.0.saturating_sub(1),
             errors: errors(has_leader, &alarms),
             db_size_in_use: size,
-            is_learner: shared.is_learner(),
+            is_learner: shared.replica.is_learner(),
             storage_version: STORAGE_VERSION.into(),
             db_size_quota: shared.config.limits.reported_quota(),
             downgrade_info: Some(DowngradeInfo {
@@ -215,8 +215,8 @@ impl Maintenance for MaintenanceService {
         let target = request.into_inner().target_id;
         self.0.check_root(&client).await?;
         self.0.confirm().await?;
-        let term = self.0.view.with_state(State::term);
-        if !self.0.leads() {
+        let term = self.0.replica.view.with_state(State::term);
+        if !self.0.replica.leads() {
             return Err(status::NOT_LEADER.into());
         }
         match answer_of(self.0.propose_as(&client, Command::MoveLeader { target, term }).await?)? {
@@ -243,7 +243,7 @@ impl Maintenance for MaintenanceService {
             return Err(status::INVALID_DOWNGRADE_TARGET.into());
         }
         self.0.confirm().await?;
-        if self.0.view.with_state(|state| state.downgrade().is_some()) {
+        if self.0.replica.view.with_state(|state| state.downgrade().is_some()) {
             return Err(status::DOWNGRADE_IN_PROGRESS.into());
         }
         match action {

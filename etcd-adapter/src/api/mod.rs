@@ -15,7 +15,6 @@ mod lease;
 mod lock;
 mod maintenance;
 mod quota;
-mod readiness;
 mod request_message;
 mod services;
 mod session;
@@ -37,16 +36,10 @@ use crate::memory::{Budget, Claim, NoMemory, PoolShare};
 use crate::metrics::slow_requests;
 use crate::metrics::{Kind, Metrics};
 use crate::process::drain::Drain;
-use crate::process::liveness::Work;
-use crate::process::store_space::StoreSpace;
-use crate::replica::apply::SharedApplyStatus;
-use crate::replica::checkpoint;
-use crate::replica::lease_clock::LeaseClock;
-use crate::replica::linearizable::{ReadConfirmation, Unconfirmed};
-use crate::replica::proposal::{ProposeError, Proposer};
-use crate::replica::snapshot::Snapshots;
-use crate::replica::view::View;
-use crate::replica::watch::Hub;
+use crate::replica::Replica;
+use crate::replica::env::Env;
+use crate::replica::linearizable::Unconfirmed;
+use crate::replica::proposal::ProposeError;
 use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{Reply, Revision};
 use status::{answer_of, status_of_invalid, status_of_refusal, unexpected};
@@ -64,36 +57,40 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// them contend for the budget's shared counter.
 const SHORT_REQUEST_BYTES: usize = 1 << 10;
 
-/// The state that all services of an adapter share.
+/// The state that all services of an adapter share: the replica, and what belongs to the process.
 pub struct Shared {
+    pub replica: Arc<Replica>,
     pub(crate) config: Config,
-    pub(crate) cluster_id: u64,
-    /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello` entry is applied.
-    pub member_id: std::sync::OnceLock<u64>,
-    pub view: View,
-    pub proposer: Proposer,
-    pub(crate) reads: ReadConfirmation,
-    pub(crate) hub: Hub,
-    pub snapshots: Snapshots,
-    pub checkpoints: Arc<parking_lot::Mutex<checkpoint::Progress>>,
-    pub(crate) leases: Arc<parking_lot::Mutex<LeaseClock>>,
-    pub(crate) apply_status: SharedApplyStatus,
-    /// Progress of apply within the entry that it is working on.
-    pub(crate) work: Work,
     pub(crate) calls: Arc<Calls>,
     pub memory: Budget,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) tokens: Tokens,
     pub(crate) passwords: Passwords,
-    /// Disk space of the store, if the store has a directory.
-    pub(crate) store_space: Option<StoreSpace>,
 }
 
 impl Shared {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        config: &Config,
+        env: &Env,
+        memory: Budget,
+        metrics: Arc<Metrics>,
+    ) -> Shared {
+        Shared {
+            replica,
+            config: config.clone(),
+            calls: Arc::new(Calls::new(config.extensive_metrics)),
+            memory,
+            metrics,
+            tokens: Tokens::new(config.auth.tokens.clone(), env.random.clone(), env.wall_clock.clone()),
+            passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
+        }
+    }
+
     pub fn header(&self, revision: Revision) -> ResponseHeader {
         ResponseHeader {
-            cluster_id: self.cluster_id,
-            member_id: self.member_id.get().copied().unwrap_or_default(),
+            cluster_id: self.replica.cluster_id,
+            member_id: self.replica.member_id.get().copied().unwrap_or_default(),
             revision,
             raft_term: self.raft_term(),
         }
@@ -101,16 +98,11 @@ impl Shared {
 
     /// The term of the adapters' leader, numbered as in etcd, where the first leader has term 2.
     pub fn raft_term(&self) -> u64 {
-        1 + self.view.term()
+        1 + self.replica.view.term()
     }
 
     pub fn message_bytes_max(&self) -> usize {
         self.config.limits.request_bytes + MESSAGE_OVERHEAD_BYTES
-    }
-
-    /// Whether this adapter joined as a learner and has not been promoted yet.
-    pub fn is_learner(&self) -> bool {
-        self.member_id.get().is_some_and(|own| self.view.is_learner(*own))
     }
 
     /// Proposes a client's command. `bytes` is the length of the request.
@@ -125,7 +117,7 @@ impl Shared {
         if let Command::Txn(txn) = &command
             && txn.has_ranges()
         {
-            self.view.with_state(|state| state.check_budget(txn)).map_err(status_of_refusal)?;
+            self.replica.view.with_state(|state| state.check_budget(txn)).map_err(status_of_refusal)?;
         }
         let caller = self.may_propose(client, &command).await?;
         let is_write = matches!(Kind::of(&command), Some(Kind::Put | Kind::DeleteRange | Kind::Txn));
@@ -148,7 +140,7 @@ impl Shared {
     async fn submit(&self, command: Command, caller: Option<Caller>) -> Result<Reply, Status> {
         let (kind, key, began) = (Kind::of(&command), slow_requests::key(&command), Instant::now());
         let is_renewal = matches!(command, Command::KeepAlive { .. });
-        let outcome = self.proposer.propose(command, caller).await;
+        let outcome = self.replica.proposer.propose(command, caller).await;
         if let Some(kind) = kind {
             self.metrics.request(kind, outcome.is_ok(), began.elapsed(), &key);
         }
@@ -166,7 +158,7 @@ impl Shared {
     /// Linearizable read barrier (ReadIndex): waits until everything that was acknowledged before the call is visible
     /// here.
     pub async fn confirm(&self) -> Result<(), Status> {
-        self.reads.confirm().await.map_err(|unconfirmed| match unconfirmed {
+        self.replica.reads.confirm().await.map_err(|unconfirmed| match unconfirmed {
             Unconfirmed::Timeout => status::TIMEOUT.into(),
             Unconfirmed::TooMany => status::TOO_MANY_REQUESTS.into(),
             Unconfirmed::Stopped => status::STOPPED.into(),

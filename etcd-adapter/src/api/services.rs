@@ -173,7 +173,7 @@ const FOR_LEARNERS: [&str; 3] =
 /// Refuses calls to a learner, except those of [`FOR_LEARNERS`]. An unknown method passes this check, so that routing
 /// reports it as unknown.
 fn check_learner(path: &str, shared: &Shared) -> Result<(), Status> {
-    if calls::method(path).is_some() && !FOR_LEARNERS.contains(&path) && shared.is_learner() {
+    if calls::method(path).is_some() && !FOR_LEARNERS.contains(&path) && shared.replica.is_learner() {
         Err(status::NOT_SUPPORTED_FOR_LEARNER.into())
     } else {
         Ok(())
@@ -186,5 +186,5 @@ fn check_metadata(headers: &HeaderMap, shared: &Shared) -> Result<(), Status> {
         return Err(status::INVALID_CLIENT_API_VERSION.into());
     }
     let required = headers.get_all("hasleader").iter().any(|value| value == "true");
-    if required && !shared.has_leader() { Err(shared.no_leader()) } else { Ok(()) }
+    if required && !shared.replica.has_leader() { Err(shared.no_leader()) } else { Ok(()) }
 }

@@ -141,7 +141,7 @@ async fn wait_for_each_earlier(
 
 /// Waits until the key that was created at this revision is deleted.
 async fn wait_for_end(shared: &Arc<Shared>, client: &Credentials, key: Bytes, created: i64) -> Result<(), Status> {
-    let mut session = Session::open(&shared.hub);
+    let mut session = Session::open(&shared.replica.hub);
     let keys = Keys::of_request(key.clone(), Bytes::new()).expect("a single key is a valid key range");
     session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
     loop {

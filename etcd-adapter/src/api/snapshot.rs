@@ -62,7 +62,7 @@ pub fn stream(shared: Arc<Shared>) -> Response<ReceiverStream<Message>> {
 async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<Message>) -> Result<(), Status> {
     let began = Instant::now();
     let claim = claim(shared, sending).await?;
-    let snapshot = shared.snapshots.open().await.map_err(|closed| status_of(shared, closed))?;
+    let snapshot = shared.replica.snapshots.open().await.map_err(|closed| status_of(shared, closed))?;
     let mut file = {
         let term = shared.raft_term();
         run_blocking(shared, move || File::begin(snapshot, term))
@@ -112,7 +112,7 @@ fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse>
 
 /// Claims the memory that is needed to send a snapshot.
 async fn claim(shared: &Shared, sending: &Arc<Sending>) -> Result<Claim, Status> {
-    let versions = shared.view.with_state(|state| state.index().versions()) as usize;
+    let versions = shared.replica.view.with_state(|state| state.index().versions()) as usize;
     let piece = PIECE_BYTES + shared.message_bytes_max();
     let mut attempt = shared.attempt(shared.memory.answers.claim_of(sending), status::TOO_MANY_REQUESTS);
     loop {
@@ -137,7 +137,7 @@ fn status_of(shared: &Shared, closed: Closed) -> Status {
             "etcdserver: the snapshot was closed, because this member needs its space: save it faster, or from another member",
         ),
         Closed::Stopped => status::STOPPED.into(),
-        Closed::Store(error) => match shared.view.record_failure::<()>(Err(ReadError::Store(error))) {
+        Closed::Store(error) => match shared.replica.view.record_failure::<()>(Err(ReadError::Store(error))) {
             Err(error) => error.into(),
             Ok(()) => status::STOPPED.into(),
         },

@@ -182,10 +182,10 @@ fn decode<Request: Message + Default + 'static>(
     call: Unary,
     message: Bytes,
 ) -> Result<Request, Status> {
-    if !matches!(call.method, Method::Range) && shared.is_learner() {
+    if !matches!(call.method, Method::Range) && shared.replica.is_learner() {
         return Err(status::NOT_SUPPORTED_FOR_LEARNER.into());
     }
-    if call.leader_required && !shared.has_leader() {
+    if call.leader_required && !shared.replica.has_leader() {
         return Err(shared.no_leader());
     }
     proto::codec::decode_etcd(message)

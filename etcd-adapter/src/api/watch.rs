@@ -92,13 +92,13 @@ impl tonic::server::StreamingService<WatchRequest> for Open {
         Box::pin(async move {
             let (leader_required, drain) = (require_leader(&request), drain_of(&request));
             let client = Credentials::of(&request);
-            if leader_required && !shared.has_leader() {
+            if leader_required && !shared.replica.has_leader() {
                 return Err(shared.no_leader());
             }
             let sending = Arc::<Sending>::default();
             let (outbound, responses) = Outbound::new(shared.memory.watches.clone(), sending.clone());
             let stream = Stream {
-                session: Session::open(&shared.hub),
+                session: Session::open(&shared.replica.hub),
                 watchers_memory: [&shared.memory.watchers, &shared.memory.watches].map(|pool| pool.count(0)),
                 shared,
                 outbound,

@@ -1,7 +1,6 @@
 //! Answers health checks and metrics requests, even while the adapter is still starting.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
@@ -33,7 +32,6 @@ pub struct Health {
     pub progress: Progress,
     /// Set once clients can be served.
     pub shared: OnceLock<Arc<Shared>>,
-    pub ready: Arc<AtomicBool>,
 }
 
 impl Health {
@@ -53,22 +51,23 @@ impl Health {
         match self.shared.get() {
             None => all.push((self.progress.step().trouble(), true)),
             Some(shared) => {
-                let ApplyStatus { disagrees, stopped_by_level, .. } = *shared.apply_status.lock();
-                let has_alarm = |kind| shared.view.has_alarm(kind);
-                let is_full =
-                    has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() || shared.is_below_reserve();
+                let ApplyStatus { disagrees, stopped_by_level, .. } = *shared.replica.apply_status.lock();
+                let has_alarm = |kind| shared.replica.view.has_alarm(kind);
+                let is_full = has_alarm(AlarmKind::NoSpace)
+                    || shared.replica.journal_alarm().is_some()
+                    || shared.replica.is_below_reserve();
                 let quota = shared.config.limits.quota_bytes;
                 // `NO_STANDBY` is reported only while the journal answers. Without the journal no standby adapter can
                 // be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
-                let has_journal = shared.has_leader();
+                let has_journal = shared.replica.has_leader();
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
-                    (Trouble::STALE, shared.is_behind()),
+                    (Trouble::STALE, shared.replica.is_behind()),
                     (Trouble::UPGRADE_NEEDED, stopped_by_level.is_some()),
                     (Trouble::DISAGREES, disagrees.is_some() || has_alarm(AlarmKind::Corrupt)),
                     (Trouble::NO_SPACE, is_full),
-                    (Trouble::QUOTA, quota.is_some_and(|quota| shared.view.logical_bytes() > quota / 10 * 8)),
-                    (Trouble::FAILED_OVER, shared.proposer.is_failed_over()),
+                    (Trouble::QUOTA, quota.is_some_and(|quota| shared.replica.view.logical_bytes() > quota / 10 * 8)),
+                    (Trouble::FAILED_OVER, shared.replica.proposer.is_failed_over()),
                     (Trouble::NO_STANDBY, has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0)),
                 ]);
             }
@@ -91,9 +90,9 @@ impl HealthSource for Health {
                 }
             };
         };
-        let apply_status = *shared.apply_status.lock();
+        let apply_status = *shared.replica.apply_status.lock();
         match check {
-            Check::Applying => match shared.stuck_for() {
+            Check::Applying => match shared.replica.stuck_for() {
                 Some(stuck_for) => {
                     Err(format!("{}: nothing was applied for {} s", Trouble::STALE, stuck_for.as_secs()))
                 }
@@ -106,14 +105,14 @@ impl HealthSource for Health {
                     Err(format!("{}: another adapter has another state at {position}", Trouble::DISAGREES))
                 }
                 None => {
-                    if shared.view.has_alarm(AlarmKind::Corrupt) {
+                    if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
                         Err(format!("{}: alarm activated: CORRUPT", Trouble::DISAGREES))
                     } else {
                         Ok(())
                     }
                 }
             },
-            Check::SerializableRead => match shared.view.broken() {
+            Check::SerializableRead => match shared.replica.view.broken() {
                 Some(why) => Err(format!("{}: the store cannot be read: {why}", Trouble::RESTARTS)),
                 None => Ok(()),
             },
@@ -123,13 +122,13 @@ impl HealthSource for Health {
             },
             Check::LinearizableRead => {
                 let began = Instant::now();
-                let (trouble, why) = match timeout(Duration::from_secs(2), shared.reads.confirm()).await {
+                let (trouble, why) = match timeout(Duration::from_secs(2), shared.replica.reads.confirm()).await {
                     Ok(Ok(())) => return Ok(()),
                     Ok(Err(Unconfirmed::FailedOver)) => (Trouble::FAILED_OVER, "another adapter serves the clients"),
                     Ok(Err(Unconfirmed::Stopped)) => (Trouble::STOPPING, "this adapter is stopping"),
                     Ok(Err(Unconfirmed::TooMany)) => (Trouble::NO_JOURNAL, "too many reads wait for the journal"),
                     Ok(Err(Unconfirmed::Timeout)) | Err(_) => {
-                        if shared.reads.last_answer().is_some_and(|answer| answer.at > began) {
+                        if shared.replica.reads.last_answer().is_some_and(|answer| answer.at > began) {
                             (Trouble::STALE, "entries that the journal has are not applied yet")
                         } else {
                             (Trouble::NO_JOURNAL, "the journal does not answer")
@@ -140,28 +139,28 @@ impl HealthSource for Health {
             }
             // etcd's message, word for word.
             Check::NonLearner => {
-                if shared.is_learner() {
+                if shared.replica.is_learner() {
                     Err("not supported for learner".into())
                 } else {
                     Ok(())
                 }
             }
             Check::Leader => {
-                if shared.has_leader() {
+                if shared.replica.has_leader() {
                     Ok(())
                 } else {
                     Err("no leader".into())
                 }
             }
             Check::NoSpaceAlarm => {
-                if shared.view.has_alarm(AlarmKind::NoSpace) || shared.journal_alarm().is_some() {
+                if shared.replica.view.has_alarm(AlarmKind::NoSpace) || shared.replica.journal_alarm().is_some() {
                     Err("NOSPACE".into())
                 } else {
                     Ok(())
                 }
             }
             Check::CorruptAlarm => {
-                if shared.view.has_alarm(AlarmKind::Corrupt) {
+                if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
                     Err("CORRUPT".into())
                 } else {
                     Ok(())
@@ -172,13 +171,13 @@ impl HealthSource for Health {
 
     fn hash(&self) -> String {
         let Some(shared) = self.shared.get() else { return "null".into() };
-        let ApplyStatus { applied, hash, flushed, disagrees, .. } = *shared.apply_status.lock();
+        let ApplyStatus { applied, hash, flushed, disagrees, .. } = *shared.replica.apply_status.lock();
         let page = serde_json::json!({
             "name": shared.config.name,
-            "member": format!("{:x}", shared.member_id.get().copied().unwrap_or_default()),
+            "member": format!("{:x}", shared.replica.member_id.get().copied().unwrap_or_default()),
             "applied": applied.0,
             "flushed": flushed.0,
-            "revision": shared.view.revision(),
+            "revision": shared.replica.view.revision(),
             "hash": format!("{hash:032x}"),
             "disagrees_at": disagrees.map(|position| position.0),
         });
@@ -187,11 +186,11 @@ impl HealthSource for Health {
 
     fn usage(&self, prefix: &str) -> Result<String, String> {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
-        if shared.view.has_auth() {
+        if shared.replica.view.has_auth() {
             return Err("this page is not available while authentication is enabled".to_owned());
         }
         let prefix = Bytes::copy_from_slice(prefix.as_bytes());
-        let usage = shared.view.with_state(|state| state.index().usage(&prefix));
+        let usage = shared.replica.view.with_state(|state| state.index().usage(&prefix));
         let counted = shared.metrics.changes.all();
         let below = |part: &[u8]| {
             let changes = counted.iter().filter(|(counted, _)| counted.starts_with(part));

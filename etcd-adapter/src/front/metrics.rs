@@ -54,14 +54,14 @@ pub fn write(page: &mut Page, health: &Health, with_users: bool) {
 /// The metrics that exist once clients are served.
 fn serving(page: &mut Page, shared: &Shared, with_users: bool) {
     shared.calls.write(page);
-    let apply_status = *shared.apply_status.lock();
-    let member = shared.member_id.get().copied().unwrap_or_default();
+    let apply_status = *shared.replica.apply_status.lock();
+    let member = shared.replica.member_id.get().copied().unwrap_or_default();
     server(page, shared, &apply_status, member);
     store(page, shared);
     watchers_and_leases(page, shared);
     network(page, shared, member);
     of_adapter(page, shared, &apply_status);
-    if with_users || !shared.view.has_auth() {
+    if with_users || !shared.replica.view.has_auth() {
         by_client(page, shared);
     }
 }
@@ -95,14 +95,14 @@ fn starting(page: &mut Page, step: &Step) {
 
 fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: u64) {
     let m = &*shared.metrics;
-    let own_alarm = shared.journal_alarm();
+    let own_alarm = shared.replica.journal_alarm();
     let alarms_of = |state: &State| state.alarms().chain(own_alarm).collect::<Vec<_>>();
-    let (leader, alarms) = shared.view.with_state(|state| (state.leader(), alarms_of(state)));
+    let (leader, alarms) = shared.replica.view.with_state(|state| (state.leader(), alarms_of(state)));
     let tail = tail_of(shared, apply_status);
-    let (unresolved, _) = shared.proposer.depth();
-    page.one(etcd_server_has_leader, u8::from(shared.has_leader()));
+    let (unresolved, _) = shared.replica.proposer.depth();
+    page.one(etcd_server_has_leader, u8::from(shared.replica.has_leader()));
     page.one(etcd_server_is_leader, u8::from(leader == member));
-    page.one(etcd_server_is_learner, u8::from(shared.is_learner()));
+    page.one(etcd_server_is_learner, u8::from(shared.replica.is_learner()));
     page.one(etcd_server_leader_changes_seen_total, apply_status.terms);
     page.one(etcd_server_proposals_pending, unresolved);
     page.one(etcd_server_proposals_committed_total, tail.0.saturating_sub(1));
@@ -142,9 +142,11 @@ fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: 
 
 fn store(page: &mut Page, shared: &Shared) {
     let m = &*shared.metrics;
-    let (compacted, live, versions) =
-        shared.view.with_state(|state| (state.compact_revision(), state.index().live(), state.index().versions()));
-    let size = shared.view.logical_bytes();
+    let (compacted, live, versions) = shared
+        .replica
+        .view
+        .with_state(|state| (state.compact_revision(), state.index().live(), state.index().versions()));
+    let size = shared.replica.view.logical_bytes();
     // An append to the journal takes the place of etcd's WAL sync, because the journal makes entries durable.
     page.one(etcd_disk_wal_fsync_duration_seconds, &m.append);
     page.one(etcd_disk_wal_write_bytes_total, m.put_bytes.get());
@@ -161,7 +163,7 @@ fn store(page: &mut Page, shared: &Shared) {
     page.one(etcd_mvcc_delete_total, m.deletes.get());
     page.one(etcd_mvcc_txn_total, m.txns.get());
     page.one(etcd_mvcc_range_total, m.ranges.get());
-    page.one(etcd_debugging_mvcc_current_revision, shared.view.revision());
+    page.one(etcd_debugging_mvcc_current_revision, shared.replica.view.revision());
     page.one(etcd_debugging_mvcc_compact_revision, compacted);
     page.one(etcd_debugging_mvcc_keys_total, live);
     page.one(etcd_debugging_mvcc_total_put_size_in_bytes, m.put_bytes.get());
@@ -171,14 +173,14 @@ fn store(page: &mut Page, shared: &Shared) {
     page.one(etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds, &m.compaction_pause);
     page.one(etcd_debugging_mvcc_db_compaction_total_duration_milliseconds, &m.compaction);
     page.one(adapter_versions, versions);
-    page.one(adapter_swept_revision, shared.view.store().swept());
+    page.one(adapter_swept_revision, shared.replica.view.store().swept());
 }
 
 fn watchers_and_leases(page: &mut Page, shared: &Shared) {
     let m = &*shared.metrics;
-    let (watchers, behind) = shared.hub.counts();
+    let (watchers, behind) = shared.replica.hub.counts();
     page.one(etcd_debugging_mvcc_watcher_total, watchers);
-    page.one(etcd_debugging_mvcc_watch_stream_total, shared.hub.sessions());
+    page.one(etcd_debugging_mvcc_watch_stream_total, shared.replica.hub.sessions());
     page.one(etcd_debugging_mvcc_slow_watcher_total, behind);
     page.one(etcd_debugging_mvcc_events_total, m.events.get());
     page.one(etcd_debugging_mvcc_pending_events_total, 0);
@@ -191,8 +193,8 @@ fn watchers_and_leases(page: &mut Page, shared: &Shared) {
     page.one(etcd_debugging_lease_renewed_total, m.leases_renewed.get());
     page.one(etcd_debugging_lease_ttl_total, &m.lease_ttl);
     page.one(etcd_debugging_server_lease_expired_total, m.leases_expired.get());
-    page.one(etcd_debugging_auth_revision, shared.view.with_state(|state| state.auth().revision()));
-    page.one(adapter_leases, shared.view.with_state(|state| state.leases().len()));
+    page.one(etcd_debugging_auth_revision, shared.replica.view.with_state(|state| state.auth().revision()));
+    page.one(adapter_leases, shared.replica.view.with_state(|state| state.leases().len()));
 }
 
 /// Network metrics. etcd's metrics about peers (the other Raft members) describe the connection to the journal here.
@@ -208,7 +210,7 @@ fn network(page: &mut Page, shared: &Shared, member: u64) {
     page.each(etcd_network_peer_received_bytes_total, [(journal, m.journal.received.get())]);
     let member = format!("{member:x}");
     let ends = [member.as_str(), "journal"];
-    page.each(etcd_network_active_peers, [(ends, u8::from(shared.has_leader()))]);
+    page.each(etcd_network_active_peers, [(ends, u8::from(shared.replica.has_leader()))]);
     page.each(etcd_network_disconnected_peers_total, [(ends, m.disconnected.get())]);
     page.each(etcd_network_known_peers, [(ends, 1)]);
     // Send failures are always reported as 0, because a send fails only if the client has disconnected.
@@ -229,14 +231,15 @@ fn network(page: &mut Page, shared: &Shared, member: u64) {
 fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
     let m = &*shared.metrics;
     let tail = tail_of(shared, apply_status);
-    let (_, waiting) = shared.proposer.depth();
+    let (_, waiting) = shared.replica.proposer.depth();
     page.one(adapter_commands_waiting, waiting);
     memory(page, &shared.memory);
     positions(page, apply_status.applied, tail);
     page.one(adapter_flushed_position, apply_status.flushed);
-    let behind = shared.reads.behind_for().unwrap_or_default();
+    let behind = shared.replica.reads.behind_for().unwrap_or_default();
     page.one(adapter_apply_lag_seconds, behind.as_secs_f64());
-    let age = shared.reads.last_answer().map_or(f64::INFINITY, |answer| (answer.at.elapsed() + behind).as_secs_f64());
+    let age =
+        shared.replica.reads.last_answer().map_or(f64::INFINITY, |answer| (answer.at.elapsed() + behind).as_secs_f64());
     page.one(adapter_view_age_seconds, if age.is_finite() { age.to_string() } else { "+Inf".to_owned() });
     page.one(adapter_entries_applied_total, m.entries.get());
     page.one(adapter_commands_applied_total, m.commands.get());
@@ -249,7 +252,7 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
     page.one(adapter_hash_disagreements_total, apply_status.disagreed);
     page.one(adapter_replays_total, crate::replica::boot::stores_dropped());
     by_part(page, shared);
-    let progress = *shared.checkpoints.lock();
+    let progress = *shared.replica.checkpoints.lock();
     page.one(adapter_checkpoint_written_bytes, progress.written_bytes);
     page.one(adapter_checkpoints_registered_total, progress.registered);
     page.one(adapter_checkpoints_given_up_total, progress.given_up);
@@ -259,11 +262,11 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
 /// Kubernetes, by resource kind). Writes nothing while authentication is enabled, because the labels would reveal key
 /// names.
 fn by_part(page: &mut Page, shared: &Shared) {
-    if shared.view.has_auth() {
+    if shared.replica.view.has_auth() {
         return;
     }
     let label = |part: &[u8]| [String::from_utf8_lossy(part).into_owned()];
-    let usage = shared.view.with_state(|state| {
+    let usage = shared.replica.view.with_state(|state| {
         let index = state.index();
         let parts = index.usage(&Bytes::new()).into_iter().take(PARTS_MAX);
         let below = parts.flat_map(|part| if part.part.is_empty() { vec![part] } else { index.usage(&part.part) });
@@ -298,5 +301,5 @@ fn positions(page: &mut Page, applied: Position, tail: Position) {
 }
 
 fn tail_of(shared: &Shared, apply_status: &ApplyStatus) -> Position {
-    shared.reads.last_answer().map_or(apply_status.applied, |answer| answer.tail.max(apply_status.applied))
+    shared.replica.reads.last_answer().map_or(apply_status.applied, |answer| answer.tail.max(apply_status.applied))
 }

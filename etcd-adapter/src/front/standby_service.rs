@@ -34,7 +34,9 @@ impl StandbyService {
 
 impl Host for StandbyService {
     fn answer(&self, request: TunnelRequest) -> Answer {
-        let serves = !self.own.lock().leaving().is_cancelled() && self.shared.is_ready() && !self.shared.is_learner();
+        let serves = !self.own.lock().leaving().is_cancelled()
+            && self.shared.replica.is_ready()
+            && !self.shared.replica.is_learner();
         if request.journal != self.ourselves.journal {
             Answer::OtherJournal
         } else if request == self.ourselves {
@@ -47,7 +49,7 @@ impl Host for StandbyService {
     }
 
     fn applied(&self) -> Position {
-        self.shared.view.applied()
+        self.shared.replica.view.applied()
     }
 }
 

@@ -4,7 +4,7 @@
 //! progress ([`advanced`]). The apply task, which executes the journal's entries, is alive as long as it keeps
 //! processing the keys of its current entry ([`Work`]). An entry has no time limit, because a restart would not help:
 //! the new process would have to apply the same entry again. But apply counts as stuck if it finishes no key of the
-//! entry for 300 s (`HUNG` in `api/readiness.rs`). A journal outage affects none of these signals.
+//! entry for 300 s (`HUNG` in `replica/readiness.rs`). A journal outage affects none of these signals.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};

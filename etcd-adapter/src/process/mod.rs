@@ -1,8 +1,9 @@
 //! Process infrastructure that is independent of etcd's semantics. For clients: [`drain`]. For the machine and its
-//! operator: [`store_space`], [`liveness`], [`log_format`] and [`progress_bar`].
+//! operator: [`store_space`], [`liveness`], [`log_format`] and [`progress_bar`]. Background [`tasks`] stop together.
 
 pub mod drain;
 pub mod liveness;
 pub mod log_format;
 pub mod progress_bar;
 pub mod store_space;
+pub mod tasks;

@@ -1,4 +1,4 @@
-//! This adapter's copy of the journal's state.
+//! This adapter's copy of the journal's state: the [`Replica`]. `start.rs` starts it, and wires its parts together.
 //!
 //! At its start, an adapter opens a store and applies the entries that the store lacks ([`boot`]), and takes its
 //! [`name`].
@@ -8,7 +8,8 @@
 //! Watchers get their changes from [`watch`]. Long readers hold a [`snapshot`].
 //!
 //! In the background, [`lease_clock`] decides when leases expire, [`auto_compaction`] when to compact, [`checkpoint`]
-//! writes checkpoints, and [`divergence`] compares state hashes. [`mod@env`] is what the simulation replaces.
+//! writes checkpoints, and [`divergence`] compares state hashes. `periodic_tasks` drives lease expiry,
+//! auto-compaction, feature levels and alarms. [`mod@env`] is what the simulation replaces.
 
 pub mod apply;
 pub mod auto_compaction;
@@ -19,8 +20,101 @@ pub mod env;
 pub mod lease_clock;
 pub mod linearizable;
 pub mod name;
+mod periodic_tasks;
 pub mod proposal;
+mod readiness;
 pub mod snapshot;
+mod start;
 pub mod store;
 pub mod view;
 pub mod watch;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::config::Config;
+use crate::process::liveness::Work;
+use crate::process::store_space::StoreSpace;
+use apply::SharedApplyStatus;
+use etcd_state::command::{AlarmAction, AlarmKind, Command};
+use etcd_state::mvcc::Alarm;
+use lease_clock::LeaseClock;
+use linearizable::ReadConfirmation;
+use proposal::Proposer;
+use snapshot::Snapshots;
+use view::View;
+use watch::Hub;
+
+#[cfg(test)]
+pub(crate) use periodic_tasks::TRIM_TICK;
+pub use start::{Background, Process};
+
+/// The journal's leader counts as lost if it has not answered for this many election timeouts.
+const LEADER_LOST_AFTER: u32 = 3;
+
+/// The handles to this adapter's copy of the journal. Its tasks run as long as its [`Background`] lives.
+pub struct Replica {
+    config: Config,
+    /// The hash that identifies the journal (see [`boot::journal_key`]).
+    pub(crate) journal_key: u64,
+    pub(crate) cluster_id: u64,
+    /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello` entry is applied.
+    pub member_id: OnceLock<u64>,
+    pub view: View,
+    pub proposer: Proposer,
+    pub(crate) reads: ReadConfirmation,
+    pub(crate) hub: Hub,
+    pub snapshots: Snapshots,
+    pub checkpoints: Arc<Mutex<checkpoint::Progress>>,
+    pub(crate) leases: Arc<Mutex<LeaseClock>>,
+    pub(crate) apply_status: SharedApplyStatus,
+    /// Progress of apply within the entry that it is working on.
+    work: Work,
+    /// Disk space of the store, if the store has a directory.
+    store_space: Option<StoreSpace>,
+    /// Whether this adapter's status reports say that it is ready.
+    reports_ready: Arc<AtomicBool>,
+}
+
+impl Replica {
+    /// Whether this adapter is the leader of the adapters, which does the work that exactly one adapter must do.
+    pub fn leads(&self) -> bool {
+        self.view.with_state(|state| Some(&state.leader()) == self.member_id.get())
+    }
+
+    /// Whether the journal answered recently, which means that it has a leader.
+    pub fn has_leader(&self) -> bool {
+        let lost_after = self.config.limits.election_timeout.max(Duration::from_secs(1)) * LEADER_LOST_AFTER;
+        self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
+    }
+
+    /// Whether this adapter joined as a learner and has not been promoted yet.
+    pub fn is_learner(&self) -> bool {
+        self.member_id.get().is_some_and(|own| self.view.is_learner(*own))
+    }
+
+    /// Whether the store has less disk space left than its reserve.
+    pub fn is_below_reserve(&self) -> bool {
+        self.store_space.as_ref().is_some_and(StoreSpace::is_below_reserve)
+    }
+
+    /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for lack of space.
+    /// Unlike other alarms, this one is not in the replicated state, and needs no disarming: it disappears once the
+    /// journal accepts writes again.
+    pub fn journal_alarm(&self) -> Option<Alarm> {
+        let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
+        let member = self.member_id.get().copied().unwrap_or_default();
+        raised.then_some(Alarm { kind: AlarmKind::NoSpace, member })
+    }
+
+    /// Proposes the NOSPACE alarm for all adapters, unless the alarm is already active.
+    pub fn raise_no_space(&self) {
+        let member = self.member_id.get().copied().unwrap_or_default();
+        if !self.view.has_alarm(AlarmKind::NoSpace) {
+            self.proposer.submit(Command::Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::NoSpace });
+        }
+    }
+}

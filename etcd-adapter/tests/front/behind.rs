@@ -116,7 +116,7 @@ fn cost_of_streams_that_reopen_in_the_past() {
             done.unwrap();
         }
     });
-    let first = shared.view.revision() - behind as i64 + 1;
+    let first = shared.replica.view.revision() - behind as i64 + 1;
     servers.block_on(async {
         for kind in 0..KINDS {
             put(format!("{}{}", prefix(kind), std::str::from_utf8(MARKER).unwrap()), kind).await.unwrap();

@@ -106,7 +106,7 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     until("there is a checkpoint", async || !registered(&journal).await.is_empty()).await;
     let alice = AuthUserAddRequest { name: "alice".into(), ..Default::default() };
     AuthClient::new(adapters[0].1.clone()).user_add(alice).await.unwrap();
-    let revision = adapters[0].0.shared.view.revision() - 20;
+    let revision = adapters[0].0.shared.replica.view.revision() - 20;
     KvClient::new(adapters[0].1.clone()).compact(CompactionRequest { revision, physical: false }).await.unwrap();
     let compacted = journal.check_tail().await.unwrap().tail;
     until(
@@ -161,7 +161,7 @@ impl Simulated {
     /// Puts a value that cannot be compressed.
     async fn put(&self, key: &str, bytes: usize) {
         let put = Put { key: key.to_owned().into(), value: noise(bytes), ..Default::default() };
-        assert!(self.adapter.shared.proposer.propose(Command::Put(put), None).await.unwrap().result.is_ok());
+        assert!(self.adapter.shared.replica.proposer.propose(Command::Put(put), None).await.unwrap().result.is_ok());
     }
 }
 
@@ -185,12 +185,12 @@ async fn an_uploader_may_die_at_any_step() {
         let two = Simulated::start(&journal, "two", Arc::default()).await;
         until("the second adapter registers", async || !registered(&journal).await.is_empty()).await;
         let first = registered(&journal).await;
-        let counted = two.adapter.shared.checkpoints.lock().registered;
+        let counted = two.adapter.shared.replica.checkpoints.lock().registered;
         assert_eq!((first.len(), counted), (1, 1), "{step:?}");
         // Let the first adapter continue. The journal refuses its next step, because the second adapter's checkpoint
         // has replaced the unfinished one.
         one.faulty.hold(false);
-        until("the upload is given up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
+        until("the upload is given up", async || one.adapter.shared.replica.checkpoints.lock().given_up == 1).await;
         assert_eq!(registered(&journal).await.first().map(|it| it.hash), first.first().map(|it| it.hash));
         two.put("k", 30_000).await;
         until("a second checkpoint is registered", async || registered(&journal).await.len() == 2).await;
@@ -231,7 +231,7 @@ async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     let one = Simulated::start(&journal, "one", Arc::default()).await;
     one.faulty.corrupt_next_piece();
     one.put("k", 30_000).await;
-    let given_up = || one.adapter.shared.checkpoints.lock().given_up;
+    let given_up = || one.adapter.shared.replica.checkpoints.lock().given_up;
     until("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
     assert!(registered(&journal).await.is_empty());
     let corrupted = checkpoints(&journal).await[0].id;
@@ -258,7 +258,7 @@ async fn no_checkpoint_is_registered_while_state_hashes_differ() {
     adapters[0].put("k", 30_000).await;
     until("a checkpoint is begun", async || !checkpoints(&journal).await.is_empty()).await;
     report_false_hash(&journal, "liar").await;
-    let given_up = || adapters.iter().map(|one| one.adapter.shared.checkpoints.lock().given_up).sum::<u64>();
+    let given_up = || adapters.iter().map(|one| one.adapter.shared.replica.checkpoints.lock().given_up).sum::<u64>();
     until("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
     assert!(registered(&journal).await.is_empty());
     until("a checkpoint is registered after the liar is gone", async || !registered(&journal).await.is_empty()).await;
@@ -275,9 +275,9 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
     until("the first piece is held", async || one.faulty.is_held()).await;
-    assert!(one.adapter.shared.snapshots.revoke_oldest());
+    assert!(one.adapter.shared.replica.snapshots.revoke_oldest());
     one.faulty.hold(false);
-    until("the upload is given up", async || one.adapter.shared.checkpoints.lock().given_up == 1).await;
+    until("the upload is given up", async || one.adapter.shared.replica.checkpoints.lock().given_up == 1).await;
     until("a retry is registered", async || !registered(&journal).await.is_empty()).await;
 }
 
@@ -316,16 +316,16 @@ async fn a_full_journal_is_trimmed_once_data_is_deleted() {
         for _ in 0..5 {
             journal.next(Fate::Rejected(Reason::OutOfSpace));
             let put = Command::Put(Put { key: "refused".into(), ..Default::default() });
-            shared.proposer.propose(put, None).await.unwrap_err();
+            shared.replica.proposer.propose(put, None).await.unwrap_err();
             sleep(Duration::from_secs(30)).await;
         }
-        shared.checkpoints.lock().registered
+        shared.replica.checkpoints.lock().registered
     };
     assert_eq!(checkpoints_after_refusals().await, 1, "a checkpoint of the same data frees nothing");
 
     let delete = DeleteRange { key: "k1".into(), range_end: "l".into(), ..Default::default() };
-    let revision = shared.proposer.propose(Command::DeleteRange(delete), None).await.unwrap().revision;
-    shared.proposer.propose(Command::Compact { revision }, None).await.unwrap();
+    let revision = shared.replica.proposer.propose(Command::DeleteRange(delete), None).await.unwrap().revision;
+    shared.replica.proposer.propose(Command::Compact { revision }, None).await.unwrap();
     assert_eq!(checkpoints_after_refusals().await, 2);
     let [older, newer] = registered(&journal).await[..] else { panic!("two checkpoints are kept") };
     assert!(newer.bytes < older.bytes / 2 && journal.describe().await.unwrap().start >= older.position);

@@ -174,13 +174,13 @@ async fn an_adapter_starts_and_serves_reads_on_a_full_journal() {
     let dir = tempfile::tempdir().unwrap();
     let (one, channel) = start(&faulty, dir.path(), "one").await;
     put(&channel, "k", "v", 0).await;
-    let member = one.shared.member_id.get().copied();
+    let member = one.shared.replica.member_id.get().copied();
     one.shutdown().await;
 
     faulty.set_full(true);
     let (one, channel) = start(&faulty, dir.path(), "one").await;
     assert_eq!(get(&channel, "k").await.unwrap(), "v");
-    assert_eq!(one.shared.member_id.get().copied(), member);
+    assert_eq!(one.shared.replica.member_id.get().copied(), member);
     let refused = PutRequest { key: bytes("k"), ..Default::default() };
     let refused = KvClient::new(channel.clone()).put(refused).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
@@ -271,12 +271,12 @@ async fn revisions_after_restores(times_ms: &[u64]) -> RangeInclusive<i64> {
         let env = Env { wall_clock: WallClock::new(move || now_ms), ..Env::default() };
         let faulty = Arc::new(FaultyJournal::wrap(&journal));
         let adapter = Adapter::start_in(config(dir.path(), "one"), env, Some(faulty), None).await.unwrap();
-        let first = adapter.shared.view.revision();
+        let first = adapter.shared.replica.view.revision();
         for _ in 0..60 {
             let put = Command::Put(Put { key: bytes("k"), ..Default::default() });
-            adapter.shared.proposer.propose(put, None).await.unwrap();
+            adapter.shared.replica.proposer.propose(put, None).await.unwrap();
         }
-        seen = first..=adapter.shared.view.revision();
+        seen = first..=adapter.shared.replica.view.revision();
         adapter.shutdown().await;
     }
     seen

@@ -54,7 +54,8 @@ async fn members(channel: &Channel) -> Vec<String> {
 
 /// Waits until this adapter's state shows the member as running, or as gone if `runs` is false.
 async fn until_runs(adapter: &Adapter, member: &str, runs: bool) {
-    let found = || adapter.shared.view.with_state(|state| state.member_named(member)?.producer.map(drop)).is_some();
+    let found =
+        || adapter.shared.replica.view.with_state(|state| state.member_named(member)?.producer.map(drop)).is_some();
     for _ in 0..120 {
         if found() == runs {
             return;

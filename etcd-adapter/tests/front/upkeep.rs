@@ -67,7 +67,7 @@ async fn cl_6_another_member_leads_after_the_leader_stops() {
     let (one, _) = start(&journal, "one", &[]).await;
     let (two, _) = start(&journal, "two", &[]).await;
     let (three, channel) = start(&journal, "three", &[]).await;
-    let id = |adapter: &Adapter| *adapter.shared.member_id.get().unwrap();
+    let id = |adapter: &Adapter| *adapter.shared.replica.member_id.get().unwrap();
     let (first, second, last) = (id(&one), id(&two), id(&three));
     assert_eq!(leader(&channel).await, (first, 2));
     let until_leads = async |member: u64, term: u64| {

@@ -43,7 +43,7 @@ impl From<TooLong> for Status {
 
 impl AuthService {
     fn header(&self) -> Option<ResponseHeader> {
-        Some(self.0.header(self.0.view.revision()))
+        Some(self.0.header(self.0.replica.view.revision()))
     }
 
     async fn change(&self, client: &Credentials, command: AuthCommand) -> Result<(), Status> {
@@ -55,7 +55,7 @@ impl AuthService {
                 | AuthCommand::RoleAdd { .. }
                 | AuthCommand::RoleGrant { .. }
         );
-        if may_grow && self.0.view.with_state(|state| state.auth().record_bytes()) > BYTES_MAX {
+        if may_grow && self.0.replica.view.with_state(|state| state.auth().record_bytes()) > BYTES_MAX {
             return Err(status::NO_SPACE.into());
         }
         let what = format!("{command:?}");
@@ -72,7 +72,7 @@ impl AuthService {
     ) -> Result<T, Status> {
         self.0.confirm().await?;
         let caller = self.0.caller(client).await?;
-        let read = self.0.view.published(|state| read(state.auth(), &caller)).await;
+        let read = self.0.replica.view.published(|state| read(state.auth(), &caller)).await;
         read.map_err(|refusal| status_of_refusal(refusal.into()))
     }
 
@@ -81,7 +81,7 @@ impl AuthService {
     async fn log_in(&self, name: &str, password: &str) -> Result<String, Status> {
         let shared = &self.0;
         loop {
-            let (revision, user) = shared.view.with_state(|state| {
+            let (revision, user) = shared.replica.view.with_state(|state| {
                 let auth = state.auth();
                 (auth.revision(), auth.is_enabled().then(|| auth.users().get(name).cloned()))
             });

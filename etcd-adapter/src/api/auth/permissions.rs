@@ -16,16 +16,17 @@ impl Shared {
     /// Identifies the client of a call: by its token, or else by its certificate. Returns a `Caller` with an empty user
     /// name if the client presents neither, or if authentication is disabled.
     pub async fn caller(&self, client: &Credentials) -> Result<Caller, Status> {
-        if !self.view.has_auth() {
+        if !self.replica.view.has_auth() {
             return Ok(Caller::default());
         }
         if let Some(token) = &client.token {
             return self.tokens.caller(self, token).await?.ok_or_else(|| status::INVALID_AUTH_TOKEN.into());
         }
         Ok(match &client.common_name.0 {
-            Some(name) if self.config.auth.by_certificate => {
-                Caller { user: name.to_string(), revision: self.view.with_state(|state| state.auth().revision()) }
-            }
+            Some(name) if self.config.auth.by_certificate => Caller {
+                user: name.to_string(),
+                revision: self.replica.view.with_state(|state| state.auth().revision()),
+            },
             _ => Caller::default(),
         })
     }
@@ -38,8 +39,11 @@ impl Shared {
         check: impl FnOnce(&State, &Caller) -> Result<(), E>,
     ) -> Result<Caller, Status> {
         let caller = self.caller(client).await?;
-        if self.view.has_auth() {
-            self.view.with_state(|state| check(state, &caller)).map_err(|refusal| status_of_refusal(refusal.into()))?;
+        if self.replica.view.has_auth() {
+            self.replica
+                .view
+                .with_state(|state| check(state, &caller))
+                .map_err(|refusal| status_of_refusal(refusal.into()))?;
         }
         Ok(caller)
     }
@@ -74,7 +78,7 @@ impl Shared {
     /// Checks after a read that users and roles have not changed since the read began. Otherwise the client might see
     /// data that was written after it lost its permission.
     pub fn check_unchanged(&self, caller: &Caller) -> Result<(), Status> {
-        let is_same = || self.view.with_state(|state| state.auth().revision()) == caller.revision;
+        let is_same = || self.replica.view.with_state(|state| state.auth().revision()) == caller.revision;
         if caller.revision == 0 || is_same() { Ok(()) } else { Err(status::OLD_AUTH_REVISION.into()) }
     }
 

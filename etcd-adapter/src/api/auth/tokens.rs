@@ -49,7 +49,8 @@ impl Tokens {
         let ttl = match &self.kind {
             config::Tokens::Signed(jwt) => {
                 let token = jwt.issue(user, revision, now / 1000).map_err(|why| Status::unknown(why.to_string()))?;
-                return Ok(shared.view.with_state(|state| state.auth().revision() == revision).then_some(token));
+                let is_current = shared.replica.view.with_state(|state| state.auth().revision() == revision);
+                return Ok(is_current.then_some(token));
             }
             config::Tokens::Simple { ttl } => *ttl,
         };
@@ -64,7 +65,7 @@ impl Tokens {
         answer_of(reply)?;
         // The token ends with the applied position, which covers the login. An adapter that does not find the login can
         // tell from this position whether it must catch up first: see `caller`.
-        Ok(Some(format!("{letters}.{}", shared.view.applied())))
+        Ok(Some(format!("{letters}.{}", shared.replica.view.applied())))
     }
 
     /// The user that a token belongs to. `None` if the token is invalid or has expired.
@@ -77,13 +78,13 @@ impl Tokens {
         let digest = digest_of(letters);
         let find = || {
             let newest_until = until(self.clock.now_ms(), ttl);
-            shared.view.with_state(|state| {
+            shared.replica.view.with_state(|state| {
                 let login = state.auth().token(digest).filter(|login| !login.is_from_the_future(newest_until))?;
                 Some((Caller { user: login.user.clone(), revision: state.auth().revision() }, login.until))
             })
         };
         let mut found = find();
-        if found.is_none() && position.parse().is_ok_and(|position: u64| position > shared.view.applied().0) {
+        if found.is_none() && position.parse().is_ok_and(|position: u64| position > shared.replica.view.applied().0) {
             shared.confirm().await?;
             found = find();
         }
@@ -91,7 +92,7 @@ impl Tokens {
         let Some((caller, ends)) = found.filter(|(_, ends)| now < *ends) else { return Ok(None) };
         if ends < now + ttl.as_millis() as u64 && self.is_first((digest, ends)) {
             let renew = AuthCommand::Renew { token: digest, until: until(now, ttl) };
-            shared.proposer.submit(Command::Auth(renew));
+            shared.replica.proposer.submit(Command::Auth(renew));
         }
         Ok(Some(caller))
     }

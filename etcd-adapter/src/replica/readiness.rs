@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Shared;
+use super::Replica;
 
 /// If the journal has not answered for this long, this adapter stops being ready, because other adapters may still
 /// reach the journal. The limit is longer than an election of the journal's leader, because during an election no
@@ -18,7 +18,7 @@ const STALLED: Duration = Duration::from_secs(10);
 /// command again.
 const HUNG: Duration = Duration::from_secs(300);
 
-impl Shared {
+impl Replica {
     /// Whether this adapter is ready, which means that its clients would gain nothing by moving to another adapter. A
     /// learner can be ready although it refuses most calls. Its clients then stay here and get errors that explain the
     /// refusal.

@@ -1,4 +1,4 @@
-//! The adapter's periodic tasks: they expire leases, compact, raise the feature level, raise and disarm the NOSPACE
+//! The replica's periodic tasks: they expire leases, compact, raise the feature level, raise and disarm the NOSPACE
 //! alarm, and log when the journal does not answer.
 
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use journal_client::Journal;
 use proto::Trouble;
 use tokio::time::Instant;
 
-use crate::api::Shared;
+use super::Replica;
 use crate::config::AutoCompaction;
 use crate::replica::auto_compaction::Schedule;
 use crate::replica::lease_clock::{self, LEADER_ENTRY_EVERY};
@@ -32,108 +32,108 @@ const STORE_SPACE_TICK: Duration = Duration::from_secs(1);
 
 /// Proposes the commands of the lease clock, such as lease expiries, and takes over the leadership from a leader that
 /// has become silent.
-pub async fn run_lease_clock(shared: Arc<Shared>) {
+pub async fn run_lease_clock(replica: Arc<Replica>) {
     let mut ticks = tokio::time::interval(lease_clock::TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut may_lead_from = Instant::now();
     loop {
         ticks.tick().await;
         let (leader, term, is_alone) =
-            shared.view.with_state(|state| (state.leading_producer(), state.term(), state.producers().len() < 2));
-        let (now, last_entry) = (Instant::now(), shared.proposer.last_applied());
-        let leads = shared.proposer.producer() == Some(leader);
-        let due = shared.leases.lock().tick(now, last_entry, (!leads).then_some(leader));
-        due.proposals.into_iter().for_each(|command| shared.proposer.submit(command));
+            replica.view.with_state(|state| (state.leading_producer(), state.term(), state.producers().len() < 2));
+        let (now, last_entry) = (Instant::now(), replica.proposer.last_applied());
+        let leads = replica.proposer.producer() == Some(leader);
+        let due = replica.leases.lock().tick(now, last_entry, (!leads).then_some(leader));
+        due.proposals.into_iter().for_each(|command| replica.proposer.submit(command));
         if due.leader_is_silent
             && now >= may_lead_from
-            && !shared.is_learner()
-            && let Some(target) = shared.member_id.get().copied()
+            && !replica.is_learner()
+            && let Some(target) = replica.member_id.get().copied()
         {
             tracing::info!(term, "the leading adapter is silent, taking over the leadership");
-            shared.proposer.submit(Command::MoveLeader { target, term });
+            replica.proposer.submit(Command::MoveLeader { target, term });
             may_lead_from = now + LEAD_AGAIN;
         }
         // Send a status report if the lease clock needs an entry. An idle leader also sends one, because the other
         // adapters would take over the leadership if it stayed silent.
         let is_quiet = last_entry.is_some_and(|sent| now.duration_since(sent) >= LEADER_ENTRY_EVERY);
         if due.needs_entry || (leads && !is_alone && is_quiet) {
-            drop(shared.proposer.report());
+            drop(replica.proposer.report());
         }
     }
 }
 
 /// Trims an ephemeral journal up to the applied position. Such a journal exists only in this process, so no adapter
 /// will read the applied entries again.
-pub async fn trim_applied(shared: Arc<Shared>, journal: Arc<dyn Journal>) {
+pub async fn trim_applied(replica: Arc<Replica>, journal: Arc<dyn Journal>) {
     loop {
         tokio::time::sleep(TRIM_TICK).await;
-        let _ = journal.trim(shared.view.applied()).await;
+        let _ = journal.trim(replica.view.applied()).await;
     }
 }
 
 /// Automatic compaction. Only the adapter that leads proposes it.
-pub async fn auto_compact(shared: Arc<Shared>) {
-    if shared.config.compaction == AutoCompaction::Off {
+pub async fn auto_compact(replica: Arc<Replica>) {
+    if replica.config.compaction == AutoCompaction::Off {
         return;
     }
-    let mut schedule = Schedule::new(shared.config.compaction, Instant::now());
+    let mut schedule = Schedule::new(replica.config.compaction, Instant::now());
     loop {
         tokio::time::sleep(COMPACTION_TICK).await;
-        let Some(revision) = schedule.due(Instant::now(), shared.view.revision()) else { continue };
-        if shared.leads() && revision > shared.view.compact_revision().max(0) {
+        let Some(revision) = schedule.due(Instant::now(), replica.view.revision()) else { continue };
+        if replica.leads() && revision > replica.view.compact_revision().max(0) {
             tracing::info!(revision, "starting an automatic compaction");
-            let _ = shared.proposer.propose_here(Command::Compact { revision }).await;
+            let _ = replica.proposer.propose_here(Command::Compact { revision }).await;
         }
     }
 }
 
 /// Raises the feature level once all live adapters understand the next one. Only the adapter that leads proposes it.
-pub async fn raise_level(shared: Arc<Shared>) {
+pub async fn raise_level(replica: Arc<Replica>) {
     loop {
         tokio::time::sleep(LEVEL_TICK).await;
-        if let Some(level) = shared.view.with_state(State::next_level).filter(|_| shared.leads()) {
+        if let Some(level) = replica.view.with_state(State::next_level).filter(|_| replica.leads()) {
             tracing::info!(level, "raising the feature level, because all adapters support the next one");
-            shared.proposer.submit(Command::RaiseLevel { level });
+            replica.proposer.submit(Command::RaiseLevel { level });
         }
     }
 }
 
 /// Disarms the NOSPACE alarms once there is disk space again, if the operator has enabled automatic disarming.
-pub async fn auto_disarm(shared: Arc<Shared>) {
-    if !shared.config.auto_disarm {
+pub async fn auto_disarm(replica: Arc<Replica>) {
+    if !replica.config.auto_disarm {
         return;
     }
-    let quota = shared.config.limits.quota_bytes.unwrap_or(u64::MAX);
+    let quota = replica.config.limits.quota_bytes.unwrap_or(u64::MAX);
     loop {
         tokio::time::sleep(DISARM_TICK).await;
         // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of free space, so that
         // the next write does not raise the alarm again.
-        if shared.view.logical_bytes() > quota / 10 * 9 || shared.is_below_reserve() {
+        if replica.view.logical_bytes() > quota / 10 * 9 || replica.is_below_reserve() {
             continue;
         }
         // Only the adapter that raised an alarm knows whether its own disk has space again. So leave the alarms of
         // other live adapters to them, and disarm only this member's alarms and those of members without a live
         // adapter.
-        let raised: Vec<_> = shared.view.with_state(|state| {
+        let raised: Vec<_> = replica.view.with_state(|state| {
             let lives = |id: u64| state.member(id).is_some_and(|member| member.producer.is_some());
-            let is_ours = |id: u64| shared.member_id.get() == Some(&id) || !lives(id);
+            let is_ours = |id: u64| replica.member_id.get() == Some(&id) || !lives(id);
             state.alarms().filter(|alarm| alarm.kind == AlarmKind::NoSpace && is_ours(alarm.member)).collect()
         });
         for alarm in raised {
             tracing::info!("enough space is free again, disarming the NOSPACE alarm");
             let (action, member, kind) = (AlarmAction::Deactivate, alarm.member, alarm.kind);
-            shared.proposer.submit(Command::Alarm { action, member, kind });
+            replica.proposer.submit(Command::Alarm { action, member, kind });
         }
     }
 }
 
 /// Logs when the journal stops answering, and when it answers again. A failover of the journal is too short to be
 /// logged.
-pub async fn watch_journal(shared: Arc<Shared>) {
+pub async fn watch_journal(replica: Arc<Replica>) {
     let (mut answered, mut lost) = (false, false);
     loop {
         tokio::time::sleep(JOURNAL_TICK).await;
-        let answers = shared.has_leader();
+        let answers = replica.has_leader();
         if answered && !answers {
             tracing::error!(
                 trouble = %Trouble::NO_JOURNAL,
@@ -149,8 +149,8 @@ pub async fn watch_journal(shared: Arc<Shared>) {
 
 /// Watches the store's free disk space, and raises the NOSPACE alarm early enough that deletes and compactions still
 /// have space to run.
-pub async fn watch_store_space(shared: Arc<Shared>) {
-    let Some(store_space) = &shared.store_space else { return };
+pub async fn watch_store_space(replica: Arc<Replica>) {
+    let Some(store_space) = &replica.store_space else { return };
     let mut ballast = false;
     loop {
         if !ballast {
@@ -168,13 +168,13 @@ pub async fn watch_store_space(shared: Arc<Shared>) {
                         "free disk space is below the reserve, refusing writes"
                     );
                 }
-                if shared.snapshots.revoke_oldest() {
+                if replica.snapshots.revoke_oldest() {
                     tracing::warn!("closed the oldest snapshot, because it kept the store from dropping old rows");
                 }
                 // Raise the alarm now if the store has no compacted rows left to delete. Otherwise the deletion will
                 // soon free space, so raise the alarm only once half of the reserve is used.
-                if shared.view.is_swept() || store_space.falls_short(2).unwrap_or(true) {
-                    shared.raise_no_space();
+                if replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true) {
+                    replica.raise_no_space();
                 }
             }
             Ok(false) if was_below_reserve => {
