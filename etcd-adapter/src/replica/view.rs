@@ -172,6 +172,11 @@ impl View {
     /// The versions that a compaction makes unreadable are deleted long after this call, so a read that began just
     /// before the compaction still finds them.
     pub fn publish(&self, published: Published) {
+        // A view shows one `State` for its whole life, because a rebuilt store gets a new view. Even a restore of the
+        // journal only raises that state's revision.
+        let Published { revision, applied, .. } = published;
+        assert!(revision >= self.revision(), "the revision must not go back: {revision} after {}", self.revision());
+        assert!(applied >= self.applied(), "the position must not go back: {applied} after {}", self.applied());
         self.0.logical_bytes.store(published.logical_bytes, Ordering::Relaxed);
         self.0.learners.store(published.learners, Ordering::Release);
         // Store this before the revision, so that a reader that sees protected data also sees that it must check

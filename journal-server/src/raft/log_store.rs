@@ -230,7 +230,8 @@ mod tests {
             journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads");
             journal_log::spawn_keeper_thread(keeper, "keeper".into()).expect("there are threads");
             let genesis = GroupState::Catalogue(Catalogue::default());
-            let progress = Arc::new(ProgressTracker::new(1));
+            // The suite applies entries without committing them, so begin with a tail above all its positions.
+            let progress = Arc::new(ProgressTracker::new(u64::MAX));
             let machine = StateMachine::recover(log.clone(), progress.clone(), Offload::Inline, genesis);
             let machine = machine.expect("an empty log has no state");
             Ok((Open(log.clone()), LogStore::new(log, progress, Offload::Inline), machine))

@@ -230,7 +230,11 @@ impl Hub {
                 }
             };
             for row in rows {
-                debug_assert!(row.at.main > state.revision && row.at.main <= revision);
+                let (main, before) = (row.at.main, state.revision);
+                assert!(
+                    before < main && main <= revision,
+                    "an event of revision {main} is not in ({before}, {revision}]"
+                );
                 let event = Event::new(row, &state.memory);
                 let with_prev = state.hand_out(&event, &mut staged);
                 if !with_prev.is_empty() {

@@ -87,7 +87,7 @@ impl Outline {
 
     /// Removes everything up to an id that the log holds.
     pub(crate) fn purge(&mut self, upto: LogId) {
-        debug_assert!(self.contains(upto));
+        assert!(self.contains(upto), "the purge mark {upto} is not in the log");
         let next = LogId::new(0, upto.position + 1);
         let following = self.id_at(next.position);
         let keep_from = self.term_starts.partition_point(|start| start.position <= upto.position);

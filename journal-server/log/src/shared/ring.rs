@@ -29,7 +29,8 @@ impl Ring {
     }
 
     pub(crate) fn push(&mut self, entry: LogEntry) {
-        debug_assert!(self.entries.back().is_none_or(|last| last.id.position + 1 == entry.id.position));
+        let follows = self.entries.back().is_none_or(|last| last.id.position + 1 == entry.id.position);
+        assert!(follows, "entry {} does not follow the last entry of the ring", entry.id);
         self.bytes += entry.weight();
         self.budget.take(entry.weight());
         self.entries.push_back(entry);

@@ -441,7 +441,9 @@ impl FrameLayout {
         self.fill_block(ops);
         ops.close_write(&self.active.file);
         ops.sync(&self.active.file);
-        self.active.synced = self.active.offset;
+        let Active { synced, offset, .. } = self.active;
+        assert!(offset >= synced, "a segment's synced offset must not go back: {offset} after {synced}");
+        self.active.synced = offset;
         self.active.file_bytes = self.active.file_bytes.max(self.active.offset);
         ops.effects.push(Effect::End {
             segment: self.active.number,

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::format::{SUB_IDLE, SUB_LONG_IDLE, SUB_STOP};
-use super::types::{Done, LogEntry, LogId};
+use super::types::{Done, LogEntry, LogId, next_position};
 use crate::shared::{Item, Shared, failed_error};
 use crate::write::layout::{FrameLayout, SyncProof};
 use crate::write::ops::{DiskOps, apply_effect};
@@ -217,6 +217,8 @@ impl Writer {
         let purge_moved = {
             let mut state = self.shared.state.lock();
             state.settle_durable(last);
+            let (first, before) = (next_position(purged), next_position(state.purged_durable));
+            assert!(first >= before, "the log's first position must not go back: {first} after {before}");
             let moved = state.purged_durable != purged;
             state.purged_durable = purged;
             let registers = &self.layout.registers;
