@@ -26,7 +26,7 @@ pub struct Args {
     #[arg(long, value_name = "DIR", default_value = ".")]
     disk_dir: PathBuf,
     /// Length of each measurement
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = values::duration)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::duration)]
     duration: Duration,
     /// Print the results as JSON at the end; progress goes to standard error
     #[arg(long)]
