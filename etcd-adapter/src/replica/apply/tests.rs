@@ -107,7 +107,7 @@ async fn compactions_due_together_are_swept_once() {
     assert_eq!((memory.len(), applier.view.store().swept()), (1, 101));
     let Metrics { compaction, compaction_pause, .. } = &*applier.metrics;
     // Expect one compaction with two steps: one in which the index forgets, and one in which the store is swept.
-    assert_eq!((observations(compaction), observations(compaction_pause)), (1, 2));
+    assert_eq!((compaction.count(), compaction_pause.count()), (1, 2));
 }
 
 /// While entries arrive, a round of maintenance forgets only `FORGET_STEPS` versions. Without entries it must forget
