@@ -3,274 +3,28 @@
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+mod world;
+
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etcd_adapter::adapter::Adapter;
-use etcd_adapter::auth::Credentials;
-use etcd_adapter::config::Config;
 use etcd_archive::as_of::AsOf;
-use etcd_archive::copy::{Copier, Open};
 use etcd_archive::journal::ArchivedJournal;
-use etcd_archive::metrics::Metrics;
-use etcd_archive::moment::{Moment, end_in_archive, end_in_journal};
-use etcd_archive::restore::{env, ephemeral, restore, verify};
-use etcd_archive::store::{Archive, Contents, Timeline};
-use futures::FutureExt;
-use journal_client::{ContentHash, Journal, MemoryJournal, Registered};
+use etcd_archive::moment::{Moment, end_in_journal};
+use etcd_archive::restore::{env, ephemeral, verify};
+use etcd_archive::store::{Archive, Contents};
+use journal_client::{ContentHash, Journal, Registered};
 use proto::Position;
-use proto::etcd::{PutRequest, RangeRequest};
-use tempfile::TempDir;
-use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum entry size of the test journals. A request must fit into an entry, but an adapter's default request
-/// limit is larger than this size. So the tests lower that limit with the flag `REQUEST_BYTES_MAX`.
-const ENTRY_BYTES_MAX: usize = 1 << 20;
-const REQUEST_BYTES_MAX: &str = "--max-request-bytes=500000";
-
-/// A temporary directory in memory. The tests keep archives there, because the archiver syncs each file that it writes.
-/// On a slow disk the archiver would fall behind, and entries would be trimmed from the journal before it has copied
-/// them.
-fn memory_dir() -> TempDir {
-    tempfile::tempdir_in("/dev/shm").unwrap()
-}
-
-/// A cluster of one adapter.
-struct World {
-    journal: MemoryJournal,
-    /// The journal's clock, in milliseconds since 1970.
-    clock: Arc<AtomicU64>,
-    adapter: Adapter,
-    /// The metrics that all archivers share.
-    metrics: Arc<Metrics>,
-    _dir: TempDir,
-}
-
-impl World {
-    async fn begin() -> World {
-        let journal = MemoryJournal::with_entry_bytes_max("archived", ENTRY_BYTES_MAX);
-        let clock = Arc::new(AtomicU64::new(1_000_000));
-        let now = clock.clone();
-        journal.set_clock(move || now.load(Ordering::Relaxed));
-        let dir = tempfile::tempdir().unwrap();
-        let flags = ["--checkpoint-tail-bytes=20000", "--listen-client-urls=http://127.0.0.1:0", REQUEST_BYTES_MAX];
-        let flags =
-            ["etcd-adapter", "--ephemeral", "--advertise-client-urls=http://127.0.0.1:1"].into_iter().chain(flags);
-        let config = Config::load(flags, BTreeMap::new()).unwrap();
-        let config = Config { checkpoint_every: Duration::from_millis(50), ..config };
-        let adapter = Adapter::start_in(config, env(dir.path()), Some(Arc::new(journal.clone())), None).await.unwrap();
-        World { journal, clock, adapter, metrics: Arc::default(), _dir: dir }
-    }
-
-    /// Advances the journal's clock by a millisecond and puts a key. Returns the new time and the revision.
-    async fn put(&self, value: usize) -> (u64, i64) {
-        let now = self.clock.fetch_add(1, Ordering::Relaxed) + 1;
-        put(&self.adapter, value).await;
-        (now, self.adapter.shared.replica.view.revision())
-    }
-
-    /// Starts an archiver, which copies the journal's entries and every checkpoint until the returned task is aborted.
-    fn archive(&self, archive: &Archive) -> JoinHandle<()> {
-        self.archive_with(archive, Duration::from_millis(1), None)
-    }
-
-    /// Like `archive`, but with the given checkpoint interval and retention time.
-    fn archive_with(&self, archive: &Archive, checkpoint_every: Duration, keep: Option<Duration>) -> JoinHandle<()> {
-        let journal = self.journal.clone();
-        let open: Open = Arc::new(move || {
-            let journal: Arc<dyn Journal> = Arc::new(journal.clone());
-            async { Ok(journal) }.boxed()
-        });
-        let (every, metrics) = (Duration::from_millis(20), self.metrics.clone());
-        let copier = Copier { open, archive: archive.clone(), every, checkpoint_every, keep, metrics };
-        tokio::spawn(async move { copier.run(std::future::pending()).await.unwrap() })
-    }
-
-    async fn timeline(&self) -> Timeline {
-        Timeline::of(&self.journal.describe().await.unwrap())
-    }
-}
-
-async fn put(adapter: &Adapter, value: usize) {
-    let value = format!("{value} {}", "x".repeat(400)).into_bytes().into();
-    let request = PutRequest { key: b"k"[..].into(), value, ..PutRequest::default() };
-    adapter.shared.put(&Credentials::default(), request).await.unwrap();
-}
-
-/// Reads back the number that the last `put` stored.
-async fn get(adapter: &Adapter) -> usize {
-    let request = RangeRequest { key: b"k"[..].into(), ..RangeRequest::default() };
-    let made = adapter.shared.range(&Credentials::default(), request).await.unwrap();
-    let value = String::from_utf8(made.message.kvs[0].value.to_vec()).unwrap();
-    value.split(' ').next().unwrap().parse().unwrap()
-}
-
-/// Waits until the archive's contents satisfy `has`.
-async fn until(archive: &Archive, timeline: Timeline, has: impl Fn(&Contents) -> bool) -> Contents {
-    let waiting = async {
-        loop {
-            match archive.contents(timeline).await {
-                Ok(contents) if has(&contents) => return contents,
-                _ => sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    timeout(TIMEOUT, waiting).await.expect("the archive gets the expected contents")
-}
-
-/// The revision that the cluster had at a moment, according to a restore.
-async fn restored(archive: &Archive, timeline: Timeline, time_ms: u64) -> anyhow::Result<i64> {
-    let end = end_in_archive(archive, &archive.contents(timeline).await?, Moment::Time(time_ms)).await?;
-    let (journal, history) = ArchivedJournal::open(archive, timeline, end.until).await?;
-    let work = tempfile::tempdir()?;
-    Ok(restore(Arc::new(journal), &history, work.path()).await?.state().revision())
-}
-
-/// Writes and archives entries, then restores moments before, between and after the archived checkpoints. Finally, runs
-/// the archiver with a short retention period, and checks that moments within that period can still be restored, but
-/// older ones cannot.
-async fn any_moment_is_restored(archive: &Archive) {
-    let world = World::begin().await;
-    let copying = world.archive(archive);
-    let (timeline, mut puts) = (world.timeline().await, Vec::new());
-    until(archive, timeline, |contents| contents.end().is_some()).await;
-    for value in 0..300 {
-        puts.push(world.put(value).await);
-    }
-    until(archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
-    // The adapter writes the next checkpoint only when the new entries together are larger than the last checkpoint.
-    // That checkpoint may hold all 300 puts, so write more than 300 new ones.
-    for value in 300..1000 {
-        puts.push(world.put(value).await);
-    }
-    let tail = world.journal.check_tail().await.unwrap().tail;
-    let contents = until(archive, timeline, |it| it.checkpoints.len() > 1 && it.end() >= Some(tail)).await;
-    copying.abort();
-    for (time_ms, revision) in [puts[3], puts[299], puts[600], puts[999]] {
-        assert_eq!(restored(archive, timeline, time_ms).await.unwrap(), revision, "at {time_ms}");
-    }
-    let work = tempfile::tempdir().unwrap();
-    let (base, end) = verify(archive, timeline, work.path()).await.unwrap();
-    assert!(contents.checkpoints.iter().any(|it| it.position > base && it.position < end), "a checkpoint is compared");
-
-    const KEPT: usize = 100;
-    let copying = world.archive_with(archive, Duration::from_millis(1), Some(Duration::from_millis(KEPT as u64)));
-    let deleted = async {
-        while !archive.contents(timeline).await.is_ok_and(|contents| contents.parts[0].from > Position(1)) {
-            for value in 0..100 {
-                puts.push(world.put(value).await);
-            }
-        }
-    };
-    timeout(TIMEOUT, deleted).await.expect("old moments are deleted");
-    let tail = world.journal.check_tail().await.unwrap().tail;
-    until(archive, timeline, |contents| contents.end() >= Some(tail)).await;
-    copying.abort();
-    let (time_ms, revision) = puts[puts.len() - 1 - KEPT];
-    assert_eq!(restored(archive, timeline, time_ms).await.unwrap(), revision, "the oldest moment that is kept");
-    assert!(
-        restored(archive, timeline, puts[3].0).await.is_err(),
-        "a moment outside the retention period was restored"
-    );
-}
+use tokio::time::timeout;
+use world::{REQUEST_BYTES_MAX, TIMEOUT, World, any_moment_is_restored, get, memory_dir, put, restored, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_moment_is_restored_from_a_directory() {
     let dir = memory_dir();
     any_moment_is_restored(&Archive::open(dir.path().to_str().unwrap()).unwrap()).await;
-}
-
-/// An S3 server with a bucket.
-struct S3 {
-    process: Child,
-    port: u16,
-    _dir: TempDir,
-}
-
-impl S3 {
-    async fn start(program: &str) -> S3 {
-        let dir = tempfile::tempdir().unwrap();
-        let identities = dir.path().join("identities.json");
-        let identity = r#"{"identities":[{"name":"t","credentials":[{"accessKey":"tests","secretKey":"secret"}],
-            "actions":["Admin","Read","Write","List"]}]}"#;
-        std::fs::write(&identities, identity).unwrap();
-        let free: Vec<TcpListener> = (0..8).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let ports: Vec<u16> = free.iter().map(|listener| listener.local_addr().unwrap().port()).collect();
-        drop(free);
-        let names = ["master", "volume", "filer", "s3"]
-            .iter()
-            .flat_map(|part| [format!("{part}.port"), format!("{part}.port.grpc")]);
-        let process = Command::new(program)
-            .args(["-logtostderr=true", "server", "-ip=127.0.0.1", "-filer", "-s3", "-master.volumeSizeLimitMB=64"])
-            .args([format!("-dir={}", dir.path().display()), format!("-s3.config={}", identities.display())])
-            .args(names.zip(&ports).map(|(name, port)| format!("-{name}={port}")))
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let (filer, port) = (ports[4], ports[6]);
-        let made = async {
-            while !make_directory(filer, "/buckets/backup/") {
-                sleep(Duration::from_millis(200)).await;
-            }
-        };
-        timeout(TIMEOUT, made).await.expect("the server starts");
-        S3 { process, port, _dir: dir }
-    }
-
-    fn archive(&self) -> Archive {
-        let variables = [
-            ("AWS_ACCESS_KEY_ID", "tests".to_owned()),
-            ("AWS_SECRET_ACCESS_KEY", "secret".to_owned()),
-            ("AWS_REGION", "us-east-1".to_owned()),
-            ("AWS_ALLOW_HTTP", "true".to_owned()),
-            ("AWS_ENDPOINT", format!("http://127.0.0.1:{}", self.port)),
-        ];
-        let variables = variables.map(|(name, value)| (name.to_owned(), value));
-        Archive::open_with("s3://backup/clusters/one", variables).unwrap()
-    }
-}
-
-impl Drop for S3 {
-    fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
-    }
-}
-
-/// Creates a directory through the HTTP API of the SeaweedFS filer. Returns whether that succeeded.
-fn make_directory(port: u16, path: &str) -> bool {
-    let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return false };
-    let request = format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-    let mut answer = String::new();
-    let done = stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut answer));
-    done.is_ok() && answer.starts_with("HTTP/1.1 201")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn any_moment_is_restored_from_an_s3_server() {
-    let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/conda"))
-        .arg("weed")
-        .stderr(Stdio::inherit())
-        .output();
-    let program = String::from_utf8(found.unwrap().stdout).unwrap();
-    if program.trim().is_empty() {
-        println!("skipped: there is no SeaweedFS");
-        if let Some(list) = std::env::var_os("SKIPPED_LIST") {
-            let mut list = std::fs::OpenOptions::new().append(true).open(list).unwrap();
-            writeln!(list, "the archive on an S3 server: there is no SeaweedFS").unwrap();
-        }
-        return;
-    }
-    let server = S3::start(program.trim()).await;
-    any_moment_is_restored(&server.archive()).await;
 }
 
 /// The journal is trimmed while the archiver is down, so the archive gets a gap: entries that were never copied.
