@@ -34,11 +34,11 @@ pub const JOURNAL_PREFIX: &str = "journal:";
 
 #[derive(Subcommand)]
 #[command(after_help = "\
-Archives are `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or directories. Credentials and
+Archives are `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or directories. Credentials and \
 endpoints come from the variables of the providers' own tools (AWS_ACCESS_KEY_ID, AWS_ENDPOINT, ...).
 
 Examples:
-  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
+  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
   etcd-adapter archive list --from s3://backup/prod
   etcd-adapter restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db")]
 pub enum Command {
@@ -60,7 +60,7 @@ pub enum Command {
     mut_arg("journal", |flag| flag.help("The journal to archive [default: kubernetes]")),
     after_help = "\
 Examples:
-  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400,10.0.0.2:7400
+  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
   etcd-adapter archive run --to /mnt/backup --every 1m30s --journal-endpoints 127.0.0.1:7400"
 )]
 pub struct Run {
@@ -96,7 +96,7 @@ pub struct Run {
 Examples:
   etcd-adapter archive serve --from s3://backup/prod --at '2 hours ago' -- \\
     --listen-client-urls http://127.0.0.1:2399 --advertise-client-urls http://127.0.0.1:2399
-  etcd-adapter archive serve --from journal:kubernetes --at '10m ago' --journal-endpoints 10.0.0.1:7400"
+  etcd-adapter archive serve --from journal:kubernetes --journal-endpoints 10.0.0.1:7400 --at 7000"
 )]
 pub struct Serve {
     /// The archive, or `journal:NAME` to read the untrimmed entries of a running journal

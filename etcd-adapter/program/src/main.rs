@@ -29,8 +29,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const USAGE: u8 = 2;
 
 const HELP: &str = "\
-Without a command, this program is an adapter. Every flag can also be set by a variable: ETCD_NAME for --name, but
-JOURNAL_ENDPOINTS for --journal-endpoints, and likewise for all --journal-* flags. Most other etcd flags are accepted
+Without a command, this program is an adapter. Every flag can also be set by a variable: ETCD_NAME for --name, but \
+JOURNAL_ENDPOINTS for --journal-endpoints, and likewise for all --journal-* flags. Most other etcd flags are accepted \
 but have no effect; a warning lists them.
 
 Examples:

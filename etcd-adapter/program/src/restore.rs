@@ -24,9 +24,11 @@ Revisions are raised, so that clients list again instead of trusting their cache
 
 Examples:
   etcd-adapter restore --from backup.db --journal restored --journal-endpoints 10.0.0.1:7400
-  etcd-adapter restore --from s3://backup/prod --at '2 hours ago' --journal restored --journal-endpoints 10.0.0.1:7400
+  etcd-adapter restore --from s3://backup/prod --at '2 hours ago' \\
+    --journal restored --journal-endpoints 10.0.0.1:7400
   etcd-adapter restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db
-  etcd-adapter restore --from journal:kubernetes --from-endpoints 10.0.0.1:7400 --journal-endpoints 10.0.1.1:7400"
+  etcd-adapter restore --from journal:kubernetes --from-endpoints 10.0.0.1:7400 \\
+    --journal-endpoints 10.0.1.1:7400"
 )]
 pub struct Args {
     /// An etcd snapshot, a stopped etcd's data directory, an archive (a URL or a directory), or `journal:NAME` to read

@@ -118,7 +118,7 @@ pub const SETTINGS: &[Flag] = &[
 const EXAMPLES: &str = "\
 Examples:
   journal-server --config /etc/journal/journal.toml
-  journal-server --name a --data-dir data/a --initial-cluster a=127.0.0.1:7400        # a cluster of one, to try it out
+  journal-server --name a --data-dir data/a --initial-cluster a=127.0.0.1:7400   # a cluster of one
   journal-server --name d --data-dir data/d --listen 127.0.0.1:7410 --join";
 
 pub fn variable(name: &str) -> String {
