@@ -36,7 +36,7 @@ but have no effect; a warning lists them.
 Examples:
   etcd-adapter --ephemeral        # to try it out: no journal, no files
   etcd-adapter --name cp1 --data-dir /run/etcd-adapter --journal-endpoints 127.0.0.1:7400
-  etcd-adapter restore --help";
+  etcd-adapter --config-file etcd.yaml --journal-endpoints 127.0.0.1:7400";
 
 #[derive(Subcommand)]
 enum Command {
