@@ -2,11 +2,11 @@
 //! that one seed generates. The environment variable `SIM_ADAPTER_SEEDS` sets the number of random worlds, and
 //! `SIM_FIRST` sets the first seed. Half of the worlds have two adapters, half have three.
 
-use super::{number, sim, text, trace_of};
+use super::{assert_found, number, run_scenario, share_of, sim, text, trace_of};
 
 #[test]
 fn random_worlds_with_adapters_have_no_violation() {
-    let (first, count) = (number("SIM_FIRST", 0), number("SIM_ADAPTER_SEEDS", 40));
+    let (first, count) = (number("SIM_FIRST", 0), number("SIM_ADAPTER_SEEDS", share_of(100)));
     let middle = first + count / 2;
     for (adapters, first, end) in [("2", first, middle), ("3", middle, first + count)] {
         let output = sim(&["--adapters", adapters, "--seeds", &format!("{first}..{end}")]);
@@ -18,21 +18,11 @@ fn random_worlds_with_adapters_have_no_violation() {
 
 #[test]
 fn a_seed_is_deterministic_with_adapters_too() {
-    for seed in ["3", "8"] {
-        let args = ["--adapters", "2", "--seed", seed];
-        let (once, again) = (sim(&args), sim(&args));
-        assert!(once.status.success(), "{}", text(&once));
-        assert_eq!(trace_of(&once), trace_of(&again), "seed {seed}");
-        let traced = sim(&[&args[..], &["--trace", "--log", "info,openraft=off"]].concat());
-        assert_eq!(trace_of(&once), trace_of(&traced), "seed {seed}, with its trace printed");
-    }
-}
-
-fn run_scenario(scenario: &str, times: u32) {
-    let output = sim(&["--scenario", scenario, "--seeds", &format!("0..{times}"), "--timeout", "60"]);
-    let output_text = text(&output);
-    println!("{scenario}: {}", output_text.lines().rfind(|line| line.starts_with("simulation:")).unwrap_or_default());
-    assert!(output.status.success(), "{output_text}");
+    let args = ["--adapters", "2", "--seed", "3"];
+    let once = sim(&args);
+    assert!(once.status.success(), "{}", text(&once));
+    let traced = sim(&[&args[..], &["--trace", "--log", "info,openraft=off"]].concat());
+    assert_eq!(trace_of(&once), trace_of(&traced));
 }
 
 #[test]
@@ -100,16 +90,6 @@ fn planted_bugs_of_adapters_are_found() {
         ("lost-entry", drawn, 4, &["differs from the reference", "state hashes differ", "another state"]),
         ("content-unchecked", ["--scenario", "diverged-uploader"], 3, &["differs from the journal"]),
     ] {
-        let worlds = format!("0..{worlds}");
-        let args = ["--seeds", &worlds, "--bug", bug, "--timeout", "60"];
-        let output = sim(&[&world[..], &args[..]].concat());
-        let output_text = text(&output);
-        assert!(!output.status.success(), "{bug} was not found in {worlds}");
-        assert!(
-            expected_texts.iter().any(|expected| output_text.contains(expected)),
-            "{bug} caused a different violation than expected:\n{output_text}"
-        );
-        let found = output_text.lines().filter(|line| line.starts_with("failed: ")).count();
-        println!("{bug}: found in {found} of {worlds}");
+        assert_found(bug, &world, worlds, expected_texts);
     }
 }

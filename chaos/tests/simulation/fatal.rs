@@ -1,14 +1,7 @@
 //! Named scenarios with dangerous interleavings. Each runs many times, and the seed decides the details that the
 //! scenario leaves open; `chaos sim --scenario NAME --seed N --trace` prints a single run.
 
-use super::{sim, text};
-
-fn run_scenario(scenario: &str, times: u32) {
-    let output = sim(&["--scenario", scenario, "--seeds", &format!("0..{times}"), "--timeout", "30"]);
-    let output_text = text(&output);
-    println!("{scenario}: {}", output_text.lines().rfind(|line| line.starts_with("simulation:")).unwrap_or_default());
-    assert!(output.status.success(), "{output_text}");
-}
+use super::run_scenario;
 
 #[test]
 fn a_crash_may_persist_a_commit_hint_without_its_entry() {

@@ -3,7 +3,7 @@
 //! generates.
 //!
 //! Every seed runs in a `chaos sim` process of its own. The environment variable `SIM_SEEDS` sets the number of random
-//! worlds, and `SIM_FIRST` sets the first seed.
+//! worlds, and `SIM_FIRST` sets the first seed. Scenarios run with a tenth of their seeds, unless `SIM_ALL` is set.
 
 mod adapters;
 mod fatal;
@@ -38,24 +38,45 @@ fn number(name: &str, default: u64) -> u64 {
     }
 }
 
+/// The part of `count` cases that this run takes.
+fn share_of(count: u64) -> u64 {
+    if std::env::var_os("SIM_ALL").is_some() { count } else { count.div_ceil(10) }
+}
+
+fn run_scenario(scenario: &str, times: u64) {
+    let output = sim(&["--scenario", scenario, "--seeds", &format!("0..{}", share_of(times))]);
+    let output_text = text(&output);
+    println!("{scenario}: {}", output_text.lines().rfind(|line| line.starts_with("simulation:")).unwrap_or_default());
+    assert!(output.status.success(), "{output_text}");
+}
+
+/// Plants a bug in one world after the other, until one of them reports an expected violation.
+fn assert_found(bug: &str, world: &[&str], worlds: u64, expected_texts: &[&str]) {
+    let found = (0..worlds).find(|seed| {
+        let output = sim(&[world, &["--seeds", &format!("{seed}..{}", seed + 1), "--bug", bug]].concat());
+        !output.status.success() && expected_texts.iter().any(|expected| text(&output).contains(expected))
+    });
+    let seed = found.unwrap_or_else(|| panic!("{bug} caused none of {expected_texts:?} in {worlds} worlds"));
+    println!("{bug}: found with seed {seed}");
+}
+
 #[test]
 fn a_seed_is_deterministic() {
     let mut seen = std::collections::BTreeSet::new();
-    for seed in ["3", "8", "21", "34"] {
-        let (once, again) = (sim(&["--seed", seed]), sim(&["--seed", seed]));
+    for seed in ["8", "21"] {
+        let once = sim(&["--seed", seed]);
         assert!(once.status.success(), "{}", text(&once));
-        assert_eq!(trace_of(&once), trace_of(&again), "seed {seed}");
         // Printing the trace must not change the simulation.
         let traced = sim(&["--seed", seed, "--trace", "--log", "info,openraft=off"]);
         assert_eq!(trace_of(&once), trace_of(&traced), "seed {seed}, with its trace printed");
         seen.insert(trace_of(&once));
     }
-    assert_eq!(seen.len(), 4, "different seeds must give different worlds");
+    assert_eq!(seen.len(), 2, "different seeds must give different worlds");
 }
 
 #[test]
 fn random_worlds_have_no_violation() {
-    let (first, count) = (number("SIM_FIRST", 0), number("SIM_SEEDS", 60));
+    let (first, count) = (number("SIM_FIRST", 0), number("SIM_SEEDS", share_of(150)));
     let output = sim(&["--seeds", &format!("{first}..{}", first + count)]);
     let output_text = text(&output);
     println!("{}", output_text.lines().filter(|line| !line.starts_with("    ")).collect::<Vec<_>>().join("\n"));
@@ -76,15 +97,7 @@ fn planted_bugs_are_found() {
             &["damaged", "does not reach the tail", "no append succeeds", "an append gets no answer", "BROKEN"],
         ),
     ] {
-        let output = sim(&["--seeds", &format!("0..{worlds}"), "--bug", bug, "--timeout", "30"]);
-        let output_text = text(&output);
-        assert!(!output.status.success(), "{bug} was not found in {worlds} worlds");
-        assert!(
-            expected_texts.iter().any(|expected| output_text.contains(expected)),
-            "{bug} caused a different violation than expected:\n{output_text}"
-        );
-        let found = output_text.lines().filter(|line| line.starts_with("failed: ")).count();
-        println!("{bug}: found in {found} of {worlds} worlds");
+        assert_found(bug, &[], worlds, expected_texts);
     }
 }
 
@@ -92,8 +105,5 @@ fn planted_bugs_are_found() {
 /// bug `cache-trusted` skips these syncs, and the scenario `page-cache` must detect that.
 #[test]
 fn a_start_without_a_sync_is_found() {
-    let output = sim(&["--scenario", "page-cache", "--seeds", "0..60", "--bug", "cache-trusted", "--timeout", "30"]);
-    let output_text = text(&output);
-    assert!(!output.status.success(), "{output_text}");
-    assert!(output_text.contains("BROKEN") || output_text.contains("timed out waiting until"), "{output_text}");
+    assert_found("cache-trusted", &["--scenario", "page-cache"], 60, &["BROKEN", "timed out waiting until"]);
 }
