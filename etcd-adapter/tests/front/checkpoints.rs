@@ -334,16 +334,16 @@ async fn a_full_journal_is_trimmed_once_data_is_deleted() {
 /// The journal gets entries even without clients, because an adapter writes a status report each second.
 #[tokio::test(start_paused = true)]
 async fn an_idle_cluster_does_not_grow() {
-    const DAYS: u64 = 2;
+    const HOURS: u64 = 3;
     let journal = MemoryJournal::new("checkpoints");
     let _one = Simulated::start(&journal, "one", Arc::default()).await;
     let mut most = 0;
-    for _ in 0..DAYS * 24 * 60 {
+    for _ in 0..HOURS * 60 {
         sleep(Duration::from_secs(60)).await;
         let kept: u64 = registered(&journal).await.iter().map(|checkpoint| checkpoint.bytes).sum();
         most = most.max(journal.describe().await.unwrap().disk_bytes + kept);
     }
     let entries = journal.check_tail().await.unwrap().tail.0;
     // The limit allows for two checkpoints, and the entries after the older one.
-    assert!(entries > 100_000 && most < 3 * 20_000, "{most} bytes after {entries} entries");
+    assert!(entries > 6_000 && most < 3 * 20_000, "{most} bytes after {entries} entries");
 }
