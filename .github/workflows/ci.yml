@@ -32,4 +32,9 @@ jobs:
             ~/.cargo/registry
           key: ${{ runner.os }}-rust-${{ steps.rust.outputs.version }}-${{ hashFiles('Cargo.lock', '.ci/**') }}
           restore-keys: ${{ runner.os }}-rust-${{ steps.rust.outputs.version }}-
-      - run: .ci/run
+      - uses: mamba-org/setup-micromamba@v2
+      # As root, because some tests mount small file systems.
+      - run: |
+          sudo git config --system safe.directory '*'
+          trap 'sudo chown -R "$USER" ~/.cache ~/.cargo' EXIT
+          sudo --preserve-env env PATH="$PATH" HOME="$HOME" .ci/run
