@@ -5,7 +5,7 @@
 //! itself or with the correct behaviour. So each release adds a recording to `recorded/`, and changes none of the older
 //! ones:
 //!
-//!     RECORD=0.2.0 cargo test -p etcd-adapter --test mvcc -- --ignored record
+//!     RECORD=0.2.0 cargo test --workspace --test mvcc -- --ignored record
 //!
 //! A change that breaks this test needs a new feature level (see the rule in `etcd_state`). Until the first release,
 //! the file may be recorded again instead.

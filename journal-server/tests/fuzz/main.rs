@@ -79,8 +79,8 @@ fn try_one(target: Target, input: &[u8]) -> &'static str {
             let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
             std::fs::write(&path, input).unwrap();
             panic!(
-                "an input of {} bytes breaks the target; to reproduce:\n    FUZZ_TARGET={} FUZZ_INPUT={} cargo test -p \
-                 journal-server --test fuzz\nkeep it in chaos/fuzz/found/{}/ once it is fixed",
+                "an input of {} bytes breaks the target; to reproduce:\n    FUZZ_TARGET={} FUZZ_INPUT={} cargo test \
+                 --workspace --test fuzz\nkeep it in chaos/fuzz/found/{}/ once it is fixed",
                 input.len(),
                 target.name,
                 path.display(),

@@ -1,4 +1,4 @@
-//! One deployment of real processes runs under random faults, for seconds in `make test` and for hours in `make soak`.
+//! One deployment of real processes runs under random faults, for seconds in `make test-all` and for hours in `make soak`.
 //!
 //! The simulation covers the same faults far more often. This test adds what the simulation lacks: real threads and
 //! signals, RocksDB, the supervisor, and the failover of connections to another adapter.

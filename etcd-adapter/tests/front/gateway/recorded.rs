@@ -1,6 +1,6 @@
 //! Requests whose answers were recorded from etcd 3.7.3. To record them again, run this against a fresh etcd:
 //!
-//!     GATEWAY_RECORD=127.0.0.1:2379 cargo test -p etcd-adapter --test front gw_1_2_3
+//!     GATEWAY_RECORD=127.0.0.1:2379 cargo test --workspace --test front gw_1_2_3
 
 use std::fmt::Write;
 use std::path::Path;

@@ -39,7 +39,7 @@ pub fn run(seed: u64, wrap_fs: FsWrapper) -> Result<Counts, String> {
         .unwrap_or_else(|_| Err("the case panicked; see the message above".into()));
     checked.map_err(|why| {
         let history = machine.oracle.history();
-        format!("{why}\n{history}\nreplay: CRASH_SEED={seed} cargo test -p journal-log --test crash")
+        format!("{why}\n{history}\nreplay: CRASH_SEED={seed} cargo test --workspace --test crash")
     })?;
     Ok(counts)
 }

@@ -36,7 +36,7 @@ fn threads_on_one_log_read_what_was_written_and_lose_nothing() {
         thread::spawn(move || done.send(run(seed, &total_counts)));
         match outcome.recv_timeout(STUCK_AFTER) {
             Ok(Ok(())) => {}
-            Ok(Err(why)) => panic!("{why}\nreplay: THREADS_SEED={seed} cargo test -p journal-log --test crash threads"),
+            Ok(Err(why)) => panic!("{why}\nreplay: THREADS_SEED={seed} cargo test --workspace --test crash threads"),
             Err(mpsc::RecvTimeoutError::Timeout) => panic!("the threads are deadlocked; seed {seed}"),
             Err(mpsc::RecvTimeoutError::Disconnected) => panic!("a thread panicked; seed {seed}"),
         }
