@@ -35,11 +35,14 @@ async fn a_restored_journal_keeps_all_revisions() {
     // This test needs a restored journal that begins above position 1. `journal salvage` lets the new journal begin up
     // to 64 positions before the old journal's start. So write until the old journal is trimmed well beyond position
     // 64.
-    wait_until("the journal is trimmed", async || {
-        client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
-        journal.describe().await.unwrap().start > Position(100)
-    })
-    .await;
+    // That may take three checkpoints, each up to 15 seconds after the one before, so wait in two steps.
+    for start in [1, 100] {
+        wait_until("the journal is trimmed", async || {
+            client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
+            journal.describe().await.unwrap().start > Position(start)
+        })
+        .await;
+    }
     let old_cluster_id = cluster_id(&mut client).await;
     lost.adapters.iter().for_each(|adapter| adapter.kill9());
     let tail = journal.check_tail().await.unwrap().tail;
