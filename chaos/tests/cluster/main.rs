@@ -40,6 +40,7 @@ mod sizes;
 mod slow_disk;
 mod stale;
 mod stalled;
+#[expect(dead_code, reason = "the program `processes` uses the rest")]
 #[path = "../support/nodes.rs"]
 mod support;
 mod trimmed_beyond;
