@@ -3,6 +3,7 @@
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
+#[expect(dead_code, reason = "the other tests use the rest")]
 mod world;
 
 use std::io::{Read, Write};
