@@ -11,7 +11,7 @@
 //! these entries has an effect.
 //!
 //! The new revision comes from the clock alone, because the restored data does not show which revisions other restores
-//! have given out. The clock counts [`REVISIONS_PER_MS`], and a cluster writes more slowly than that. So no revision is
+//! have given out. The clock counts `REVISIONS_PER_MS`, and a cluster writes more slowly than that. So no revision is
 //! ever ahead of the clock, and a restore begins above every revision that clients have seen, in any order of restores.
 //! A fixed step on top of that would break this rule, because it would put the revision ahead of the clock.
 
