@@ -92,9 +92,7 @@ impl Shared {
         let range = convert::range(request);
         command::validate_range(&range).map_err(status_of_invalid)?;
         let _counted = self.count_request(range.key.len() + range.range_end.len())?;
-        if !serializable {
-            self.confirm().await?;
-        }
+        self.before_read(serializable).await?;
         let caller = self.may_read(client, &range).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
@@ -112,6 +110,12 @@ impl Shared {
             self.replica.hub.prompt(&keys, page.revision);
         }
         Ok(response.map(|page| self.range_response(page)))
+    }
+
+    /// Waits until this adapter has the state that a read must show. A serializable read may show an older state, but
+    /// none older than the clients have seen during a failover.
+    async fn before_read(&self, serializable: bool) -> Result<(), Status> {
+        if serializable && !self.replica.is_behind_its_clients() { Ok(()) } else { self.confirm().await }
     }
 
     async fn may_read(&self, client: &Credentials, range: &command::Range) -> Result<Caller, Status> {
@@ -196,9 +200,7 @@ impl Shared {
         txn: &Txn,
         serializable: bool,
     ) -> Result<BuiltResponse<TxnResponse>, Status> {
-        if !serializable {
-            self.confirm().await?;
-        }
+        self.before_read(serializable).await?;
         let caller = self.permitted(client, |state, caller| state.check_txn(caller, txn)).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
@@ -343,9 +345,7 @@ impl Kv for KvService {
         if range.has_filters() {
             return Err(status::STREAM_REVISION_FILTERS.into());
         }
-        if !serializable {
-            shared.confirm().await?;
-        }
+        shared.before_read(serializable).await?;
         let caller = shared.may_read(&client, &range).await?;
         let (sender, pieces) = mpsc::channel(2);
         let sending = Arc::<Sending>::default();

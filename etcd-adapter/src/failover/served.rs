@@ -7,11 +7,15 @@
 //! The file has two records, because two processes write to it. The adapter process records the highest position that
 //! its own responses may reflect. The supervisor records the same for the responses that standby adapters send to
 //! forwarded clients. The served position is the higher of the two.
+//!
+//! Forwarded clients return while their last answers from the standby adapter are still on their way, and that adapter
+//! may be ahead of this one. So the adapter process looks at the supervisor's record before each serializable read.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use proto::Position;
 
@@ -34,7 +38,7 @@ impl Writer {
 
 /// The write handle for one of the two records. Each record has only one writer.
 pub struct ServedPosition {
-    file: File,
+    file: Arc<File>,
     writer: Writer,
     pub journal: u64,
     position: Position,
@@ -46,6 +50,7 @@ impl ServedPosition {
     pub fn open(dir: &Path, journal: u64, writer: Writer) -> io::Result<ServedPosition> {
         let file = File::options().create(true).truncate(false).read(true).write(true).open(dir.join(FILE))?;
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
+        let file = Arc::new(file);
         let last =
             ServedPosition { file, writer, journal, position: left.map_or(Position::NONE, |(_, position)| position) };
         last.write(last.position)?;
@@ -64,11 +69,28 @@ impl ServedPosition {
         Ok(())
     }
 
+    /// A handle that reads the supervisor's record.
+    pub fn forwarded(&self) -> ForwardedPosition {
+        ForwardedPosition { file: self.file.clone(), journal: self.journal }
+    }
+
     /// Writes the record with a single call. The record lies within one page of the file, so no reader sees it half
     /// written.
     fn write(&self, position: Position) -> io::Result<()> {
         let record = [self.journal.to_le_bytes(), position.0.to_le_bytes()].concat();
         self.file.write_all_at(&record, self.writer.place())
+    }
+}
+
+/// The position up to which standby adapters have served this adapter's clients.
+pub struct ForwardedPosition {
+    file: Arc<File>,
+    journal: u64,
+}
+
+impl ForwardedPosition {
+    pub fn is_above(&self, applied: Position) -> bool {
+        record(&self.file, Writer::Supervisor).is_some_and(|(whose, served)| whose == self.journal && served > applied)
     }
 }
 
@@ -97,7 +119,7 @@ mod tests {
     fn a_position_that_was_not_written_is_not_taken_for_recorded() {
         let dir = tempfile::tempdir().unwrap();
         let mut served = ServedPosition::open(dir.path(), 7, Writer::Adapter).unwrap();
-        served.file = File::open(dir.path().join(FILE)).unwrap();
+        served.file = File::open(dir.path().join(FILE)).unwrap().into();
         assert!(served.advance(Position(500)).is_err(), "the file is read-only");
         assert!(served.advance(Position(500)).is_err());
     }

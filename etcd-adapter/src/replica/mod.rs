@@ -36,6 +36,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::config::Config;
+use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
 use crate::process::store_space::StoreSpace;
 use apply::SharedApplyStatus;
@@ -75,11 +76,18 @@ pub struct Replica {
     work: Work,
     /// Disk space of the store, if the store has a directory.
     store_space: Option<StoreSpace>,
+    /// `None` if the store has no directory, in which case no client is ever forwarded.
+    forwarded: Option<ForwardedPosition>,
     /// Whether this adapter's status reports say that it is ready.
     reports_ready: Arc<AtomicBool>,
 }
 
 impl Replica {
+    /// Whether a client may have seen a newer state at a standby adapter than this replica has.
+    pub(crate) fn is_behind_its_clients(&self) -> bool {
+        self.forwarded.as_ref().is_some_and(|forwarded| forwarded.is_above(self.view.applied()))
+    }
+
     /// Whether this adapter is the leader of the adapters, which does the work that exactly one adapter must do.
     pub fn leads(&self) -> bool {
         self.view.with_state(|state| Some(&state.leader()) == self.member_id.get())

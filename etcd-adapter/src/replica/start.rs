@@ -163,6 +163,7 @@ impl Replica {
             apply_status,
             work: env.liveness.work.clone(),
             store_space: store_space.take(),
+            forwarded: applier.served_position.as_ref().map(|served| served.forwarded()),
             reports_ready,
         };
         (Arc::new(replica), proposals.measured_by(metrics.clone()))

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::config::Config;
+use etcd_adapter::failover::served::{self, ServedPosition, Writer};
 use journal_client::MemoryJournal;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
@@ -239,6 +240,28 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     let (request, _late) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
     no_leader(lease.lease_keep_alive(request).await.unwrap_err());
     assert!(tokio::time::timeout(Duration::from_millis(50), leaderless.message()).await.is_err(), "must stay open");
+}
+
+/// The standby adapter is ahead of the adapter to which its forwarded clients return.
+#[tokio::test]
+async fn a_returning_client_reads_no_older_state_than_at_the_standby() {
+    let (journal, dir) = (MemoryJournal::new("returning"), tempfile::tempdir().unwrap());
+    let (standby, forwarded) = start(&FaultyJournal::wrap(&journal), "standby").await;
+    let data = format!("--data-dir={}", dir.path().display());
+    let urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
+    let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", &data].into_iter().chain(urls);
+    let lagging = FaultyJournal::wrap(&journal);
+    let config = Config::load(args, BTreeMap::new()).unwrap();
+    let own = Adapter::start_on(config, Some(Arc::new(lagging.clone()))).await.unwrap();
+    let mut returned = KvClient::connect(format!("http://{}", own.addresses[0])).await.unwrap();
+
+    lagging.silence_tails();
+    put(forwarded, "seen").await.unwrap();
+    let (key, _) = served::read(dir.path()).unwrap();
+    let mut supervisor = ServedPosition::open(dir.path(), key, Writer::Supervisor).unwrap();
+    supervisor.advance(standby.shared.replica.view.applied()).unwrap();
+    let read = RangeRequest { key: bytes("seen"), serializable: true, ..Default::default() };
+    assert_eq!(returned.range(read).await.unwrap().into_inner().count, 1);
 }
 
 /// An adapter's tail stream stays open, but delivers nothing more. The adapter must notice this by itself and catch up,
