@@ -231,7 +231,7 @@ async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
     }
     let suggestions: [&str; 3] = [
         &format!("export ETCDCTL_ENDPOINTS={adapter}\n"),
-        "etcdctl put greeting hello\n",
+        &format!("curl {adapter}/v3/kv/put -d "),
         // The cluster uses the same ports as before.
         &format!("export JOURNAL_ENDPOINTS={endpoints}\n"),
     ];
