@@ -21,7 +21,8 @@ DIR ?= $(CURDIR)/data
 # Flags for `local-cluster`, as in: make run ARGS="--nodes 5 --base-port 7400"
 ARGS ?=
 # From outside the clone, so that cargo does not read .cargo/config.toml, which names the libraries for development.
-RELEASE = cd / && $(CARGO) build --manifest-path "$(CURDIR)/Cargo.toml" --target-dir "$(TARGET)" --release --locked
+RELEASE = cd / && env $$("$(CURDIR)/.ci/openssl") \
+	$(CARGO) build --manifest-path "$(CURDIR)/Cargo.toml" --target-dir "$(TARGET)" --release --locked
 
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
