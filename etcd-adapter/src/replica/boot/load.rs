@@ -75,7 +75,14 @@ pub async fn load(
     let mut pieces = Pieces { journal: JournalSource::new(pieces), stream: None, next: Position::NONE.next() };
     let mut filling = NewStore::begin(store, drive)?;
     loop {
-        let next = pieces.next(checkpoint.end).await?;
+        let next = match pieces.next(checkpoint.end).await {
+            Ok(next) => next,
+            Err(why) => {
+                // Dropping the new store waits for its last write.
+                drive.run(move || drop(filling)).await;
+                return Err(why);
+            }
+        };
         let bytes = next.iter().map(Bytes::len).sum();
         let manifest;
         (manifest, filling) = blocking(drive, move || Ok((filling.take(&next)?, filling))).await?;
@@ -233,10 +240,8 @@ impl NewStore {
 /// discards all later rows, and reports the error only in `finish`. So the checkpoint is still verified to its end, and
 /// the caller learns whether the checkpoint or the store is at fault.
 enum Writer {
-    Thread {
-        parts: SyncSender<Vec<Row>>,
-        thread: JoinHandle<Result<Store, StoreError>>,
-    },
+    /// `parts` comes first, because dropping it lets the thread end.
+    Thread { parts: SyncSender<Vec<Row>>, thread: WriterThread },
     /// Writes on the calling thread, because a simulation has no other threads.
     Here(Result<Store, StoreError>),
 }
@@ -253,7 +258,7 @@ impl Writer {
             Ok(store)
         });
         let thread = thread.map_err(|_| CheckpointError::Interrupted)?;
-        Ok(Writer::Thread { parts, thread })
+        Ok(Writer::Thread { parts, thread: WriterThread(Some(thread)) })
     }
 
     fn append(&mut self, part: Vec<Row>) {
@@ -272,11 +277,27 @@ impl Writer {
 
     fn finish(self) -> Result<Store, StoreError> {
         match self {
-            Writer::Thread { parts, thread } => {
+            Writer::Thread { parts, mut thread } => {
                 drop(parts);
-                thread.join().unwrap_or_else(|_| Err(StoreError::Engine("writing rows panicked".into())))
+                thread.join().unwrap_or_else(|| Err(StoreError::Engine("writing rows panicked".into())))
             }
             Writer::Here(written) => written,
         }
+    }
+}
+
+/// The thread that owns the new store. It is joined on drop, so that the store is closed when a load has failed. The
+/// caller then deletes the store's directory, which fails while a closing store still writes files there.
+struct WriterThread(Option<JoinHandle<Result<Store, StoreError>>>);
+
+impl WriterThread {
+    fn join(&mut self) -> Option<Result<Store, StoreError>> {
+        self.0.take()?.join().ok()
+    }
+}
+
+impl Drop for WriterThread {
+    fn drop(&mut self) {
+        self.join();
     }
 }
