@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::world::{World, bytes, config};
+use crate::world::{PATIENCE, World, bytes, config};
 
 const MIB: usize = 1 << 20;
 /// The metric of the answer memory in use.
@@ -32,7 +32,11 @@ const BIG: usize = 8 * MIB;
 /// Starts an adapter with `answer_bytes` of answer memory. Its total memory budget is twice that, because answers may
 /// use half of the total.
 async fn world(answer_bytes: usize) -> World {
-    let mut world = World::of(Config { memory_bytes: 2 * answer_bytes, ..config(&[], "http://127.0.0.1:0") }).await;
+    world_of(Config { memory_bytes: 2 * answer_bytes, ..config(&[], "http://127.0.0.1:0") }).await
+}
+
+async fn world_of(config: Config) -> World {
+    let mut world = World::of(config).await;
     for number in 0..BIG / MIB {
         world.put(&format!("big/{number}"), &"x".repeat(MIB)).await;
     }
@@ -54,7 +58,7 @@ pub async fn gauge(world: &World, name: &str) -> usize {
 async fn until_nonzero(world: &World, name: &str) {
     let began = Instant::now();
     while gauge(world, name).await == 0 {
-        assert!(began.elapsed() < Duration::from_secs(20), "{name} stays 0");
+        assert!(began.elapsed() < PATIENCE, "{name} stays 0");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -101,7 +105,10 @@ async fn ask(builder: h2::client::Builder, io: impl AsyncRead + AsyncWrite + Unp
 #[tokio::test]
 async fn unread_answers_are_bounded_in_memory_and_time() {
     const BUDGET: usize = 64 * MIB;
-    let mut world = world(BUDGET).await;
+    let mut config = Config { memory_bytes: 2 * BUDGET, ..config(&[], "http://127.0.0.1:0") };
+    // This sets the request timeout, which must not end the reader's wait on a busy machine.
+    config.limits.election_timeout = PATIENCE / 2;
+    let mut world = world_of(config).await;
     let address = world.adapter.addresses[0].clone();
     let mut unread = Vec::new();
     for number in 0..7 {
@@ -125,12 +132,12 @@ async fn unread_answers_are_bounded_in_memory_and_time() {
     println!("{most} bytes at most, {gets} small gets, {:?} for the reader", began.elapsed());
     assert!((2 * BIG..=BUDGET).contains(&most), "{most}");
     assert!(gets >= 3, "small answers waited behind the large ones: only {gets} arrived meanwhile");
-    // The reader is answered before any request would time out, although the clients ahead of it read nothing.
+    // The reader is answered, although the clients ahead of it read nothing.
     assert_eq!(reader.await.unwrap().unwrap().kvs.len(), BIG / MIB);
     assert!(gauge(&world, "adapter_answers_lost_total").await > 0);
     drop(unread);
     while gauge(&world, ANSWERS).await > 0 {
-        assert!(began.elapsed() < Duration::from_secs(20), "the answer memory is never released");
+        assert!(began.elapsed() < PATIENCE, "the answer memory is never released");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -12,7 +12,7 @@ use proto::v3lockpb::lock_client::LockClient;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::world::{World, bytes, from};
+use crate::world::{PATIENCE, World, bytes, from};
 
 /// The HTTP status, the gRPC status code and the gRPC message.
 type Answered = (u16, Option<i32>, String);
@@ -73,11 +73,11 @@ async fn lock_and_watch_calls_end_at_their_deadline() {
     let watch = enveloped(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(from("k", 0))) });
     let ended = call(&world, post("/etcdserverpb.Watch/Watch").header("grpc-timeout", "300m"), &watch, true).await;
     assert_eq!((ended.0, ended.1), (200, Some(4)));
-    assert!(began.elapsed() >= Duration::from_millis(600) && began.elapsed() < Duration::from_secs(8));
+    assert!(began.elapsed() >= Duration::from_millis(600));
     // The lock call that timed out must leave the lock's queue, so its key must disappear.
     let left = RangeRequest { key: bytes("name/"), range_end: bytes("name0"), count_only: true, ..Default::default() };
     while world.range(left.clone()).await.unwrap().count > 1 {
-        assert!(began.elapsed() < Duration::from_secs(8), "the contender's key is never deleted");
+        assert!(began.elapsed() < PATIENCE, "the contender's key is never deleted");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -10,7 +10,7 @@ use proto::v3lockpb::{LockRequest, UnlockRequest};
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::world::{World, bytes};
+use crate::world::{PATIENCE, World, bytes};
 
 /// An adapter with two leases. Lease 1 outlasts the test. Lease 2 expires soon, because no client renews it.
 async fn world() -> World {
@@ -27,7 +27,7 @@ async fn until_created_and_deleted(world: &mut World, key: &str) {
     let read = RangeRequest { key: bytes(key), ..Default::default() };
     for count in [1, 0] {
         while world.range(read.clone()).await.unwrap().count != count {
-            assert!(began.elapsed() < Duration::from_secs(10), "the count of {key} never becomes {count}");
+            assert!(began.elapsed() < PATIENCE, "the count of {key} never becomes {count}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

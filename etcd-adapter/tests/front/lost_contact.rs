@@ -376,7 +376,7 @@ async fn only_a_stuck_adapter_fails_its_liveness_check() {
     cut.hold(true);
     let began = std::time::Instant::now();
     while page(&one, "/livez").await.starts_with("HTTP/1.1 200") {
-        assert!(began.elapsed() < Duration::from_secs(20), "the stuck adapter still passes /livez");
+        assert!(began.elapsed() < crate::world::PATIENCE, "the stuck adapter still passes /livez");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // Both adapters fell behind at about the same time. So if the cut-off adapter wrongly counted as stuck too, its
