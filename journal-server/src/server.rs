@@ -147,6 +147,7 @@ impl Server {
 
         let gate = ServiceGate::new(context, node.watch_removed());
         let pages = Pages {
+            rules: rules.clone(),
             health: health.clone(),
             metrics: crate::process::metrics::handle(),
             live_view,
@@ -193,7 +194,7 @@ impl Server {
             // The metrics listener counts its connections separately (`clients`), because it must answer health probes
             // even when clients have used up their connection limit. It does not authenticate callers, so the access
             // rules do not apply to its pages (`gate: None`).
-            let pages = Pages { gate: None, ..front.pages };
+            let pages = Pages { gate: None, rules: Rules::open(None), ..front.pages };
             let front = Front { routes: None, tls: None, clients: Arc::default(), pages, ..front };
             tasks.spawn(front.accept(listener, fatal_error.clone(), stop.clone(), tasks.clone()));
         }

@@ -165,6 +165,19 @@ async fn a_checkpoint_of_entries_that_are_not_there_is_refused() {
 }
 
 #[tokio::test]
+async fn a_checkpoint_without_pieces_is_refused() {
+    let node = Node::start().await;
+    let journal = node.journal("kubernetes", TrimPolicy::Checkpointed).await;
+    let position = journal.append(Entry::new("covered")).await.unwrap();
+    let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
+    // Raft's own entries fill the positions below the tail.
+    for end in 0..=journal.checkpoint(id).check_tail().await.unwrap().tail.0 {
+        let refused = journal.finish_checkpoint(id, registered(position, Position(end))).await;
+        assert!(matches!(&refused, Err(Error::Refused(why)) if why.reason == Reason::Invalid), "{end}: {refused:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
     let mut lost = Node::start().await;
     let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;

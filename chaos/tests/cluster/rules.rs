@@ -10,14 +10,14 @@ use http_body_util::BodyExt;
 use journal_client::tls::Identity;
 use journal_client::transport::{Channel, ChannelOptions, channel};
 use journal_client::{
-    AppendError, Change, Error, Journal, Reason, Refusal, RemoteJournal, Settings, TailError, TcpConnector, Tls,
-    TrimPolicy,
+    AppendError, Change, Error, Journal, NewJournal, Reason, Refusal, RemoteJournal, Settings, TailError, TcpConnector,
+    Tls, TrimPolicy,
 };
 use journal_server::identity::ClusterId;
 use journal_server::identity::handshake::Handshake;
 use local_cluster::{CertificateFiles, Cluster, Options};
 use proto::peer::{self, peer_client::PeerClient};
-use proto::{JournalName, NodeId, Position};
+use proto::{JournalId, JournalName, NodeId, Position};
 use tower::ServiceExt;
 
 use crate::checkpoints::checkpoint;
@@ -45,12 +45,17 @@ const RULES: &str = r#"
     journals = ["audit"]
 
     [[rule]]
+    who = ["tenant"]
+    may = ["administer"]
+    journals = ["private", "private-*"]
+
+    [[rule]]
     who = ["operator"]
     may = ["append", "read", "trim", "administer"]
     journals = ["*", "system"]
 "#;
 
-const USERS: [&str; 5] = ["writer", "reader", "janitor", "adapter", "guest"];
+const USERS: [&str; 6] = ["writer", "reader", "janitor", "adapter", "guest", "tenant"];
 
 #[tokio::test]
 async fn the_rules_allow_exactly_what_they_list() {
@@ -126,15 +131,24 @@ async fn the_rules_allow_exactly_what_they_list() {
     }
     client(&cluster, "operator").admin().set_quota(&audit, 1 << 30).await.unwrap();
     only_nodes_may_use_the_peer_protocol(&cluster).await;
+    a_guest_learns_no_name(&cluster, writer.id()).await;
 
-    // The rules for a journal also apply to its checkpoints. Beginning a checkpoint needs the right to trim, because a
-    // checkpoint leads to a trim.
+    // A child journal takes a name, so its creator must be allowed to administer that name, too.
+    let tenant = client(&cluster, "tenant");
+    let parent = Some(tenant.journal(&private).await.unwrap().id());
+    let child = |name: &str| NewJournal { parent, ..NewJournal::new(name.parse().unwrap(), TrimPolicy::Free) };
+    denied("the tenant takes a foreign name", tenant.admin().create_as(&child("audit-2")).await);
+    tenant.admin().create_as(&child("private-2")).await.unwrap();
+
+    // The rules for a journal also apply to its checkpoints. Beginning a checkpoint needs the rights to append and to
+    // trim, because a checkpoint replaces entries.
     let written = checkpoint(&open("adapter").await.unwrap(), "state").await;
     let pieces = |who: &str| client(&cluster, who).journal_with_id(written.id);
     assert_eq!(read_one(&pieces("reader"), Position(1)).await.unwrap(), "state");
     denied("the writer reads a checkpoint", read_one(&pieces("writer"), Position(1)).await);
     denied("the reader appends to a checkpoint", append(&pieces("reader"), "no").await);
     denied("the writer begins a checkpoint", writer.begin_checkpoint(None, 1 << 20).await);
+    denied("the janitor begins a checkpoint", janitor.begin_checkpoint(None, 1 << 20).await);
     denied("the reader begins a checkpoint", reader.begin_checkpoint(None, 1 << 20).await);
 
     // An invalid rules file changes nothing. A valid one takes effect without a restart.
@@ -159,6 +173,29 @@ async fn the_rules_allow_exactly_what_they_list() {
     .await;
     let denials = cluster.node(0).page("/metrics").await.unwrap().body;
     assert!(denials.contains("journal_denied_total "), "denials are not counted");
+}
+
+/// A certificate without any rule learns no journal's name from a refusal or from the metrics. It cannot test a guessed
+/// name either.
+async fn a_guest_learns_no_name(cluster: &Cluster, audit: JournalId) {
+    let guest = client(cluster, "guest");
+    let by_id = guest.journal_with_id(audit);
+    let refusals = [
+        format!("{:?}", by_id.describe().await.err()),
+        format!("{:?}", by_id.check_tail().await.err()),
+        format!("{:?}", by_id.trim(Position(1)).await.err()),
+        format!("{:?}", by_id.begin_checkpoint(None, 1).await.err()),
+        format!("{:?}", append(&by_id, "no").await.err()),
+        format!("{:?}", read_one(&by_id, Position(1)).await.err()),
+    ];
+    assert!(refusals.iter().all(|it| it.contains("Forbidden") && !it.contains("audit")), "{refusals:?}");
+    let guess = async |name: &str| format!("{:?}", guest.journal(&name.parse().unwrap()).await.err()).replace(name, "");
+    assert_eq!(guess("audit").await, guess("absent").await);
+    for (who, is_shown) in [("guest", false), ("writer", false), ("operator", true)] {
+        let request = http::Request::get("/metrics").body(tonic::body::Body::empty()).unwrap();
+        let page = connected(cluster, who).oneshot(request).await.unwrap().into_body().collect().await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&page.to_bytes()).contains("\"private\""), is_shown, "{who}");
+    }
 }
 
 /// Only nodes may use the peer protocol, which they speak among themselves. Otherwise a client could use it to vote,

@@ -31,11 +31,11 @@ impl catalogue_server::Catalogue for CatalogueService {
         };
         let name: JournalName = request.name.parse().map_err(invalid)?;
         let context = self.0.open()?;
-        let name_for_rules = match request.parent {
-            0 => name.as_str().to_owned(),
-            parent => context.name_for_rules(parent)?,
-        };
-        context.allow(&extensions, Action::Administer, &name_for_rules)?;
+        // A child journal has the rules of its parent, but it also takes a name that another journal then cannot have.
+        context.allow(&extensions, Action::Administer, name.as_str())?;
+        if request.parent != 0 {
+            context.allow(&extensions, Action::Administer, &context.name_for_rules(&extensions, request.parent)?)?;
+        }
         self.check_quota(request.quota_bytes)?;
         let new = JournalRecord {
             name: name.as_str().to_owned(),
@@ -88,7 +88,7 @@ impl catalogue_server::Catalogue for CatalogueService {
     ) -> Result<Response<wire::BeginCheckpointReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let wire::BeginCheckpointRequest { journal_id, replaces, bytes_max } = request;
-        let groups = self.groups_to_trim(&extensions, journal_id)?;
+        let groups = self.groups_for_checkpoint(&extensions, journal_id)?;
         if bytes_max == 0 {
             return Err(Refusal::new(Reason::Invalid, "the maximum size of the checkpoint is missing").into());
         }
@@ -102,7 +102,7 @@ impl catalogue_server::Catalogue for CatalogueService {
     ) -> Result<Response<wire::FinishCheckpointReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let wire::FinishCheckpointRequest { journal_id, checkpoint_id, checkpoint } = request;
-        let groups = self.groups_to_trim(&extensions, journal_id)?;
+        let groups = self.groups_for_checkpoint(&extensions, journal_id)?;
         let invalid = |why: &str| Refusal::new(Reason::Invalid, why);
         let wire::RegisteredCheckpoint { position, end, bytes, hash, .. } =
             checkpoint.ok_or_else(|| invalid("the metadata of the checkpoint is missing"))?;
@@ -114,11 +114,13 @@ impl catalogue_server::Catalogue for CatalogueService {
 }
 
 impl CatalogueService {
-    /// Checks that the caller may trim the journal, and returns this node's Raft groups. Checkpoint calls need that
-    /// permission, because a journal is trimmed up to its checkpoints.
-    fn groups_to_trim(&self, extensions: &Extensions, journal: u64) -> Result<Arc<Groups>, Refusal> {
+    /// Checks that the caller may append to the journal and trim it, and returns this node's Raft groups. Checkpoint
+    /// calls need both permissions, because a checkpoint replaces the entries that it covers.
+    fn groups_for_checkpoint(&self, extensions: &Extensions, journal: u64) -> Result<Arc<Groups>, Refusal> {
         let context = self.0.open()?;
-        context.allow(extensions, Action::Trim, &context.name_for_rules(journal)?)?;
+        let name = context.name_for_rules(extensions, journal)?;
+        context.allow(extensions, Action::Trim, &name)?;
+        context.allow(extensions, Action::Append, &name)?;
         Ok(context.groups)
     }
 
@@ -127,13 +129,12 @@ impl CatalogueService {
         let context = self.0.open()?;
         let id_of = |name: &str| context.groups.with_catalogue(|catalogue| catalogue.by_name(name).map(|(id, _)| id));
         // Check the access rules first, because a caller without permission must not learn whether the journal exists.
-        let name_for_rules = id_of(name).and_then(|id| context.groups.name_for_rules(id));
-        context.allow(extensions, Action::Administer, name_for_rules.as_deref().unwrap_or(name))?;
+        context.allow(extensions, Action::Administer, &context.asked_name_for_rules(extensions, name))?;
         context.groups.caught_up().await?;
         let id = id_of(name).ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?;
         // Check the rules again, because the first check may have used the wrong name. A child journal has the rules of
         // its parent, but this node may not have known the journal and its parent before catching up.
-        context.allow(extensions, Action::Administer, &context.name_for_rules(id)?)?;
+        context.allow(extensions, Action::Administer, &context.name_for_rules(extensions, id)?)?;
         Ok(id)
     }
 

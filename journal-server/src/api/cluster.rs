@@ -50,7 +50,8 @@ impl cluster_server::Cluster for ClusterService {
             let role = "waiting".to_owned();
             status.groups.push(wire::GroupStatus { journal, role, ..wire::GroupStatus::default() });
         }
-        show_only(&mut status, |id| context.shows(caller(request.extensions()), id));
+        let asking = caller(request.extensions());
+        show_only(&mut status, context.rules.shows_all(asking), |id| context.shows(asking, id));
         status.members = catalogue
             .members
             .iter()

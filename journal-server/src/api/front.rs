@@ -419,6 +419,7 @@ mod tests {
                 metrics: crate::process::metrics::handle(),
                 live_view: LiveView::new(cluster.admin()),
                 gate: None,
+                rules: Rules::open(None),
             },
             tls: Some(Arc::new(Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap())),
             clients: Arc::default(),

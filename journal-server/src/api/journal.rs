@@ -97,12 +97,12 @@ impl journal_server::Journal for JournalService {
         let (_, extensions, request) = request.into_parts();
         let id = match request.which {
             Some(describe_request::Which::Id(id)) => id,
-            Some(describe_request::Which::Name(name)) => self
-                .0
-                .open()?
-                .groups
-                .with_catalogue(|catalogue| catalogue.by_name(&name).map(|(id, _)| id))
-                .ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?,
+            Some(describe_request::Which::Name(name)) => {
+                let context = self.0.open()?;
+                context.allow_any(&extensions, &context.asked_name_for_rules(&extensions, &name))?;
+                let id = context.groups.with_catalogue(|catalogue| catalogue.by_name(&name).map(|(id, _)| id));
+                id.ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?
+            }
             None => return Err(Refusal::new(Reason::Invalid, "name a journal, or give its id").into()),
         };
         // Any permission is enough, because clients open journals with this call, including clients that may only

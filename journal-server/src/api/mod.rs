@@ -38,6 +38,9 @@ use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{Checkpoint, JournalRecord, Registered, TrimPolicy};
 
+/// Replaces the reason of a trouble for a caller that may not see all journals, because a reason can name any journal.
+const REASON_HIDDEN: &str = "the reason is shown only to callers with a rule for the journals `*`";
+
 /// Gives the services access to the [`ServiceContext`]. There is no context while the node is still forming a cluster
 /// or waiting to join one.
 #[derive(Clone)]
@@ -66,7 +69,8 @@ impl ServiceGate {
     /// Removes from a node's status everything that the caller may not see.
     pub fn limit(&self, status: &mut NodeStatus, caller: &Caller) {
         let context = self.context.borrow().clone();
-        show_only(status, |id| context.as_ref().is_some_and(|context| context.shows(caller, id)));
+        let shows_all = context.as_ref().is_some_and(|context| context.rules.shows_all(caller));
+        show_only(status, shows_all, |id| context.as_ref().is_some_and(|context| context.shows(caller, id)));
     }
 
     /// Waits until the node is removed from its cluster.
@@ -110,8 +114,11 @@ fn denied(denied: crate::api::rules::AccessDenied) -> Refusal {
 }
 
 /// Keeps in a status only the journals for which `shows` returns true. The catalogue's group (`system`) is always kept,
-/// because every caller may see who leads it.
-fn show_only(status: &mut NodeStatus, shows: impl Fn(u64) -> bool) {
+/// because every caller may see who leads it. The reasons of troubles are kept only with `shows_all`.
+fn show_only(status: &mut NodeStatus, shows_all: bool, shows: impl Fn(u64) -> bool) {
+    for trouble in status.troubles.iter_mut().filter(|_| !shows_all) {
+        *trouble = format!("{}: {REASON_HIDDEN}", trouble.split(':').next().unwrap_or_default());
+    }
     status.readers.retain(|reader| shows(reader.journal_id));
     status.groups.retain(|group| group.id() == JournalId::SYSTEM || shows(group.id().0));
 }
@@ -131,8 +138,7 @@ impl ServiceContext {
     /// all nodes to show it to operators. A `false` only leaves the journal out of a list and refuses no request, so it
     /// is not counted in `journal_denied_total`.
     fn shows(&self, caller: &Caller, id: u64) -> bool {
-        let caller_is_node = *caller != Caller::Anonymous && self.rules.decide_node(caller).is_ok();
-        caller_is_node || {
+        self.rules.is_certified_node(caller) || {
             let name = self.groups.name_for_rules(id);
             name.is_some_and(|name| self.rules.decide_any(caller, &name).is_ok())
         }
@@ -140,7 +146,7 @@ impl ServiceContext {
 
     /// The group with this id, if the caller has the permission.
     fn group(&self, extensions: &Extensions, action: Action, id: u64) -> Result<Arc<Group>, Refusal> {
-        self.allow(extensions, action, &self.name_for_rules(id)?)?;
+        self.allow(extensions, action, &self.name_for_rules(extensions, id)?)?;
         self.groups.get(id)
     }
 
@@ -151,18 +157,33 @@ impl ServiceContext {
         action: Action,
         id: u64,
     ) -> Result<(Arc<Group>, Permission), Refusal> {
-        let permission = self.rules.permit(caller(extensions), action, &self.name_for_rules(id)?).map_err(denied)?;
+        let name = self.name_for_rules(extensions, id)?;
+        let permission = self.rules.permit(caller(extensions), action, &name).map_err(denied)?;
         Ok((self.groups.get(id)?, permission))
     }
 
     /// The group with this id, if the caller has at least one permission for it.
     fn any_group(&self, extensions: &Extensions, id: u64) -> Result<Arc<Group>, Refusal> {
-        self.allow_any(extensions, &self.name_for_rules(id)?)?;
+        self.allow_any(extensions, &self.name_for_rules(extensions, id)?)?;
         self.groups.get(id)
     }
 
-    fn name_for_rules(&self, id: u64) -> Result<String, Refusal> {
-        self.groups.name_for_rules(id).ok_or_else(|| self.groups.absent(id))
+    /// The name under which the rules list the journal with this id. A caller without any permission for the journal
+    /// is refused here, because the refusals of later checks contain the name.
+    fn name_for_rules(&self, extensions: &Extensions, id: u64) -> Result<String, Refusal> {
+        let name = self.groups.name_for_rules(id).ok_or_else(|| self.groups.absent(id))?;
+        if id != JournalId::SYSTEM.0 && self.rules.decide_any(caller(extensions), &name).is_err() {
+            return Err(denied(self.rules.deny_id(caller(extensions), id)));
+        }
+        Ok(name)
+    }
+
+    /// The name under which the rules list the journal that the caller asks for by name. For a journal that the caller
+    /// may not see, this is the asked name itself, so that a refusal does not show whether the journal exists.
+    fn asked_name_for_rules(&self, extensions: &Extensions, name: &str) -> String {
+        let id = self.groups.with_catalogue(|catalogue| catalogue.by_name(name).map(|(id, _)| id));
+        let listed = id.and_then(|id| self.groups.name_for_rules(id));
+        listed.filter(|it| self.rules.decide_any(caller(extensions), it).is_ok()).unwrap_or_else(|| name.to_owned())
     }
 
     fn name_of(&self, id: u64) -> Result<String, Refusal> {

@@ -10,9 +10,10 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use serde::Serialize;
 use tonic::body::Body;
 
-use crate::api::ServiceGate;
 use crate::api::caller::Caller;
 use crate::api::live_view::{LiveView, PAGE};
+use crate::api::rules::Rules;
+use crate::api::{REASON_HIDDEN, ServiceGate};
 use crate::process::health::{Health, Line};
 
 /// The Content Security Policy of the page `/`: it may run its inline script and fetch data from this node, but may
@@ -28,6 +29,8 @@ pub struct Pages {
     pub live_view: LiveView,
     /// Limits `/status.json` to what the caller may see. With `None`, the page shows everything.
     pub gate: Option<ServiceGate>,
+    /// Decides which callers get the metrics and the reasons of troubles. Both can name any journal.
+    pub rules: Rules,
 }
 
 /// Whether the request is a gRPC call, to be answered by a service.
@@ -49,13 +52,18 @@ impl Pages {
             response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;
         }
+        let shows_all = self.rules.shows_all(caller);
         match request.uri().path() {
+            "/metrics" if !shows_all => text(
+                StatusCode::FORBIDDEN,
+                format!("`{caller}` needs a rule for the journals `*` to read the metrics\n"),
+            ),
             "/metrics" => {
                 let page = crate::process::metrics::render(&self.metrics);
                 respond(StatusCode::OK, journal_service::metrics::CONTENT_TYPE, page)
             }
-            "/livez" => self.state(request, "live", |line| line.live),
-            "/readyz" => self.state(request, "ready", |line| line.ready),
+            "/livez" => self.state(request, shows_all, "live", |line| line.live),
+            "/readyz" => self.state(request, shows_all, "ready", |line| line.ready),
             "/" => {
                 let mut response = respond(StatusCode::OK, "text/html; charset=utf-8", PAGE);
                 let policy = HeaderValue::from_static(PAGE_POLICY);
@@ -73,8 +81,15 @@ impl Pages {
         }
     }
 
-    fn state<B>(&self, request: &Request<B>, what: &str, passes: fn(&Line) -> bool) -> Response<Body> {
-        let checks = self.health.report();
+    fn state<B>(&self, request: &Request<B>, shows_all: bool, what: &str, passes: fn(&Line) -> bool) -> Response<Body> {
+        let mut checks = self.health.report();
+        if !shows_all {
+            // The name of a check can contain a journal's name, too.
+            checks.retain(|line| !line.trouble.is_empty());
+            for line in &mut checks {
+                (line.name, line.reason) = (line.trouble.clone(), REASON_HIDDEN.to_owned());
+            }
+        }
         let ok = checks.iter().all(passes);
         let status = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
 
@@ -124,7 +139,7 @@ mod tests {
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
         let cluster = Cluster::new(["127.0.0.1:1"], connector, Settings::default()).unwrap();
         let (health, metrics) = (Health::default(), crate::process::metrics::handle());
-        Pages { health, metrics, live_view: LiveView::new(cluster.admin()), gate: None }
+        Pages { health, metrics, live_view: LiveView::new(cluster.admin()), gate: None, rules: Rules::open(None) }
     }
 
     async fn get(pages: &Pages, path: &str, accept: &str) -> (StatusCode, String) {
@@ -156,6 +171,19 @@ mod tests {
         assert_eq!(page["ok"], false);
         assert_eq!(page["checks"][0]["name"], "disk");
         assert_eq!(page["checks"][1]["trouble"], "no-leader");
+    }
+
+    #[tokio::test]
+    async fn no_page_names_a_journal_to_a_caller_without_rules() {
+        let pages = Pages { rules: Rules::parse("rules".as_ref(), "", None).unwrap(), ..pages() };
+        let check = pages.health.check("entries of kubernetes");
+        check.not_ready(Trouble::NO_LEADER, "kubernetes, for 3 s");
+        for accept in ["*/*", "application/json"] {
+            let (status, page) = get(&pages, "/readyz", accept).await;
+            assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+            assert!(page.contains("no-leader") && !page.contains("kubernetes"), "{page}");
+        }
+        assert_eq!(get(&pages, "/metrics", "*/*").await.0, StatusCode::FORBIDDEN);
     }
 
     #[tokio::test]

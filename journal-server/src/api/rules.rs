@@ -121,6 +121,21 @@ impl Rules {
         }
     }
 
+    /// The refusal for a caller that gave a journal's id, and must not learn its name.
+    pub fn deny_id(&self, caller: &Caller, id: u64) -> AccessDenied {
+        AccessDenied(format!("`{caller}` may do nothing with journal {id}: no rule in {} permits it", self.source()))
+    }
+
+    /// Whether the caller may learn the name of every journal: it is a node, or has a rule for the journals `*`.
+    pub fn shows_all(&self, caller: &Caller) -> bool {
+        self.is_certified_node(caller) || self.decide_any(caller, "*").is_ok()
+    }
+
+    /// Whether the caller has proved that it is a node of this cluster.
+    pub fn is_certified_node(&self, caller: &Caller) -> bool {
+        *caller != Caller::Anonymous && self.decide_node(caller).is_ok()
+    }
+
     fn source(&self) -> String {
         self.source.as_ref().map(|path| path.display().to_string()).unwrap_or_default()
     }

@@ -86,11 +86,23 @@ impl Groups {
         // entries than its predecessor.
         self.await_commit(journal, registered.position.saturating_add(1)).await?;
         self.await_commit(id, registered.end).await?;
+        self.check_last_piece(id, registered.end).await?;
         let registered = Registered { time_ms: self.shared().env.wall_clock.now_ms(), ..registered };
         self.system().command(&Command::FinishCheckpoint { id, registered }).await?;
         let Registered { position, bytes, .. } = registered;
         tracing::info!(journal = self.name_of(journal), checkpoint = id, position, bytes, "checkpoint registered");
         Ok(())
+    }
+
+    /// Refuses a checkpoint unless its last position, which must be committed, holds a piece. Otherwise a checkpoint
+    /// without pieces would allow a trim. The positions alone do not show this, because Raft's own entries take some.
+    async fn check_last_piece(&self, id: u64, end: u64) -> Result<(), Refusal> {
+        let no_piece = || Refusal::new(Reason::Invalid, format!("checkpoint {id} has no piece right below {end}"));
+        let last = end.checked_sub(1).filter(|last| *last > 0).ok_or_else(no_piece)?;
+        let unreadable =
+            |why| Refusal::new(Reason::NotReady, format!("this node cannot read checkpoint {id}: {why:?}"));
+        let run = self.get(id)?.tail(last).next().await.map_err(unreadable)?;
+        if run.entries.first().is_some_and(|piece| piece.id.position == last) { Ok(()) } else { Err(no_piece()) }
     }
 
     /// Waits until this node knows that the entries of a journal below `tail` are committed.
