@@ -17,8 +17,8 @@ use journal_server::identity::NodeFile;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// The number of random places at which [`anywhere`] tries a flip. It undoes each flip that recovery would take for a
-/// torn write, so it may end up flipping no bit.
+/// The number of random places at which [`within`] tries to do damage. It skips each place where recovery would take
+/// the damage for a torn write, so it may end up doing none.
 const DRAWS: usize = 16;
 
 /// Flips one bit, either in the node file or in a group's log, and returns the file and the offset. In a log, the bit
@@ -33,6 +33,27 @@ pub fn anywhere(disk: &FaultDisk, data_dir: &Path, rng: &mut StdRng) -> Option<(
     if NodeFile::load(&*disk.fork().mount(), &node).is_ok_and(is_whole) {
         files.push(node);
     }
+    within(disk, data_dir, &files, Damage::Flip, rng)
+}
+
+/// A kind of permanent damage.
+#[derive(Debug, Clone, Copy)]
+pub enum Damage {
+    Flip,
+    /// Reads of one page fail, as at a bad sector.
+    UnreadablePage,
+}
+
+/// Damages one of `files`, and returns the file and the offset. In a log, the damage is always in data that recovery
+/// can prove to have been synced.
+pub fn within(
+    disk: &FaultDisk,
+    data_dir: &Path,
+    files: &[PathBuf],
+    damage: Damage,
+    rng: &mut StdRng,
+) -> Option<(PathBuf, u64)> {
+    let groups = disk.files(&data_dir.join("groups"));
     let lens: Vec<u64> = files.iter().map(|path| written(disk, path)).collect();
     let total: u64 = lens.iter().sum();
     if total == 0 {
@@ -47,11 +68,16 @@ pub fn anywhere(disk: &FaultDisk, data_dir: &Path, rng: &mut StdRng) -> Option<(
             within
         })?;
         let mask = 1 << rng.random_range(0..8);
-        disk.flip(&files[file], at, mask);
-        if torn(disk, data_dir, &groups).is_ok_and(|torn| torn == torn_before) {
+        let apply = |disk: &FaultDisk| match damage {
+            Damage::Flip => drop(disk.flip(&files[file], at, mask)),
+            Damage::UnreadablePage => disk.make_unreadable(&files[file], at..at + 1),
+        };
+        let trial = disk.fork();
+        apply(&trial);
+        if torn(&trial, data_dir, &groups).is_ok_and(|torn| torn == torn_before) {
+            apply(disk);
             return Some((files[file].clone(), at));
         }
-        disk.flip(&files[file], at, mask);
     }
     None
 }
@@ -66,17 +92,23 @@ pub fn last(disk: &FaultDisk, data_dir: &Path, group: u64, rng: &mut StdRng) -> 
     Ok(torn(disk, data_dir, &[dir])? == torn_before)
 }
 
-/// Flips one bit in an entry and then cuts the log before that entry, as `journal repair --accept-loss` does.
-pub fn damage_and_cut(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[u8]) -> anyhow::Result<()> {
-    let dir = data_dir.join("groups").join(group.to_string());
+/// Flips one bit in the entry with this payload.
+pub fn entry(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[u8]) -> anyhow::Result<()> {
     let holds = |path: &PathBuf| {
         let bytes = disk.durable_bytes(path)?;
         bytes.windows(payload.len()).position(|window| window == payload)
     };
-    let files = disk.files(&dir);
+    let files = disk.files(&data_dir.join("groups").join(group.to_string()));
     let (path, at) =
         files.iter().find_map(|path| Some((path, holds(path)?))).context("the entry is not on the disk")?;
     disk.flip(path, at as u64, 1);
+    Ok(())
+}
+
+/// Flips one bit in an entry and then cuts the log before that entry, as `journal repair --accept-loss` does.
+pub fn damage_and_cut(disk: &FaultDisk, data_dir: &Path, group: u64, payload: &[u8]) -> anyhow::Result<()> {
+    entry(disk, data_dir, group, payload)?;
+    let dir = data_dir.join("groups").join(group.to_string());
     let options = Options { create: false, read_all: true, segment_bytes: 1 << 20, ..Options::default() };
     let ids = Ids { group, ..ids(disk, data_dir)? };
     match journal_log::open(disk.mount(), &dir, ids, options)? {

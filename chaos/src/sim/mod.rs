@@ -9,6 +9,7 @@
 mod adapter_profile;
 pub mod clock;
 mod cluster;
+mod decay;
 mod etcd;
 mod faults;
 mod flip;
@@ -19,6 +20,7 @@ mod pipe;
 mod planted_bugs;
 mod profile;
 mod reader;
+mod repair;
 mod run;
 mod scenarios;
 mod trace;

@@ -20,6 +20,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore, SeedableRng};
 use tokio::time::{Instant, sleep};
 
+use super::decay::Decay;
 use super::flip;
 use super::planted_bugs::{self, PlantedBug};
 use super::profile::{DISK_BYTES, DiskSpeed, Sizes};
@@ -40,6 +41,7 @@ pub enum End {
 pub struct SimNode {
     pub name: String,
     pub host: Host,
+    pub decay: Decay,
     disk: Mutex<FaultDisk>,
     config: Config,
     disk_bytes: u64,
@@ -69,7 +71,7 @@ struct State {
 
 /// A process that exited by itself is started again after this time.
 const RESTART: Duration = Duration::from_millis(200);
-const DATA_DIR: &str = "/data";
+pub const DATA_DIR: &str = "/data";
 /// The directory that holds one subdirectory for each journal.
 pub const GROUPS_DIR: &str = "/data/groups";
 
@@ -93,6 +95,7 @@ impl SimNode {
         let disk = FaultDisk::new(rng.next_u64());
         disk.set_capacity(sizes.disk_bytes);
         Arc::new(SimNode {
+            decay: Decay::new(name.clone(), trace.clone(), StdRng::seed_from_u64(!seed)),
             disk: Mutex::new(disk),
             disk_bytes: sizes.disk_bytes,
             speed: Arc::new(Mutex::new((StdRng::seed_from_u64(rng.next_u64()), speed))),
@@ -212,7 +215,7 @@ impl SimNode {
         let net = self.wire.boot(self.host);
         let speed = self.speed.clone();
         let env = Env {
-            fs: planted_bugs::fs(self.bug, self.disk().mount()),
+            fs: planted_bugs::fs(self.bug, self.decay.mount(self.disk(), Path::new(DATA_DIR))),
             net: Arc::new(net.clone()),
             rng: Rng::from_seed(seed),
             drive: Drive::Tasks,

@@ -24,6 +24,7 @@ use super::cluster::{RECOVERY, TestCluster, eventually};
 use super::etcd;
 use super::node::End;
 use super::profile::{DiskSpeed, Profile};
+use super::repair;
 use super::wire::{Host, Latency};
 use crate::check::history::Outcome;
 
@@ -65,6 +66,8 @@ pub enum Scenario {
     BehindATrim,
     /// A process is killed right after it acknowledged an entry, and one bit is flipped at the end of its log.
     LastFlip,
+    /// A node repairs a damaged entry, and meets read errors and more bit flips during the repair.
+    FaultsInRepair,
     /// A journal's state machine stops at an entry whose feature level is too high for every node.
     AboveLevel,
     /// The nodes are upgraded one after the other, and the feature level rises once the last node is upgraded.
@@ -77,7 +80,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 27] = [
+    pub const ALL: [(&'static str, Scenario); 28] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -92,6 +95,7 @@ impl Scenario {
         ("slow-disks", Scenario::SlowDisks),
         ("behind-a-trim", Scenario::BehindATrim),
         ("last-flip", Scenario::LastFlip),
+        ("faults-in-repair", Scenario::FaultsInRepair),
         ("above-level", Scenario::AboveLevel),
         ("upgrade", Scenario::Upgrade),
         ("ride-on-resent", Scenario::Adapters(etcd::Scenario::RideOnResent)),
@@ -132,6 +136,11 @@ impl Scenario {
         if self == Scenario::Adapters(etcd::Scenario::FullDisks) {
             profile.sizes.disk_bytes = 28 << 20;
         }
+        if self == Scenario::FaultsInRepair {
+            // Large entries push the damaged entry out of the node's memory quickly, so that a read finds the damage.
+            (profile.entry_bytes, profile.think_time, profile.sizes.ring_bytes) = (3000, ms(20), 64 << 10);
+            (profile.appenders, profile.streamers) = (1, 0);
+        }
     }
 
     pub async fn run(self, cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
@@ -153,6 +162,7 @@ impl Scenario {
             Scenario::SlowDisks => slow_disks(cluster).await,
             Scenario::BehindATrim => behind_a_trim(cluster, rng).await,
             Scenario::LastFlip => last_flip(cluster, rng).await,
+            Scenario::FaultsInRepair => repair::faults_in_repair(cluster, rng).await,
             Scenario::AboveLevel => above_level(cluster).await,
             Scenario::Upgrade => upgrade(cluster).await,
             Scenario::Adapters(scenario) => anyhow::bail!("{scenario:?} needs adapters"),
@@ -631,7 +641,7 @@ fn cut_off(cluster: &TestCluster, host: Host, off: bool) {
     }
 }
 
-async fn heal(cluster: &TestCluster) -> anyhow::Result<()> {
+pub async fn heal(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.world.wire.restore_all_links();
     for host in cluster.operator.used() {
         cluster.world.node(host).disk().heal();
@@ -640,7 +650,7 @@ async fn heal(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.recovers().await
 }
 
-fn group(cluster: &TestCluster, host: Host) -> Option<Arc<Group>> {
+pub fn group(cluster: &TestCluster, host: Host) -> Option<Arc<Group>> {
     cluster.world.node(host).server()?.groups()?.get(cluster.journals[0].id().0).ok()
 }
 

@@ -69,6 +69,11 @@ fn a_bit_flip_in_the_last_frame_after_kill_9() {
 }
 
 #[test]
+fn a_repair_survives_read_errors_and_bit_flips() {
+    run_scenario("faults-in-repair", 30);
+}
+
+#[test]
 fn the_feature_level_rises_with_the_last_upgraded_node() {
     run_scenario("upgrade", 8);
 }
