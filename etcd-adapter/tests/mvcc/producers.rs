@@ -610,13 +610,14 @@ fn a_restore_raises_the_revision_and_ends_all_producers() {
 /// import is a new cluster. A restore may keep the cluster, but then raises the revision.
 #[test]
 fn lease_ids_differ_between_restores_and_imports() {
-    let granted = |cluster, raise| {
+    let granted = |cluster, generation, raise| {
         let mut state = State::new(cluster);
-        run(&mut state, &EntryBody::restored(1, raise));
+        run(&mut state, &EntryBody::restored(generation, raise));
         run(&mut state, &hello("one", 1, Position::NONE));
         only(run(&mut state, &entry(Position(2), 1, vec![Command::LeaseGrant { id: 0, ttl: 60 }]))).unwrap()
     };
-    assert_eq!(granted(1, 1000), granted(1, 1000), "all adapters choose the same id");
-    assert_ne!(granted(1, 1000), granted(2, 1000));
-    assert_ne!(granted(1, 1000), granted(1, 2000));
+    assert_eq!(granted(1, 1, 1000), granted(1, 1, 1000), "all adapters choose the same id");
+    for other in [granted(2, 1, 1000), granted(1, 2, 1000), granted(1, 1, 2000)] {
+        assert_ne!(granted(1, 1, 1000), other);
+    }
 }

@@ -15,14 +15,15 @@ use super::types::{Answer, Refusal};
 /// every adapter chooses the same id.
 ///
 /// Positions repeat after an import or a restore, and the holder of an old lease must not get hold of a new one. So the
-/// id also depends on the cluster id, which an import changes, and on the revision, which a restore raises.
+/// id also depends on the cluster id, which an import changes, and on the generation and the revision, which a restore
+/// raises. The generation differs even if a clock that was set back makes two restores raise the revision alike.
 pub(super) fn choose_id(state: &State, id: i64, position: Position, index: usize) -> Result<i64, Refusal> {
     if id != 0 {
         return if state.leases.contains_key(&id) { Err(Refusal::LeaseExists) } else { Ok(id) };
     }
     let mut attempt = 0u64;
     loop {
-        let from = [state.cluster, state.revision as u64, position.0, index as u64, attempt];
+        let from = [state.cluster ^ state.generation, state.revision as u64, position.0, index as u64, attempt];
         let id = (ids::number(&from) & i64::MAX as u64) as i64;
         if id != 0 && !state.leases.contains_key(&id) {
             return Ok(id);
