@@ -22,6 +22,8 @@ pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 pub const TERM: &[u8] = b"term";
+/// The key of `meta` that holds a [`Stamp`](crate::Stamp).
+pub const STAMP: &[u8] = b"journalStamp";
 /// Keys of `auth`.
 pub const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub const AUTH_REVISION: &[u8] = b"authRevision";

@@ -12,6 +12,7 @@ mod bolt;
 mod buckets;
 pub mod fuzz;
 mod reader;
+mod stamp;
 mod wal;
 mod writer;
 
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use prost::Message;
 
 pub use reader::Reader;
+pub use stamp::Stamp;
 pub use wal::{LogEnd, Tail};
 pub use writer::{Differs, Writer};
 

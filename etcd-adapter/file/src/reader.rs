@@ -21,7 +21,7 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::bolt::{Cursor, Database, Item};
 use crate::buckets::*;
-use crate::{Unreadable, decode_lossless};
+use crate::{Stamp, Unreadable, decode_lossless};
 
 /// The newest minor release of etcd 3 whose files are known.
 const MINOR_MAX: u64 = 7;
@@ -35,6 +35,8 @@ const HASHED_BYTES: usize = 1 << 20;
 pub struct Reader<F> {
     /// All of the state except its rows.
     pub imported: Imported,
+    /// The source of the file, if an adapter wrote it and no etcd has changed a key since.
+    pub stamp: Option<Stamp>,
     /// The Raft index of the last log entry that etcd applied to this database.
     pub(crate) index: u64,
     database: Database<F>,
@@ -84,7 +86,9 @@ impl<F: Read + Seek> Reader<F> {
         let revision = last.map_or(1, |(at, _)| at.main).max(compact_revision);
         let rows = database.bucket(KEY)?.ok_or(Unreadable::NoDatabase)?;
         let imported = Imported { revision, compact_revision, leases, alarms, auth };
-        Ok(Reader { imported, index, database, rows, last: At::default() })
+        let stamp = get(&mut database, META, STAMP)?.and_then(|value| Stamp::decode(&value));
+        let stamp = stamp.filter(|stamp| stamp.revision == revision);
+        Ok(Reader { imported, stamp, index, database, rows, last: At::default() })
     }
 
     /// The next rows, in revision order. They may include rows that the last compaction made unreadable, but that etcd
@@ -244,7 +248,7 @@ mod tests {
     #[test]
     fn a_snapshot_that_was_changed_or_cut_is_refused() {
         let mut file = Vec::new();
-        let writer = Writer::new(&State::new(1), 2, std::iter::empty(), &mut file);
+        let writer = Writer::new(&State::new(1), 2, None, std::iter::empty(), &mut file);
         writer.finish(&mut file).unwrap();
         assert_eq!(read(&file).unwrap().revision, 1);
         assert!(matches!(read(&file[..file.len() - 4096 - 32]), Err(Unreadable::Short { .. })));
@@ -256,10 +260,19 @@ mod tests {
     #[test]
     fn a_written_database_names_no_version_that_an_older_etcd_refuses() {
         let mut file = Vec::new();
-        Writer::new(&State::new(1), 2, std::iter::empty(), &mut file).finish(&mut file).unwrap();
+        Writer::new(&State::new(1), 2, None, std::iter::empty(), &mut file).finish(&mut file).unwrap();
         let mut database = Database::open(Cursor::new(file)).unwrap();
         assert_eq!(get(&mut database, META, STORAGE_VERSION).unwrap().unwrap(), "3.6.0");
         assert_eq!(get(&mut database, CLUSTER, b"clusterVersion").unwrap(), None);
+    }
+
+    #[test]
+    fn a_stamp_counts_only_at_its_own_revision() {
+        for (revision, is_valid) in [(1, true), (7, false)] {
+            let (stamp, mut file) = (Stamp { key: 2, lineage: 3, generation: 4, position: 5, revision }, Vec::new());
+            Writer::new(&State::new(1), 2, Some(stamp), std::iter::empty(), &mut file).finish(&mut file).unwrap();
+            assert_eq!(Reader::new(Cursor::new(file)).unwrap().stamp, is_valid.then_some(stamp));
+        }
     }
 
     /// A database with these values in `meta`.
@@ -292,7 +305,7 @@ mod tests {
         let imported =
             Imported { revision: 1, compact_revision: -1, leases: Vec::new(), alarms: Vec::new(), auth: auth.clone() };
         let (state, mut file) = (Restore::import(imported).finish().unwrap(), Vec::new());
-        Writer::new(&state, 2, std::iter::empty(), &mut file).finish(&mut file).unwrap();
+        Writer::new(&state, 2, None, std::iter::empty(), &mut file).finish(&mut file).unwrap();
         let found = read(&file).unwrap().auth;
         assert!(found.is_enabled());
         assert_eq!((found.revision(), found.users(), found.roles()), (7, auth.users(), auth.roles()));

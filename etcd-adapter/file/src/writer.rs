@@ -8,6 +8,7 @@ use proto::etcd::AlarmMember;
 use ring::digest::{Context, SHA256};
 use serde_json::json;
 
+use crate::Stamp;
 pub use crate::bolt::Differs;
 use crate::bolt::{self, Items, Layout, Tree};
 use crate::buckets::*;
@@ -30,11 +31,17 @@ pub struct Writer {
 impl Writer {
     /// Writes the beginning of the file to `out`. `state` supplies everything except the rows, which the caller adds
     /// afterwards with [`Writer::rows`]. `lengths` are the lengths of those rows ([`etcd_row::length`]), in order.
-    pub fn new(state: &State, term: u64, lengths: impl Iterator<Item = usize>, out: &mut Vec<u8>) -> Writer {
+    pub fn new(
+        state: &State,
+        term: u64,
+        stamp: Option<Stamp>,
+        lengths: impl Iterator<Item = usize>,
+        out: &mut Vec<u8>,
+    ) -> Writer {
         let layout = Layout::of(lengths);
         let (mut next, mut end) = (bolt::FIRST + layout.pages(), Vec::new());
         let mut buckets = vec![(KEY.to_vec(), layout.bucket(bolt::FIRST))];
-        for (name, mut items) in others(state, term) {
+        for (name, mut items) in others(state, term, stamp) {
             items.sort();
             buckets.push((name.to_vec(), bolt::bucket(&items, &mut next, &mut end)));
         }
@@ -78,7 +85,7 @@ impl Writer {
 }
 
 /// All buckets except `key`, which holds the rows.
-fn others(state: &State, term: u64) -> [(&'static [u8], Items); 9] {
+fn others(state: &State, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], Items); 9] {
     let item = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
     let alarm = |alarm: etcd_state::mvcc::Alarm| {
         let kind = convert::alarm_kind(alarm.kind);
@@ -96,6 +103,7 @@ fn others(state: &State, term: u64) -> [(&'static [u8], Items); 9] {
         item(STORAGE_VERSION, SCHEMA.as_bytes()),
         item(TERM, &term.to_be_bytes()),
     ];
+    meta.extend(stamp.map(|stamp| item(STAMP, &stamp.encode())));
     if state.compact_revision() >= 0 {
         let mut revision = Vec::new();
         etcd_row::put_key(&mut revision, At::start_of(state.compact_revision()), false);

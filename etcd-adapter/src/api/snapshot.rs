@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_file::Writer;
+use etcd_file::{Stamp, Writer};
 use proto::etcd::SnapshotResponse;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -25,7 +25,7 @@ use crate::config::STORAGE_VERSION;
 use crate::memory::answers::with_current_payer;
 use crate::memory::{Claim, ResponseMemory, Sending};
 use crate::replica::snapshot::{Closed, PIECE_BYTES, Place, Snapshot};
-use crate::replica::store::StoreError;
+use crate::replica::store::{StoreError, origin_among};
 use crate::replica::view::ReadError;
 use etcd_state::mvcc::{MetaKey, Restore};
 
@@ -157,7 +157,9 @@ struct File {
 impl File {
     fn begin(mut snapshot: Snapshot, term: u64) -> Result<File, Closed> {
         let mut restore = Restore::new();
-        for (key, record) in snapshot.records()? {
+        let records = snapshot.records()?;
+        let origin = origin_among(&records);
+        for (key, record) in records {
             // The only key that is not a `MetaKey` is that of the store's own bookkeeping record. Skip that record,
             // because it is not part of the replicated state.
             let Ok(key) = MetaKey::from_bytes(&key) else { continue };
@@ -178,7 +180,14 @@ impl File {
         }
         let mut written = Vec::new();
         let state = restore.without_rows();
-        let writer = Writer::new(&state, term, snapshot.lengths(), &mut written);
+        let stamp = origin.map(|origin| Stamp {
+            key: origin.journal,
+            lineage: state.cluster(),
+            generation: state.generation(),
+            position: snapshot.position.0,
+            revision: snapshot.revision,
+        });
+        let writer = Writer::new(&state, term, stamp, snapshot.lengths(), &mut written);
         Ok(File { snapshot, bytes: writer.bytes(), writer: Some(writer), written })
     }
 

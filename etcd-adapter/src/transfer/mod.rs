@@ -185,7 +185,7 @@ impl Content {
         }
         buffer.clear();
         let term = self.state.term().max(1);
-        let mut writer = Writer::new(&self.state, term, lengths.into_iter(), &mut buffer);
+        let mut writer = Writer::new(&self.state, term, None, lengths.into_iter(), &mut buffer);
         let (mut from, mut done) = (At::default(), Done::default());
         while let Some(rows) = self.rows(&mut from)? {
             writer.rows(&rows, &mut buffer);

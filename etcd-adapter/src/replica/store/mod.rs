@@ -363,6 +363,12 @@ pub fn read_records(records: Vec<(Vec<u8>, Bytes)>) -> Result<(Origin, Vec<(Meta
     Ok((origin.ok_or(StoreError::Record(Malformed::Short))?, of_state))
 }
 
+/// The [`Origin`] among the records of a store. `None` if it is missing or malformed.
+pub fn origin_among(records: &[(Vec<u8>, Bytes)]) -> Option<Origin> {
+    let (_, record) = records.iter().find(|(key, _)| key == ORIGIN)?;
+    read_origin(record.clone()).ok()
+}
+
 fn origin_record(origin: Origin) -> Vec<u8> {
     let mut out = vec![1];
     put_uint(&mut out, origin.journal);
