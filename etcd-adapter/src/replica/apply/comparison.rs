@@ -21,6 +21,11 @@ impl Applier {
         self.history.dispute()
     }
 
+    /// The first replayed entry that belongs to another history, because its producer never existed in this one.
+    pub fn foreign_entry(&self) -> Option<Position> {
+        self.history.foreign()
+    }
+
     /// Sets the dispute with which the replay continues. The caller passes the dispute that an earlier process found,
     /// or `None` if an operator has accepted the replayed state.
     pub fn resume(&mut self, dispute: Option<Dispute>) {
@@ -33,6 +38,7 @@ impl Applier {
     pub(super) fn compare_with_history(&mut self, all: &[(EntryBody, Applied)]) {
         for (body, applied) in all {
             self.agreement.record_hash(applied.position.next(), applied.hash);
+            self.history.on_entry(applied.position, body.producer);
             applied.ended.iter().for_each(|producer| self.history.remove_producer(*producer));
             if begins_producer(applied) {
                 self.history.add_producer(applied.position);

@@ -116,8 +116,12 @@ pub async fn replay_once(
     let target = journal.check_tail().await?.tail;
     let (entries, worker): (Arc<dyn Journal>, _) =
         (Arc::new(JournalSource::new(journal)), Worker::begin(env.drive, "apply")?);
-    let applier = catch_up(applier, &entries, target, &worker).await?;
+    let step = Step::Replaying(Arc::new(Replay::new(&applier, target)));
+    let applier = Progress::default().follow(step, catch_up(applier, &entries, target, &worker)).await?;
     check_level(&applier)?;
+    if let Some(position) = applier.foreign_entry() {
+        bail!("the entry at {position} belongs to another history, because its producer never existed in this one");
+    }
     if let Some(dispute) = applier.dispute() {
         bail!("{dispute}");
     }

@@ -18,7 +18,7 @@
 //!
 //! This module does no I/O. The applier passes in what it reads, and acts on the result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use proto::Position;
@@ -70,13 +70,32 @@ pub struct History {
     /// The position of the last registered checkpoint whose content hash the replay matched.
     confirmed: Position,
     dispute: Option<Dispute>,
+    /// The positions of the replayed entries that could begin a producer: about one for each start of an adapter.
+    hellos: BTreeSet<Position>,
+    /// The first replayed entry whose producer never existed.
+    foreign: Option<Position>,
 }
 
 impl History {
     /// `began` is where the replay begins, and `live` are the producers that are live at that position.
     pub fn new(began: Position, live: impl IntoIterator<Item = Position>) -> History {
         let live = live.into_iter().map(|producer| (producer, None)).collect();
-        History { began, live, confirmed: Position::NONE, dispute: None }
+        History { began, live, confirmed: Position::NONE, dispute: None, hellos: BTreeSet::new(), foreign: None }
+    }
+
+    /// Takes the producer that the entry at `position` names. A producer's id is the position of its `Hello`. So if the
+    /// replay has passed that position without finding a `Hello`, the entry belongs to another history.
+    pub fn on_entry(&mut self, position: Position, producer: Position) {
+        if producer == Position::NONE {
+            self.hellos.insert(position);
+        } else if producer >= self.began && !self.hellos.contains(&producer) {
+            self.foreign.get_or_insert(position);
+        }
+    }
+
+    /// The position of the first entry whose producer never existed.
+    pub fn foreign(&self) -> Option<Position> {
+        self.foreign
     }
 
     pub fn add_producer(&mut self, producer: Position) {
