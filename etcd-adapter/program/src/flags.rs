@@ -1,11 +1,7 @@
 //! Flags that several subcommands share.
 
-use std::path::PathBuf;
-
-use anyhow::Context;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use etcd_adapter::config::{Journal, LoadError, journal_flags};
-use tempfile::TempDir;
 
 /// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because some subcommands do
 /// not always need a journal.
@@ -35,20 +31,5 @@ impl FromArgMatches for JournalFlags {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         self.0 = matches.clone();
         Ok(())
-    }
-}
-
-#[derive(Args)]
-pub struct Work {
-    /// Directory for a temporary copy of the data [default: the system's temporary directory]
-    #[arg(long, value_name = "DIR")]
-    work_dir: Option<PathBuf>,
-}
-
-impl Work {
-    pub fn begin(&self) -> anyhow::Result<TempDir> {
-        let dir = self.work_dir.clone().unwrap_or_else(std::env::temp_dir);
-        let work_dir = tempfile::Builder::new().prefix("etcd-adapter-").tempdir_in(&dir);
-        work_dir.with_context(|| format!("cannot write to {}: choose another --work-dir", dir.display()))
     }
 }

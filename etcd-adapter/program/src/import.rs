@@ -13,7 +13,8 @@ use etcd_adapter::replica::store::{RocksOptions, Store};
 use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_file::{LogEnd, Reader, Tail};
 
-use crate::flags::{JournalFlags, Work};
+use crate::flags::JournalFlags;
+use crate::work::Work;
 
 #[derive(clap::Args)]
 #[command(

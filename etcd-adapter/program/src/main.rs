@@ -11,6 +11,7 @@ mod ask;
 mod flags;
 mod import;
 mod restore;
+mod work;
 
 use std::process::ExitCode;
 

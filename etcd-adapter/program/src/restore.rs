@@ -13,8 +13,9 @@ use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_archive::restore::restore;
 
 use crate::archive::{JOURNAL_PREFIX, Past, When, open};
-use crate::flags::{JournalFlags, Work};
+use crate::flags::JournalFlags;
 use crate::import;
+use crate::work::Work;
 
 #[derive(clap::Args)]
 #[command(
