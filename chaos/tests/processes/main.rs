@@ -7,6 +7,7 @@
 mod all_killed;
 mod failover;
 mod killed;
+mod last_copy;
 mod lost_for_good;
 mod metrics_page;
 mod two_writers;
