@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use journal_client::tls::Identity;
-use journal_client::{Error, NodeStatus, RemoteJournal, Settings, TcpConnector, Tls, TrimPolicy};
+use journal_client::{Error, NodeStatus, Reason, RemoteJournal, Settings, TcpConnector, Tls, TrimPolicy};
 use proto::{JournalId, JournalName};
 use tokio::time::{Instant, sleep};
 
@@ -57,6 +57,20 @@ impl Cluster {
                     sleep(Duration::from_millis(50)).await;
                 }
                 journal => return journal.with_context(|| format!("cannot open the journal {name}")),
+            }
+        }
+    }
+
+    /// Creates the journal that adapters use by default, unless it exists. Adapters never create their journal.
+    pub async fn create_adapters_journal(&self) -> anyhow::Result<()> {
+        let (name, admin) = ("kubernetes".parse()?, self.client()?.admin());
+        let deadline = Instant::now() + self.ready_timeout;
+        loop {
+            match admin.create(&name, TrimPolicy::Checkpointed, 0).await {
+                Ok(_) => return Ok(()),
+                Err(Error::Refused(refusal)) if refusal.reason == Reason::Exists => return Ok(()),
+                Err(error) if Instant::now() > deadline => bail!("cannot create the journal {name}: {error}"),
+                Err(_) => sleep(Duration::from_millis(50)).await,
             }
         }
     }

@@ -166,6 +166,9 @@ fn client_port(args: &Args, number: usize) -> u16 {
 }
 
 async fn start_adapters(args: &Args, cluster: &Cluster, memory: Option<&Path>) -> anyhow::Result<Vec<Adapter>> {
+    if args.adapters > 0 {
+        cluster.create_adapters_journal().await?;
+    }
     let mut adapters = Vec::new();
     for number in 0..args.adapters {
         let name = format!("a{}", number + 1);

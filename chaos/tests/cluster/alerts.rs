@@ -51,6 +51,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     };
     let Some(OnSmallDisks { cluster, disks, .. }) = &on_small_disks(options, "256KiB").await else { return };
     let dir = tempfile::tempdir().unwrap();
+    cluster.create_adapters_journal().await.unwrap();
     let adapters = [0, 1].map(|number| adapter(cluster, dir.path(), number));
     adapters[0].start().unwrap();
     let journal = Arc::new(cluster.journal("test").await.unwrap());

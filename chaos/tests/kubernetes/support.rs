@@ -38,6 +38,10 @@ impl Stack {
     /// Like `start_with`, for this control plane.
     pub async fn start_under(plane: ControlPlane, adapters: usize, flags: impl Fn(&Path, u16) -> Vec<String>) -> Stack {
         let cluster = Cluster::start(Options::default()).await.unwrap();
+        // Without adapters the cluster stays empty, so that the test can import or restore into it.
+        if adapters > 0 {
+            cluster.create_adapters_journal().await.unwrap();
+        }
         let dir = tempfile::tempdir().unwrap();
         let adapters: Vec<_> = (0..adapters)
             .map(|number| {

@@ -57,6 +57,10 @@ impl Deployment {
         flags: impl Fn(&Cluster, &str, u16) -> Vec<String>,
     ) -> Deployment {
         let cluster = Cluster::start(options).await.unwrap();
+        // Without adapters the cluster stays empty, so that the test can import or restore into it.
+        if adapters > 0 {
+            cluster.create_adapters_journal().await.unwrap();
+        }
         let dir = tempfile::tempdir().unwrap();
         let adapters: Vec<_> = (0..adapters)
             .map(|number| {

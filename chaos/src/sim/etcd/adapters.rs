@@ -84,9 +84,9 @@ impl Adapters {
         let name = "kubernetes".parse().expect("a valid name");
         let deadline = Instant::now() + RECOVERY;
         let journal = loop {
-            match cluster.journal(&name).await {
-                Ok(journal) => break Arc::new(journal),
-                Err(error) => ensure!(Instant::now() < deadline, "the adapters did not create their journal: {error}"),
+            match cluster.admin().create(&name, journal_client::TrimPolicy::Checkpointed, 0).await {
+                Ok((journal, _)) => break Arc::new(cluster.journal_with_id(journal.id)),
+                Err(error) => ensure!(Instant::now() < deadline, "the adapters' journal cannot be created: {error}"),
             }
             sleep(Duration::from_millis(50)).await;
         };

@@ -55,6 +55,7 @@ impl Scene {
         let disk = plan.fresh("adapters")?;
         let memory = tempdir_in_memory().context("not enough memory for the adapters' stores")?;
         let cluster = Cluster::start(Options { dir: Some(disk.path().to_owned()), ..Options::default() }).await?;
+        cluster.create_adapters_journal().await?;
         let mut adapters = Vec::new();
         for number in 0..count {
             let name = format!("a{}", number + 1);
