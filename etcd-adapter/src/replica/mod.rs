@@ -60,7 +60,7 @@ const LEADER_LOST_AFTER: u32 = 3;
 pub struct Replica {
     config: Config,
     /// The hash that identifies the journal (see [`boot::journal_key`]).
-    pub(crate) journal_key: u64,
+    pub journal_key: u64,
     pub(crate) cluster_id: u64,
     /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello` entry is applied.
     pub member_id: OnceLock<u64>,

@@ -195,8 +195,14 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
 
 #[tokio::test]
 async fn lm_1_max_request_bytes_is_bounded_by_the_journal_entry() {
-    let refused = refusal("--max-request-bytes=4128769", FaultyJournal::wrap(&MemoryJournal::new("starts"))).await;
-    assert!(refused.contains("max-request-bytes: 4128769 is more") && refused.contains("at most 4128768"), "{refused}");
+    let dir = tempfile::tempdir().unwrap();
+    let journal = FaultyJournal::wrap(&MemoryJournal::with_entry_bytes_max("starts", 256 << 10));
+    let config = config(dir.path(), "--max-request-bytes=104857600");
+    let adapter = Adapter::start_on(config, Some(Arc::new(journal))).await.unwrap();
+    let mut kv = KvClient::connect(format!("http://{}", adapter.addresses[0])).await.unwrap();
+    let put = |length| PutRequest { key: bytes("k"), value: noise(length), ..Default::default() };
+    assert_eq!(kv.put(put(256 << 10)).await.unwrap_err().message(), "etcdserver: request is too large");
+    kv.put(put(192 << 10)).await.unwrap();
 }
 
 #[tokio::test]
