@@ -32,6 +32,7 @@ mod others;
 mod peers;
 mod process;
 mod proposals;
+mod requests;
 mod space;
 mod starts;
 mod transport;

@@ -90,7 +90,7 @@ async fn usage_shows_what_is_stored_and_which_clients_write() {
 }
 
 /// A process that is killed when the test ends.
-struct Process(Child);
+pub struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
@@ -101,7 +101,7 @@ impl Drop for Process {
 
 /// Starts the program with these environment variables. Waits for the log line that says it is ready, and returns the
 /// process and its address. Later log lines are not read.
-fn start(variables: &[(&str, &str)]) -> (Process, String) {
+pub fn start(variables: &[(&str, &str)]) -> (Process, String) {
     let listen = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
     let mut command = Command::new(program());
     command.arg("--ephemeral").args(listen).envs(variables.iter().copied());
