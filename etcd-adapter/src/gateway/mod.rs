@@ -25,6 +25,7 @@ use crate::auth::Credentials;
 use crate::memory::Account;
 use crate::process::drain::Drain;
 use requests::Requests;
+pub use routes::ROUTES;
 
 /// Whether the gateway answers requests for this path.
 pub fn serves(path: &str) -> bool {

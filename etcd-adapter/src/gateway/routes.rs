@@ -3,7 +3,7 @@
 use proto::schema::{self, Method};
 
 /// Pairs of an HTTP path (without the `/v3/` prefix) and its gRPC path. etcd gives RangeStream no HTTP path.
-const ROUTES: [(&str, &str); 51] = [
+pub const ROUTES: [(&str, &str); 51] = [
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),

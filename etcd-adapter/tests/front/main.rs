@@ -35,6 +35,8 @@ mod proposals;
 mod requests;
 mod space;
 mod starts;
+mod strangers;
+mod tenants;
 mod transport;
 mod upkeep;
 mod users;

@@ -120,6 +120,40 @@ fn start_as(mut command: Command) -> (Process, String) {
 }
 
 #[tokio::test]
+async fn the_log_names_failed_logins_and_who_changed_users() {
+    const WRONG_LOGINS: usize = 30;
+    let dir = tempfile::tempdir().unwrap();
+    let (log, secret) = (dir.path().join("log"), dir.path().join("secret"));
+    std::fs::write(&secret, "short").unwrap();
+    let outputs = format!("stderr,{}", log.display());
+    let tokens = format!("jwt,sign-method=HS256,priv-key={}", secret.display());
+    let run = move || {
+        start(&[("ETCD_LOG_OUTPUTS", &outputs[..]), ("ETCD_AUTH_TOKEN", &tokens[..]), ("ETCD_BCRYPT_COST", "4")])
+    };
+    let (_process, address) = tokio::task::spawn_blocking(run).await.unwrap();
+    let channel = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
+    let anonymous = crate::users::Client { channel, token: None };
+    let (root, _) = anonymous.enable_auth().await;
+    assert_eq!(root.error_of("Auth/RoleAdd", proto::etcd::AuthRoleAddRequest { name: "new".into() }).await, "");
+    let began = Instant::now();
+    for _ in 0..WRONG_LOGINS {
+        assert!(anonymous.log_in("alice", "guessed").await.is_err());
+    }
+    let seconds = began.elapsed().as_secs() as usize;
+    let log = std::fs::read_to_string(log).unwrap();
+    let lines = |message: &str| -> Vec<serde_json::Value> {
+        log.lines().filter(|line| line.contains(message)).map(|line| serde_json::from_str(line).unwrap()).collect()
+    };
+    let (failed, changed) = (lines("a login failed"), lines("users or roles were changed"));
+    assert!((1..=1 + seconds).contains(&failed.len()), "at most one line a second: {log}");
+    assert_eq!([&failed[0]["user"], &failed[0]["address"]], ["alice", "127.0.0.1"]);
+    let changed = changed.last().unwrap();
+    assert_eq!([&changed["by"], &changed["address"]], ["root", "127.0.0.1"]);
+    assert_eq!(lines("the secret of signed tokens is short").len(), 1);
+    assert!(!log.contains("guessed"), "{log}");
+}
+
+#[tokio::test]
 async fn an_ephemeral_adapter_is_ready_at_once() {
     let mut best = Duration::MAX;
     // Take the best of five starts, because a single start may hit a moment in which the machine is busy.

@@ -1,6 +1,7 @@
 //! Users, roles, tokens and certificates, as clients see them. The permission rules themselves have table-driven tests
 //! in `etcd-state`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,6 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::auth::Credentials;
+use etcd_adapter::config::Config;
 use etcd_adapter::replica::env::{Env, WallClock};
 use http_body_util::{BodyExt, Full};
 use journal_client::MemoryJournal;
@@ -23,25 +25,25 @@ use crate::faulty_journal::FaultyJournal;
 use crate::transport::{Authority, ask, ask_http1, secured, start_secured};
 use crate::world::{Watching, World, bytes, config, from};
 
-const ANONYMOUS: &str = "etcdserver: user name is empty";
-const DENIED: &str = "etcdserver: permission denied";
+pub const ANONYMOUS: &str = "etcdserver: user name is empty";
+pub const DENIED: &str = "etcdserver: permission denied";
 const INVALID: &str = "etcdserver: invalid auth token";
 const OLD: &str = "etcdserver: revision of auth store is old";
 
 /// A client, with a token if it has logged in.
 #[derive(Clone)]
-struct Client {
-    channel: Channel,
-    token: Option<String>,
+pub struct Client {
+    pub channel: Channel,
+    pub token: Option<String>,
 }
 
-fn connect(adapter: &Adapter) -> Client {
+pub fn connect(adapter: &Adapter) -> Client {
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     Client { channel, token: None }
 }
 
 /// A client with this certificate.
-async fn certified(adapter: &Adapter, authority: &Authority, file: &str) -> Client {
+pub async fn certified(adapter: &Adapter, authority: &Authority, file: &str) -> Client {
     let cert_and_key = (authority.path(&format!("{file}.pem")), authority.path(&format!("{file}.key")));
     let channel =
         secured(&adapter.addresses[0], &authority.path("ca.pem"), "server", Some(cert_and_key)).await.unwrap();
@@ -50,7 +52,7 @@ async fn certified(adapter: &Adapter, authority: &Authority, file: &str) -> Clie
 
 impl Client {
     /// Calls a method, given by its gRPC path without the package.
-    async fn ask<A: Message + Default + 'static>(
+    pub async fn ask<A: Message + Default + 'static>(
         &self,
         method: &str,
         request: impl Message + 'static,
@@ -66,11 +68,11 @@ impl Client {
     }
 
     /// The error message of a call, or an empty string if it succeeds.
-    async fn error_of(&self, method: &str, request: impl Message + 'static) -> String {
+    pub async fn error_of(&self, method: &str, request: impl Message + 'static) -> String {
         self.ask::<()>(method, request).await.err().map_or(String::new(), |status| status.message().to_owned())
     }
 
-    async fn put(&self, key: &str) -> String {
+    pub async fn put(&self, key: &str) -> String {
         self.error_of("KV/Put", PutRequest { key: bytes(key), ..Default::default() }).await
     }
 
@@ -91,7 +93,7 @@ impl Client {
         answer["message"].as_str().unwrap_or_default().to_owned()
     }
 
-    async fn log_in(&self, name: &str, password: &str) -> Result<Client, Status> {
+    pub async fn log_in(&self, name: &str, password: &str) -> Result<Client, Status> {
         let request = AuthenticateRequest { name: name.into(), password: password.into() };
         let answer: AuthenticateResponse = self.ask("Auth/Authenticate", request).await?;
         Ok(Client { token: Some(answer.token), ..self.clone() })
@@ -106,7 +108,7 @@ impl Client {
 
     /// Adds the users `root` and `alice`, and enables authentication. `alice` may read and write the prefix `a/`.
     /// Returns a logged-in client for each user.
-    async fn enable_auth(&self) -> (Client, Client) {
+    pub async fn enable_auth(&self) -> (Client, Client) {
         self.ask::<()>("Auth/RoleAdd", AuthRoleAddRequest { name: "a".into() }).await.unwrap();
         let (key, range_end) = (bytes("a/"), bytes("a0"));
         let perm = Some(Permission { perm_type: Type::Readwrite.into(), key, range_end });
@@ -120,7 +122,7 @@ impl Client {
     }
 }
 
-const CHEAP_BCRYPT: &str = "--bcrypt-cost=4";
+pub const CHEAP_BCRYPT: &str = "--bcrypt-cost=4";
 
 /// An adapter on this journal.
 async fn start(faulty: &FaultyJournal, name: &str, flags: &[&str], env: Env) -> Adapter {
@@ -375,6 +377,64 @@ async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
         "",
         "root's old token can still manage users"
     );
+}
+
+/// An operator changes root's password because a token was stolen. The thief must not be able to set it again.
+#[tokio::test]
+async fn au_10_a_new_password_ends_roots_signed_tokens() {
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secret, [7; 32]).unwrap();
+    let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", secret.path().display());
+    let world = World::with(&[CHEAP_BCRYPT, &flag]).await;
+    let anonymous = connect(&world.adapter);
+    let (thief, _) = anonymous.enable_auth().await;
+    let set = async |client: &Client, password: &str| {
+        let (name, password) = ("root".into(), password.into());
+        let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        client.error_of("Auth/UserChangePassword", request).await
+    };
+    assert_eq!(set(&anonymous.log_in("root", "root").await.unwrap(), "new").await, "");
+    assert_eq!(set(&thief, "stolen").await, OLD);
+    assert_eq!(thief.error_of("Maintenance/Snapshot", SnapshotRequest {}).await, OLD);
+    assert_eq!(set(&anonymous.log_in("root", "new").await.unwrap(), "newer").await, "");
+}
+
+/// etcd's own tests give a certificate as `pub-key`.
+#[test]
+fn au_10_a_public_key_may_be_a_certificate_or_pkcs_1() {
+    let pem = include_str!("../../src/auth/test-rsa-key.pem");
+    let key = rcgen::KeyPair::from_pem(pem).unwrap();
+    let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap().pem();
+    let pkcs_1 = STANDARD.encode(key.public_key_raw());
+    let pkcs_1 = format!("-----BEGIN RSA PUBLIC KEY-----\n{pkcs_1}\n-----END RSA PUBLIC KEY-----\n");
+    let dir = tempfile::tempdir().unwrap();
+    let (private, public) = (dir.path().join("private"), dir.path().join("public"));
+    std::fs::write(&private, pem).unwrap();
+    let flag = format!("jwt,sign-method=RS256,priv-key={},pub-key={}", private.display(), public.display());
+    let other = rcgen::generate_simple_self_signed(Vec::<String>::new()).unwrap().cert.pem();
+    // A file that also holds the private key is accepted, too.
+    for text in [key.public_key_pem(), certificate.clone(), pkcs_1, format!("{pem}{certificate}")] {
+        std::fs::write(&public, &text).unwrap();
+        assert_eq!(token_flag_error(&flag), "", "{text}");
+    }
+    std::fs::write(&public, other).unwrap();
+    assert!(token_flag_error(&flag).contains("is not the public key of"));
+}
+
+#[test]
+fn au_10_an_empty_secret_is_refused() {
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    for text in ["", "\n"] {
+        std::fs::write(&secret, text).unwrap();
+        let error = token_flag_error(&format!("jwt,sign-method=HS256,priv-key={}", secret.path().display()));
+        assert!(error.contains("the secret is empty"), "{text:?}: {error}");
+    }
+}
+
+/// The error for this value of `--auth-token`, or an empty string if it is accepted.
+fn token_flag_error(value: &str) -> String {
+    let loaded = Config::load(["etcd-adapter", "--ephemeral", "--auth-token", value], BTreeMap::new());
+    loaded.err().map_or(String::new(), |error| error.to_string())
 }
 
 /// A write is authorized against the state at its position in the journal, not against the state that its adapter had
