@@ -11,7 +11,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // `bytes(".")` gives every `bytes` field the type `Bytes`, so that a decoded payload is a slice of the buffer in
     // which it arrived, not a copy.
     let configure = || tonic_prost_build::configure().bytes(".");
-    configure().codec_path("crate::codec::BoundedCodec").compile_fds(protox::compile(journal, ["proto"])?)?;
+    // `Entry.origin` is boxed because it is rarely set, and would otherwise enlarge every entry of every append.
+    let boxed = configure().boxed(".journal.v1.Entry.origin");
+    boxed.codec_path("crate::codec::BoundedCodec").compile_fds(protox::compile(journal, ["proto"])?)?;
     let etcd = protox::compile(etcd, ["proto"])?;
     let schema = schema(&DescriptorPool::from_file_descriptor_set(etcd.clone())?)?;
     std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("schema.rs"), schema)?;

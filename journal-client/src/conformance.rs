@@ -683,6 +683,55 @@ pub async fn the_journal_is_trimmed_up_to_the_older_of_two_checkpoints(journal: 
     assert_eq!(last[0].payload, "piece 1");
 }
 
+// ---- closing -------------------------------------------------------------------------------
+
+/// `close` closes the journal while a writer appends. This clause is not part of [`run_all`], because [`Journal`] has
+/// no call that closes a journal.
+pub async fn a_closed_journal_has_ended(journal: Arc<dyn Journal>, close: impl Future<Output = ()>) {
+    let is_closed = |error: Option<Error>| matches!(error, Some(Error::Refused(why)) if why.reason == Reason::Closed);
+    let start = start_of(&journal).await;
+    let mut acknowledged = vec![append(&journal, "first").await];
+    let checkpoint = journal.begin_checkpoint(None, 1 << 20).await.expect("begin");
+    let piece = journal.checkpoint(checkpoint).append(Entry::new("piece")).await.expect("append");
+    let (position, end, hash) = (acknowledged[0], piece.next(), ContentHash(1));
+    let registered = Registered { position, end, bytes: 5, hash, registered_ms: 0, tail_bytes: 0 };
+    journal.finish_checkpoint(checkpoint, registered).await.expect("finish");
+
+    let live = journal.tail(start).await.expect("tail");
+    let writing = async {
+        loop {
+            match journal.append(Entry::new("more")).await {
+                Ok(position) => acknowledged.push(position),
+                Err(AppendError::Rejected(why)) if why.reason == Reason::Closed => return,
+                Err(error) => panic!("an append failed for another reason than the closing: {error}"),
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, futures::future::join(writing, close)).await.expect("the appends never end");
+
+    assert!(is_closed(journal.check_tail().await.err()), "check_tail");
+    assert!(is_closed(journal.trim(position).await.err()), "trim");
+    assert!(is_closed(journal.begin_checkpoint(None, 1 << 20).await.err()), "begin_checkpoint");
+    let mut ends = Vec::new();
+    for tail in [live, journal.tail(start).await.expect("tail")] {
+        let mut runs = tokio::time::timeout(TIMEOUT, tail.collect::<Vec<_>>()).await.expect("the tail never ends");
+        let Some(Err(TailError::Failed(why))) = runs.pop() else { panic!("the tail ends without a refusal") };
+        assert!(is_closed(Some(why)), "tail");
+        let runs: Vec<Run> = runs.into_iter().map(|run| run.expect("no error")).collect();
+        let delivered: Vec<Position> = runs.iter().flat_map(|run| &run.entries).map(|entry| entry.position).collect();
+        assert_eq!(delivered, acknowledged);
+        ends.extend(runs.last().map(|run| run.to));
+    }
+    eventually(|| async {
+        let description = journal.describe().await.expect("describe");
+        description.closed && ends == [description.tail; 2]
+    })
+    .await;
+    let read = Reading::open(&journal.checkpoint(checkpoint), piece).await.take(1).await;
+    assert_eq!(read, [(piece, Bytes::from("piece"))]);
+}
+
 /// Waits until a condition holds, because some changes do not reach all nodes at the same time.
 async fn eventually<F: Future<Output = bool>>(condition: impl Fn() -> F) {
     let holds = async {

@@ -45,6 +45,8 @@ pub enum Reason {
     WrongCluster,
     NotReady,
     Rate,
+    /// The journal has ended, because a replacement takes its name. See [`Cluster::latest`](crate::Cluster::latest).
+    Closed,
 }
 
 impl Reason {

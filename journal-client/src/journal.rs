@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, TailError};
+use crate::identity::FilledFrom;
 
 /// One opaque payload, with an end-to-end checksum: the writer computes it, the nodes store it, and the reader verifies
 /// it.
@@ -25,13 +26,22 @@ pub struct Entry {
     /// Whether the entry is admitted even when ordinary entries are refused for lack of disk space. The server limits
     /// the rate of urgent entries.
     pub urgent: bool,
+    /// Set for an entry that is copied from another journal. Only a [`Filling`](crate::Filling) accepts it.
+    pub origin: Option<Box<Origin>>,
+}
+
+/// The time and the writer that a copied entry had in its first journal: see [`TailEntry`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    pub time_ms: u64,
+    pub writer: Arc<str>,
 }
 
 impl Entry {
     pub fn new(payload: impl Into<Bytes>) -> Self {
         let payload = payload.into();
         let crc = crc32fast::hash(&payload);
-        Entry { payload, crc, urgent: false }
+        Entry { payload, crc, urgent: false, origin: None }
     }
 
     pub fn urgent(payload: impl Into<Bytes>) -> Self {
@@ -50,6 +60,9 @@ impl Entry {
 ///   ever goes back. Not every position holds an entry.
 /// - The implementation sends an entry again only after a node has rejected it for certain, for example because the
 ///   leadership was moving to another node.
+/// - **A closed journal has ended.** Every acknowledged entry is below its final tail. `append`, `check_tail`, `trim`
+///   and `begin_checkpoint` are refused with [`Reason::Closed`](crate::Reason::Closed). A tail stream delivers all
+///   entries, and then ends with that refusal. The checkpoints stay readable.
 #[async_trait]
 pub trait Journal: Send + Sync + 'static {
     /// Appends one entry, over a stream that all callers share. Concurrent calls have no order among themselves.
@@ -188,9 +201,15 @@ pub struct Description {
     pub policy: TrimPolicy,
     /// A random number that this journal shares only with the journals that were restored from it.
     pub lineage: Lineage,
-    /// Raised by every restore. Readers need to know of a restore, because the restored journal may lack the newest
-    /// entries of the original.
+    /// 0 for a journal that was created or imported. For a restore or salvage, its time in milliseconds since 1970,
+    /// raised above every generation that the restore knew of. Readers need to know of a restore, because the restored
+    /// journal may lack the newest entries of the original.
     pub generation: u64,
+    /// The other lineages that this journal stands in for: see [`Description::is_replacement_of`].
+    pub replaces: Vec<Lineage>,
+    pub filled_from: Option<FilledFrom>,
+    /// The journal has ended, and `tail` is final.
+    pub closed: bool,
     pub start: Position,
     pub tail: Position,
     pub term: u64,

@@ -12,6 +12,7 @@ pub mod conformance;
 mod error;
 #[doc(hidden)]
 pub mod fuzz;
+mod identity;
 mod journal;
 mod memory;
 pub mod metrics;
@@ -22,11 +23,14 @@ pub mod transport;
 
 pub use checkpoint::{Checkpoint, ContentHash, Registered};
 pub use error::{AppendError, Error, Reason, Refusal, TailError};
-pub use journal::{Appender, Description, Entry, Journal, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy};
+pub use identity::{FilledFrom, JournalIdentity};
+pub use journal::{
+    Appender, Description, Entry, Journal, Origin, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy,
+};
 pub use memory::{Fate, MemoryJournal};
 pub use remote::{
-    Admin, Change, Cluster, JournalInfo, NewJournal, NodeStatus, RecordedChange, RemoteJournal, RunReader, Settings,
-    TailFrom,
+    Admin, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling, NewJournal, NodeStatus, Published,
+    RecordedChange, RemoteJournal, RunReader, Settings, Stage, TailFrom,
 };
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};

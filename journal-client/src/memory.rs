@@ -58,8 +58,8 @@ struct State {
     checkpoints: Vec<(Checkpoint, MemoryJournal)>,
     /// The number of checkpoints begun so far. Each checkpoint's id is derived from this number.
     last_checkpoint: u64,
-    /// Why the journal accepts no more entries. Set on a checkpoint's journal once the checkpoint is registered or
-    /// deleted.
+    /// Why the journal accepts no more entries. Set once the journal is closed, and on a checkpoint's journal once the
+    /// checkpoint is registered or deleted.
     closed: Option<Refusal>,
 }
 
@@ -114,9 +114,14 @@ impl MemoryJournal {
         self.shared.tail.send_replace(first);
     }
 
-    fn close(&self, why: Refusal) {
+    /// Ends the journal, as the publication of a replacement does.
+    pub fn close(&self) {
+        self.refuse(Refusal::new(Reason::Closed, "the journal is closed"));
+    }
+
+    fn refuse(&self, why: Refusal) {
         self.shared.state.lock().closed = Some(why);
-        // Wake the readers, because they must fail if the journal was deleted.
+        // Wake the readers, because they must fail if the journal was deleted or closed.
         self.shared.tail.send_modify(|_| {});
     }
 
@@ -186,6 +191,7 @@ impl Shared {
             return Err(TailError::Gap { start: state.start });
         }
         if from >= state.tail {
+            state.check_open()?;
             return Ok(None);
         }
         let first = state.entries.partition_point(|entry| entry.position < from);
@@ -205,6 +211,13 @@ impl Shared {
 }
 
 impl State {
+    fn check_open(&self) -> Result<(), Error> {
+        match &self.closed {
+            Some(why) if why.reason == Reason::Closed => Err(why.clone().into()),
+            _ => Ok(()),
+        }
+    }
+
     fn described(&self, checkpoint: &Checkpoint) -> Checkpoint {
         let bytes_after = |position| {
             let after = self.entries.iter().rev().take_while(|entry| entry.position > position);
@@ -222,7 +235,8 @@ impl State {
 
     fn push(&mut self, entry: Entry) -> Position {
         let position = self.tail;
-        let (time_ms, writer) = ((self.clock)(), Arc::default());
+        let (time_ms, writer) =
+            entry.origin.map_or_else(|| ((self.clock)(), Arc::default()), |it| (it.time_ms, it.writer));
         self.entries.push_back(TailEntry { position, payload: entry.payload, crc: entry.crc, time_ms, writer });
         self.tail = position.next();
         position
@@ -236,6 +250,7 @@ impl Journal for MemoryJournal {
     }
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        self.shared.state.lock().check_open()?;
         Ok(Box::new(MemoryAppender { shared: self.shared.clone(), ended: Mutex::new(false) }))
     }
 
@@ -260,11 +275,13 @@ impl Journal for MemoryJournal {
 
     async fn check_tail(&self) -> Result<Tail, Error> {
         let state = self.shared.state.lock();
+        state.check_open()?;
         Ok(Tail { start: state.start, tail: state.tail, term: state.term })
     }
 
     async fn trim(&self, before: Position) -> Result<Position, Error> {
         let mut state = self.shared.state.lock();
+        state.check_open()?;
         if before > state.tail {
             let message = format!("{before} is above the tail, {}", state.tail);
             return Err(Error::Refused(Refusal::new(Reason::Invalid, message)));
@@ -282,6 +299,9 @@ impl Journal for MemoryJournal {
             // Derived from the name instead of random, so journals with different names have different lineages.
             lineage: Lineage(crc32fast::hash(self.shared.name.as_bytes()).into()),
             generation: state.generation,
+            replaces: Vec::new(),
+            filled_from: None,
+            closed: state.check_open().is_err(),
             start: state.start,
             tail: state.tail,
             term: state.term,
@@ -296,6 +316,7 @@ impl Journal for MemoryJournal {
 
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
         let mut state = self.shared.state.lock();
+        state.check_open()?;
         let unfinished = state.checkpoints.pop_if(|(checkpoint, _)| checkpoint.registered.is_none());
         let under_way = unfinished.as_ref().map(|(checkpoint, _)| checkpoint.id);
         if under_way != replaces {
@@ -303,7 +324,7 @@ impl Journal for MemoryJournal {
             return Err(Error::Refused(Refusal::new(Reason::ChangeUnderWay, "another checkpoint is being written")));
         }
         if let Some((checkpoint, journal)) = unfinished {
-            journal.close(no_such_checkpoint(checkpoint.id));
+            journal.refuse(no_such_checkpoint(checkpoint.id));
         }
         // Checkpoint ids begin above 1000, whereas a memory journal's own id is 1, so that a test notices if code mixes
         // them up.
@@ -331,10 +352,10 @@ impl Journal for MemoryJournal {
             return Err(Refusal::new(Reason::Invalid, why).into());
         }
         record.registered = Some(Registered { registered_ms, tail_bytes: 0, ..checkpoint });
-        journal.close(Refusal::new(Reason::Invalid, "the checkpoint is registered, and takes no more entries"));
+        journal.refuse(Refusal::new(Reason::Invalid, "the checkpoint is registered, and takes no more entries"));
         if state.checkpoints.len() > 2 {
             let (oldest, journal) = state.checkpoints.remove(0);
-            journal.close(no_such_checkpoint(oldest.id));
+            journal.refuse(no_such_checkpoint(oldest.id));
         }
         if let [(Checkpoint { registered: Some(older), .. }, _), _] = state.checkpoints[..] {
             state.trim(older.position);
@@ -348,7 +369,7 @@ impl Journal for MemoryJournal {
             Some((_, journal)) => Arc::new(journal.clone()),
             None => {
                 let journal = MemoryJournal::new(format!("checkpoint {id}"));
-                journal.close(no_such_checkpoint(id));
+                journal.refuse(no_such_checkpoint(id));
                 Arc::new(journal)
             }
         }
@@ -403,6 +424,8 @@ mod tests {
     async fn the_memory_journal_passes_the_suite() {
         let count = conformance::run_all(|| async { Arc::new(MemoryJournal::new("memory")) as Arc<dyn Journal> }).await;
         println!("{count} clauses");
+        let journal = MemoryJournal::new("closed");
+        conformance::a_closed_journal_has_ended(Arc::new(journal.clone()), async { journal.close() }).await;
     }
 
     #[tokio::test]

@@ -75,7 +75,8 @@ const MESSAGES: &[(&str, Read)] = &every_message! {
         AppendRequest, AppendReply, TailRequest, TailReply, CheckTailRequest, CheckTailReply, TrimRequest, TrimReply,
         DescribeRequest, DescribeReply, CreateRequest, CreateReply, DeleteRequest, ListRequest, ListReply,
         SetQuotaRequest, SetQuotaReply, StatusRequest, StatusReply, ChangeMembersRequest, ChangeMembersReply,
-        TransferLeaderRequest, TransferLeaderReply, Refusal,
+        TransferLeaderRequest, TransferLeaderReply, Refusal, CloseRequest, CloseReply, BeginFillingRequest,
+        BeginFillingReply, PublishRequest, PublishReply,
     },
     peer::{
         AppendEntries, AppendEntriesReply, ControlRequest, ControlReply, SnapshotRequest, SnapshotReply,
@@ -223,7 +224,7 @@ fn state(data: &[u8]) -> &'static str {
 }
 
 fn states() -> Vec<Vec<u8>> {
-    use crate::state::{BeginCheckpoint, Command, JournalRecord, Member, Registered, TrimPolicy};
+    use crate::state::{BeginCheckpoint, Command, FilledFrom, JournalRecord, Member, Registered, Stage, TrimPolicy};
     let voters = [(1, Member { name: "n1".into(), address: "a:1".into() })];
     let commands = [
         Command::Trim { before: 7 },
@@ -239,7 +240,14 @@ fn states() -> Vec<Vec<u8>> {
             parent: 2,
             checkpoint: None,
             covered: 80,
+            stage: Stage::Replaced,
+            replaces: vec![4, 6],
+            filled_from: Some(FilledFrom { key: 8, position: 60 }),
         }),
+        Command::Close,
+        Command::BeginFilling { record: JournalRecord::default(), holder: 3 },
+        Command::Publish { id: 4, holder: 3 },
+        Command::AbandonFilling { id: 4 },
         Command::DeleteJournal { id: 3 },
         Command::SetQuota { id: 3, quota_bytes: 1 << 40 },
         Command::ChangeReconciled { change_id: 1, group_id: 2 },

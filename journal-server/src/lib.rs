@@ -6,6 +6,7 @@
 //!
 //! [`identity`] stores the ids of a node and its cluster. [`process`] holds the process-wide parts: disk, health
 //! checks, metrics and fatal errors. [`view`] builds the cluster status that operators see.
+//! [`salvage`] copies the journals of a stopped node into another cluster.
 //!
 //! [`config`] reads the settings once, and [`reload`] reads certificates and access rules whenever they change.
 //! [`refusal`] has the refusals that several modules return.
@@ -21,6 +22,7 @@ pub mod process;
 pub mod raft;
 pub mod refusal;
 pub mod reload;
+pub mod salvage;
 pub mod server;
 pub mod state;
 pub mod view;

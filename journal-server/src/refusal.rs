@@ -24,6 +24,10 @@ pub fn nothing_committed() -> Refusal {
     Refusal::new(Reason::NotReady, "the new leader has not committed its first entry yet")
 }
 
+pub fn closed() -> Refusal {
+    Refusal::new(Reason::Closed, "the journal is closed, because a restore or salvage replaces it")
+}
+
 pub fn shutting_down() -> Refusal {
     Refusal::new(Reason::ShuttingDown, "this node is shutting down")
 }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use journal_client::{Admin, Error, NodeStatus};
+use proto::journal::Stage;
 use proto::{JournalId, Lineage, NodeId, Trouble};
 use serde::Serialize;
 
@@ -75,6 +76,11 @@ pub struct Journal {
     /// Sixteen hex digits.
     pub lineage: String,
     pub generation: u64,
+    /// The journal that this one belongs to, and is deleted with; 0: none.
+    pub parent: u64,
+    pub state: JournalState,
+    /// Whether an entry was appended in the last minute.
+    pub appended_recently: bool,
     /// The leader's name.
     pub leader: Option<String>,
     pub term: u64,
@@ -94,6 +100,17 @@ pub struct Journal {
     pub readers: Vec<Reader>,
     /// What the next trim is waiting for, such as "a second checkpoint"; empty if it is not waiting.
     pub trim_waits_for: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JournalState {
+    #[default]
+    Open,
+    Filling,
+    /// Closed, but no replacement has taken its name yet.
+    AwaitsReplacement,
+    Replaced,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -368,6 +385,17 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                 quota_bytes: info.quota_bytes,
                 lineage: Lineage(info.lineage).to_string(),
                 generation: info.generation,
+                parent: info.parent,
+                state: match info.stage() {
+                    Stage::Published if group.closed => JournalState::AwaitsReplacement,
+                    Stage::Published => JournalState::Open,
+                    Stage::Filling => JournalState::Filling,
+                    Stage::Replaced => JournalState::Replaced,
+                },
+                appended_recently: statuses
+                    .iter()
+                    .filter_map(|it| it.group(JournalId(id)))
+                    .any(|it| it.appended_recently),
                 leader: (leader != 0).then(|| name_of(names, leader)),
                 term: group.term,
                 start: group.start,
@@ -425,6 +453,7 @@ fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
     }
     let leaderless = view.journals.iter().filter(|journal| journal.leader.is_none());
     problems.extend(leaderless.map(|journal| format!("{}: {}", Trouble::NO_LEADER, journal.name)));
+    problems.extend(view.journals.iter().filter_map(unfinished));
     problems.extend(view.nodes.iter().flat_map(problems_of));
     let peers = view.journals.iter().flat_map(|journal| journal.peers.iter().map(move |peer| (&journal.name, peer)));
     let fenced = peers.filter(|(_, peer)| peer.fenced);
@@ -436,6 +465,21 @@ fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
         problems.push(format!("{}: the endpoints belong to {} clusters", Trouble::SEVERAL_CLUSTERS, clusters.len()));
     }
     problems
+}
+
+/// The problem that an import, restore or salvage leaves if it is interrupted.
+fn unfinished(Journal { name, state, .. }: &Journal) -> Option<String> {
+    let what = match state {
+        JournalState::Open | JournalState::Replaced => return None,
+        JournalState::Filling => format!(
+            "{name} is incomplete: unless its import, restore or salvage still runs, run that command again, or \
+             `journal delete {name}`"
+        ),
+        JournalState::AwaitsReplacement => format!(
+            "{name} is closed, and its replacement is not published: run the restore or salvage again, with --replace"
+        ),
+    };
+    Some(format!("{}: {what}", Trouble::UNFINISHED_FILLING))
 }
 
 fn problems_of(node: &Node) -> Vec<String> {

@@ -195,7 +195,8 @@ async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
     let positions = |it: &journal_client::Description| -> Vec<_> {
         it.checkpoints.iter().map(|it| it.registered.map(|it| (it.position, it.hash))).collect()
     };
-    assert_eq!((positions(&new), new.generation), (positions(&old), old.generation + 1));
+    assert_eq!(positions(&new), positions(&old));
+    assert!(new.is_replacement_of(&old.identity()), "{new:?}");
     let pieces = journal.checkpoint(new.checkpoints[0].id);
     let mut runs = pieces.tail(Position(1)).await.unwrap();
     let entry = loop {
@@ -261,17 +262,4 @@ async fn a_free_journal_needs_no_checkpoint_to_be_restored() {
     let (node, _) = lost.restore("audit").await;
     let journal = node.journal("audit", TrimPolicy::Free).await;
     assert_eq!(journal.check_tail().await.unwrap().start, audit.first);
-}
-
-#[tokio::test]
-async fn a_repeated_restore_does_not_advise_to_delete_the_journal() {
-    let mut lost = Node::start().await;
-    lost.journal("audit", TrimPolicy::Free).await.append(Entry::new(vec![1])).await.unwrap();
-    lost.stop();
-    let (node, _) = lost.restore("audit").await;
-
-    let mut again = Command::new(env!("CARGO_BIN_EXE_journal"));
-    let output = again.env("JOURNAL_ENDPOINTS", &node.address).args(["salvage", lost.data_dir()]).output().unwrap();
-    let error = String::from_utf8(output.stderr).unwrap();
-    assert!(error.contains("already has a journal audit") && !error.contains("delete"), "{error}");
 }

@@ -36,6 +36,7 @@ troubles! {
     TRIM_WAITS = "trim-waits",
     NO_ADAPTER = "no-adapter",
     SEVERAL_CLUSTERS = "several-clusters",
+    UNFINISHED_FILLING = "unfinished-filling",
     // Troubles of a node.
     DISK_FILLING = "disk-filling",
     DISK_LOW = "disk-low",

@@ -46,6 +46,11 @@ impl fmt::Display for JournalId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lineage(pub u64);
 
+impl Lineage {
+    /// Number of other lineages that one journal may stand in for. The limit keeps the catalogue small.
+    pub const REPLACED_MAX: usize = 16;
+}
+
 /// Sixteen hex digits.
 impl fmt::Display for Lineage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -88,6 +93,8 @@ pub struct InvalidName {
 impl JournalName {
     /// The catalogue's own group.
     pub const SYSTEM: &'static str = "system";
+    /// The length limit of a name, in bytes.
+    pub const BYTES_MAX: usize = 64;
 
     pub fn as_str(&self) -> &str {
         &self.0
@@ -103,7 +110,7 @@ impl FromStr for JournalName {
         match text.chars().next() {
             None => invalid("it is empty"),
             Some(first) if !first.is_ascii_alphanumeric() => invalid("it must begin with a letter or a digit"),
-            _ if text.len() > 64 => invalid("it is longer than 64 characters"),
+            _ if text.len() > Self::BYTES_MAX => invalid("it is longer than 64 characters"),
             _ if !text.chars().all(allowed) => invalid("only a-z, 0-9, '-', '_' and '.' are allowed"),
             _ if text == Self::SYSTEM => invalid("the name is reserved for the catalogue"),
             _ => Ok(JournalName(text.to_owned())),

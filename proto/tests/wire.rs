@@ -58,7 +58,7 @@ proptest! {
     ) {
         let entries = entries
             .into_iter()
-            .map(|(payload, crc, urgent)| journal::Entry { payload: payload.into(), crc, urgent })
+            .map(|(payload, crc, urgent)| journal::Entry { payload: payload.into(), crc, urgent, origin: None })
             .collect();
         let request = journal::AppendRequest { journal_id, entries };
         prop_assert_eq!(journal::AppendRequest::decode(request.encode_to_vec().as_slice()), Ok(request));

@@ -562,8 +562,8 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let group = leader().and_then(on).context("the journal has no leader")?;
     let at = group.replica().log().last().map_or(0, |last| last.position + 1);
     let body = Bytes::from(Control { level: LEVEL + 1, command: None }.encode_to_vec());
-    let entry = (0, Kind::Control, crc32fast::hash(&body), body);
-    group.replica().propose(group.status().term, &Stamp::default(), vec![entry], &Arc::default()).await;
+    let entry = (0, Kind::Control, crc32fast::hash(&body), Stamp::default(), body);
+    group.replica().propose(group.status().term, vec![entry], &Arc::default()).await;
     let frozen = |host: Host| on(host).is_some_and(|group| group.replica().frozen().is_some());
     eventually("all state machines are frozen", || cluster.operator.used().into_iter().all(frozen)).await?;
 

@@ -125,7 +125,7 @@ async fn the_commands_of_the_tool_match_their_help() {
     add_and_remove_a_node(&cluster, &tool).await;
     assert!(tool.stdout(&["list", "--json"]).contains("audit"));
     assert_eq!(tool.code(&["delete", "audit"]), 2, "delete requires --yes");
-    tool.stdout(&["delete", "audit", "--yes"]);
+    tool.stdout(&["delete", "audit", "--yes", "--force"]);
     assert!(!tool.stdout(&["list"]).contains("audit"));
     assert!(tool.stdout(&["completions", "bash"]).contains("journal"));
 

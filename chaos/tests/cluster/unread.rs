@@ -26,7 +26,7 @@ async fn client_of(cluster: &Cluster, leader: usize) -> JournalClient<Channel> {
 /// The requests of an append stream: the first names the journal, the others have one entry each.
 fn requests(journal: &RemoteJournal, count: usize, payload: Bytes) -> impl Stream<Item = wire::AppendRequest> + use<> {
     let journal_id = journal.id().0;
-    let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false };
+    let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false, origin: None };
     stream::iter((0..=count).map(move |number| wire::AppendRequest {
         journal_id: if number == 0 { journal_id } else { 0 },
         entries: if number == 0 { Vec::new() } else { vec![entry.clone()] },

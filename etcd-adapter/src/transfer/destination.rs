@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use journal_client::{Cluster, NewJournal, Settings, TcpConnector, TrimPolicy};
-use proto::JournalName;
+use journal_client::{Cluster, FillingKind, NewFilling, Settings, TcpConnector, TrimPolicy};
+use proto::{JournalName, Position};
 
 use super::{Content, FIRST, Line};
 use crate::config::Journal;
@@ -39,24 +39,27 @@ impl Destination {
     /// marks it as restored. The first adapter that sees this raises the revision above the remembered ones, so that
     /// clients list their keys again.
     pub async fn fill(&self, content: &mut Content, raise: bool) -> anyhow::Result<()> {
-        let (name, admin) = (&self.name, self.cluster.admin());
-        let generation = content.state().generation() + u64::from(raise);
-        let new = NewJournal { first: FIRST, generation, ..NewJournal::new(name.clone(), TrimPolicy::Checkpointed) };
-        let created = admin.create_as(&new).await.with_context(|| format!("cannot create the journal `{name}`"));
-        ensure!(created?.1, self.exists());
-        let mut line = Line::new("written", content.state().logical_bytes());
-        let written = async {
-            let journal = self.cluster.journal(name).await?;
-            content.write(&journal, &mut |rows, bytes| line.show(rows, bytes)).await
+        let name = &self.name;
+        let new = NewFilling {
+            name: name.clone(),
+            policy: TrimPolicy::Checkpointed,
+            first: FIRST,
+            parent: None,
+            kind: if raise { FillingKind::Copy } else { FillingKind::Import },
+            source: None,
+            source_position: Position::NONE,
+            generation_above: content.state().generation(),
+            now_ms: std::time::UNIX_EPOCH.elapsed()?.as_millis() as u64,
         };
+        let filling = self.cluster.admin().begin_filling(new).await;
+        let filling = filling.with_context(|| format!("cannot create the journal `{name}`"))?;
+        let mut line = Line::new("written", content.state().logical_bytes());
+        let written = async { content.write(filling.journal(), &mut |rows, bytes| line.show(rows, bytes)).await };
         if let Err(error) = super::unless_stopped(written).await {
-            return Err(match admin.delete(name).await {
-                Ok(()) => error.context(format!("the journal `{name}` could not be filled, and is deleted again")),
-                Err(why) => error.context(format!(
-                    "the journal `{name}` is incomplete, and cannot be deleted ({why}): run `journal delete {name}`"
-                )),
-            });
+            drop(filling.abandon().await);
+            return Err(error.context(format!("the journal `{name}` could not be filled, and is deleted again")));
         }
+        filling.publish().await?;
         drop(line);
         let state = content.state();
         let (keys, leases, users) = (state.index().live(), state.leases().len(), state.auth().users().len());

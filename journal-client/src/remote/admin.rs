@@ -17,10 +17,11 @@ use proto::{JournalId, JournalName, Lineage, NodeId, Position};
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use super::Settings;
 use super::nodes::{Backoff, ClusterChannel, Nodes};
+use super::{Cluster, Settings};
 use crate::checkpoint::Registered;
 use crate::error::Error;
+use crate::identity::FilledFrom;
 use crate::journal::TrimPolicy;
 use crate::refusal::{error_of_status, never_sent};
 
@@ -37,10 +38,25 @@ pub struct JournalInfo {
     pub quota_bytes: u64,
     /// A random number that this journal shares only with the journals that were restored from it.
     pub lineage: Lineage,
-    /// Raised by every restore.
+    /// See [`Description::generation`](crate::Description::generation).
     pub generation: u64,
+    /// The other lineages that this journal stands in for.
+    pub replaces: Vec<Lineage>,
+    pub filled_from: Option<FilledFrom>,
+    pub stage: Stage,
     /// The parent journal, if any: see [`NewJournal::parent`].
     pub parent: Option<JournalId>,
+}
+
+/// How a journal relates to its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// The journal has its name.
+    Published,
+    /// The journal is being filled, and is listed as `NAME.filling-ID`.
+    Filling,
+    /// A replacement has taken the name. The journal is closed, and is kept as `NAME.closed-ID`.
+    Replaced,
 }
 
 /// A journal that is to be created.
@@ -50,9 +66,6 @@ pub struct NewJournal {
     pub policy: TrimPolicy,
     /// Disk space that the journal may use on each node, in bytes; 0 means no quota.
     pub quota_bytes: u64,
-    /// For a restore, the lineage of the journal that this one continues. `None`: a random lineage is generated.
-    pub lineage: Option<Lineage>,
-    pub generation: u64,
     /// The position at which the journal begins, as if everything below had been trimmed. The first entry comes after
     /// this position, because every new leader uses one position for a Raft record of its own.
     pub first: Position,
@@ -64,7 +77,19 @@ pub struct NewJournal {
 impl NewJournal {
     /// A journal that starts at position 1 and has no parent.
     pub fn new(name: JournalName, policy: TrimPolicy) -> NewJournal {
-        NewJournal { name, policy, quota_bytes: 0, lineage: None, generation: 0, first: Position(1), parent: None }
+        NewJournal { name, policy, quota_bytes: 0, first: Position(1), parent: None }
+    }
+
+    pub(super) fn to_wire(&self) -> wire::CreateRequest {
+        wire::CreateRequest {
+            name: self.name.as_str().to_owned(),
+            policy: wire::TrimPolicy::from(self.policy).into(),
+            quota_bytes: self.quota_bytes,
+            // For the default of 1, send 0 (unspecified). If a journal of this name exists and began at another
+            // position, the node then returns that journal. With an explicit 1, the node would refuse the request.
+            first: if self.first > Position(1) { self.first.0 } else { 0 },
+            parent: self.parent.map_or(0, |parent| parent.0),
+        }
     }
 }
 
@@ -115,6 +140,10 @@ impl Admin {
         Admin { nodes, settings }
     }
 
+    pub(super) fn cluster(&self) -> Cluster {
+        Cluster { nodes: self.nodes.clone(), settings: self.settings.clone() }
+    }
+
     // ---- the catalogue ---------------------------------------------------------------------
 
     /// Creates a journal. The second value is `false` if a journal with that name and policy already existed.
@@ -129,17 +158,7 @@ impl Admin {
 
     /// Like `create`, but with all options of a new journal.
     pub async fn create_as(&self, new: &NewJournal) -> Result<(JournalInfo, bool), Error> {
-        let request = wire::CreateRequest {
-            name: new.name.as_str().to_owned(),
-            policy: wire::TrimPolicy::from(new.policy).into(),
-            quota_bytes: new.quota_bytes,
-            lineage: new.lineage.map_or(0, |lineage| lineage.0),
-            generation: new.generation,
-            // For the default of 1, send 0 (unspecified). If a journal of this name exists and began at another
-            // position, the node then returns that journal. With an explicit 1, the node would refuse the request.
-            first: if new.first > Position(1) { new.first.0 } else { 0 },
-            parent: new.parent.map_or(0, |parent| parent.0),
-        };
+        let request = new.to_wire();
         let reply = self
             .ask_catalogue(Repeat::Always, |mut catalogue| {
                 let request = request.clone();
@@ -149,7 +168,7 @@ impl Admin {
         Ok((journal_info(reply.journal)?, reply.created))
     }
 
-    /// Deletes a journal and all its entries permanently.
+    /// Deletes a journal and all its entries permanently, even if it is in use.
     pub async fn delete(&self, name: &JournalName) -> Result<(), Error> {
         let name = name.as_str();
         self.ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
@@ -159,11 +178,13 @@ impl Admin {
         Ok(())
     }
 
-    /// All journals, sorted by name.
+    /// All journals, including fillings and closed journals, sorted by name.
     pub async fn list(&self) -> Result<Vec<JournalInfo>, Error> {
         let reply = self
             .ask_catalogue(Repeat::Always, |mut catalogue| async move { catalogue.list(wire::ListRequest {}).await })
             .await?;
+        // The ids are valid only in this cluster, and some endpoints may still belong to a lost one.
+        self.nodes.check_cluster(&reply.cluster_id)?;
         let mut journals =
             reply.journals.into_iter().map(|journal| journal_info(Some(journal))).collect::<Result<Vec<_>, _>>()?;
         journals.sort_by(|a, b| a.name.cmp(&b.name));
@@ -297,7 +318,7 @@ impl Admin {
 
     // ---- routing and retries ----------------------------------------------------------------
 
-    async fn ask_catalogue<T, F>(
+    pub(super) async fn ask_catalogue<T, F>(
         &self,
         repeat: Repeat,
         call: impl Fn(CatalogueClient<ClusterChannel>) -> F + Send + Sync,
@@ -373,7 +394,7 @@ impl Admin {
 
 /// Whether a call that got no answer may be sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Repeat {
+pub(super) enum Repeat {
     /// The call is idempotent.
     Always,
     IfNothingHappened,
@@ -409,6 +430,12 @@ pub(crate) fn journal_info(journal: Option<wire::JournalInfo>) -> Result<Journal
             return Err(Error::Protocol(format!("{} has no known trim policy", journal.name)));
         }
     };
+    let stage = match wire::Stage::try_from(journal.stage) {
+        Ok(wire::Stage::Published) => Stage::Published,
+        Ok(wire::Stage::Filling) => Stage::Filling,
+        Ok(wire::Stage::Replaced) => Stage::Replaced,
+        Err(_) => return Err(Error::Protocol(format!("{} has no known stage", journal.name))),
+    };
     Ok(JournalInfo {
         id: JournalId(journal.id),
         name: journal.name,
@@ -416,6 +443,9 @@ pub(crate) fn journal_info(journal: Option<wire::JournalInfo>) -> Result<Journal
         quota_bytes: journal.quota_bytes,
         lineage: Lineage(journal.lineage),
         generation: journal.generation,
+        replaces: journal.replaces.into_iter().map(Lineage).collect(),
+        filled_from: journal.filled_from.map(|from| FilledFrom { key: from.key, position: Position(from.position) }),
+        stage,
         parent: Some(JournalId(journal.parent)).filter(|parent| parent.0 > 0),
     })
 }

@@ -8,6 +8,8 @@ mod admin;
 mod appender;
 mod check_tail;
 mod describe;
+mod filling;
+mod latest;
 mod leader;
 mod nodes;
 mod queue;
@@ -24,10 +26,11 @@ use proto::journal::describe_request::Which;
 use proto::{JournalId, JournalName, Position};
 
 use admin::journal_info;
-pub use admin::{Admin, Change, JournalInfo, NewJournal, NodeStatus, RecordedChange};
+pub use admin::{Admin, Change, JournalInfo, NewJournal, NodeStatus, RecordedChange, Stage};
 use appender::{Bounds, OwnAppender, SharedAppender};
 use check_tail::CheckTail;
 use describe::first_to_describe;
+pub use filling::{Filling, FillingKind, NewFilling, Published};
 use leader::Leader;
 use nodes::{Backoff, Nodes};
 pub use run::RunReader;
@@ -93,11 +96,18 @@ impl Cluster {
     /// The journal with that name.
     pub async fn journal(&self, name: &JournalName) -> Result<RemoteJournal, Error> {
         let which = Which::Name(name.as_str().to_owned());
-        let deadline = tokio::time::Instant::now() + self.settings.leader_timeout;
+        let begun = tokio::time::Instant::now();
+        let deadline = begun + self.settings.leader_timeout;
         let mut backoff = Backoff::new();
         loop {
             let first = first_to_describe(&self.nodes, which.clone(), self.settings.attempt_timeout, None);
             let error = match first.await {
+                // A closed journal has its name only until its replacement is published, and the node that answered may
+                // not have applied that yet.
+                Ok((_, reply)) if is_being_replaced(&reply) && begun.elapsed() < self.settings.attempt_timeout => {
+                    tokio::time::sleep(backoff.next_delay()).await;
+                    continue;
+                }
                 Ok((_, reply)) => {
                     let id = description(reply)?.id;
                     return Ok(self.journal_with_id(id));
@@ -113,7 +123,8 @@ impl Cluster {
         }
     }
 
-    /// The journal with that name, which is created if it does not exist.
+    /// The journal with that name, which is created if it does not exist. Not for a program that must notice the loss
+    /// of its journal, because such a program would continue on an empty one.
     pub async fn journal_or_create(
         &self,
         name: &JournalName,
@@ -227,6 +238,10 @@ impl Journal for RemoteJournal {
     }
 }
 
+fn is_being_replaced(reply: &wire::DescribeReply) -> bool {
+    reply.closed && reply.journal.as_ref().is_some_and(|journal| journal.stage() == wire::Stage::Published)
+}
+
 /// Converts a description from the wire and checks it.
 fn description(reply: wire::DescribeReply) -> Result<Description, Error> {
     let journal = journal_info(reply.journal)?;
@@ -240,6 +255,9 @@ fn description(reply: wire::DescribeReply) -> Result<Description, Error> {
         policy: journal.policy,
         lineage: journal.lineage,
         generation: journal.generation,
+        replaces: journal.replaces,
+        filled_from: journal.filled_from,
+        closed: reply.closed,
         start: Position(reply.start),
         tail: Position(reply.tail),
         term: reply.term,

@@ -77,6 +77,16 @@ impl Nodes {
         Ok(Nodes { connector, options, configured, state: Mutex::default() })
     }
 
+    /// The same configuration without connections, and without anything that was learned from the nodes.
+    pub fn fresh(&self) -> Nodes {
+        let (connector, options, configured) = (self.connector.clone(), self.options.clone(), self.configured.clone());
+        Nodes { connector, options, configured, state: Mutex::default() }
+    }
+
+    pub fn configured(&self) -> &[String] {
+        &self.configured
+    }
+
     /// All known addresses, configured ones first in their order.
     pub fn addresses(&self) -> Vec<String> {
         let state = self.state.lock();

@@ -125,7 +125,7 @@ impl Pending {
 }
 
 fn cost(entry: &Entry) -> usize {
-    entry.payload.len() + ENTRY_OVERHEAD_BYTES
+    entry.payload.len() + entry.origin.as_ref().map_or(0, |origin| origin.writer.len()) + ENTRY_OVERHEAD_BYTES
 }
 
 impl Queue {
@@ -545,6 +545,9 @@ impl State {
                 payload: first.entry.payload.clone(),
                 crc: first.entry.crc,
                 urgent: first.entry.urgent,
+                origin: first.entry.origin.as_ref().map(|origin| {
+                    Box::new(wire::Origin { time_ms: origin.time_ms, writer: origin.writer.to_string() })
+                }),
             });
             bytes += cost;
             self.sent_bytes += cost;

@@ -15,7 +15,8 @@ use crate::api::rules::Permission;
 use crate::journal::{AppendStream, Group, OfferedEntry};
 use crate::process::metrics;
 use crate::raft::outcomes::Outcomes;
-use crate::refusal::Refusal;
+use crate::refusal::{Reason, Refusal};
+use journal_log::Stamp;
 
 /// The size of tonic's receive buffers, in bytes. Shorter messages share a buffer, so their payloads are copied out of
 /// it (see `own_small_payloads`).
@@ -24,6 +25,8 @@ const COPIED_BYTES_MAX: usize = 8 << 10;
 struct Session {
     stream: AppendStream,
     permission: Permission,
+    /// Whether entries may bring their own time and writer.
+    may_copy: bool,
     charges: Charges,
     /// The last message's charge on the client's memory budget. It is held while the message's entries wait for the
     /// node's budget of inflight bytes.
@@ -43,6 +46,7 @@ pub fn serve(
     group: &Arc<Group>,
     permission: Permission,
     writer: Arc<str>,
+    may_copy: bool,
     charges: Charges,
     first: wire::AppendRequest,
     requests: Streaming<wire::AppendRequest>,
@@ -57,6 +61,7 @@ pub fn serve(
     let session = Session {
         stream,
         permission,
+        may_copy,
         charges,
         charge: None,
         requests,
@@ -140,8 +145,14 @@ impl Session {
         if let Err(why) = self.permission.check() {
             return self.stream.end(denied(why));
         }
-        let offered =
-            |entry: wire::Entry| OfferedEntry { payload: entry.payload, crc: entry.crc, urgent: entry.urgent };
+        if !self.may_copy && request.entries.iter().any(|entry| entry.origin.is_some()) {
+            let why = "only an administrator may set the time and writer of an entry, and only in a filling";
+            return self.stream.end(Refusal::new(Reason::Forbidden, why));
+        }
+        let offered = |entry: wire::Entry| {
+            let stamp = entry.origin.map(|origin| Box::new(Stamp::new(origin.time_ms, origin.writer.into())));
+            OfferedEntry { payload: entry.payload, crc: entry.crc, urgent: entry.urgent, stamp }
+        };
         if !request.entries.is_empty() {
             self.stream.offer(request.entries.into_iter().map(offered).collect()).await;
         }
@@ -217,14 +228,14 @@ mod tests {
         let (client, charges) = (one_client(), Charges::default());
         charges.add(client.try_charge(1000).unwrap());
         let payload = Bytes::from_static(b"x");
-        let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false };
+        let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false, origin: None };
         let first = wire::AppendRequest { journal_id: 1, entries: vec![entry] };
         let decoder = BoundedCodec::<wire::AppendReply, wire::AppendRequest>::default().decoder();
         let no_more = Streaming::new_request(decoder, Empty::<Bytes>::new(), None, None);
         let permission = Rules::open(None).permit(&Caller::Anonymous, Action::Append, "a").unwrap();
 
         let others = shared.inflight.clone().try_acquire_many_owned(NODE_INFLIGHT_BYTES as u32).unwrap();
-        let replies = serve(&group, permission, Arc::default(), charges, first, no_more).unwrap();
+        let replies = serve(&group, permission, Arc::default(), false, charges, first, no_more).unwrap();
         let mut replies = std::pin::pin!(replies);
         let opened = replies.next().await.unwrap().unwrap().outcome;
         assert!(matches!(opened, Some(append_reply::Outcome::Opened(_))), "{opened:?}");
@@ -242,7 +253,7 @@ mod tests {
         const ENTRIES: usize = 1000;
         let (shared, group) = test_group::open().await;
         let payload = Bytes::from_static(b"x");
-        let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false };
+        let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false, origin: None };
         let message = wire::AppendRequest { journal_id: 0, entries: vec![entry; ENTRIES] }.encode_to_vec();
         let mut body = vec![0u8];
         body.extend((message.len() as u32).to_be_bytes());
@@ -251,7 +262,7 @@ mod tests {
         let requests = Streaming::new_request(decoder, Full::new(Bytes::from(body)), None, None);
         let permission = Rules::open(None).permit(&Caller::Anonymous, Action::Append, "a").unwrap();
         let first = wire::AppendRequest { journal_id: 1, entries: Vec::new() };
-        let replies = serve(&group, permission, Arc::default(), Charges::default(), first, requests).unwrap();
+        let replies = serve(&group, permission, Arc::default(), false, Charges::default(), first, requests).unwrap();
         let mut replies = std::pin::pin!(replies);
 
         let opened = replies.next().await.unwrap().unwrap().outcome;

@@ -1,17 +1,17 @@
-//! The gRPC service `Catalogue`: creates, deletes and lists journals, sets their quotas, begins and registers their
-//! checkpoints.
+//! The gRPC service `Catalogue`: creates, deletes and lists journals, publishes fillings, sets quotas, begins and
+//! registers checkpoints.
 
 use std::sync::Arc;
 
-use proto::JournalName;
 use proto::journal::{self as wire, catalogue_server};
+use proto::{JournalName, Lineage};
 use tonic::{Extensions, Request, Response, Status};
 
 use super::{ServiceGate, caller, journal_info, status_of};
 use crate::api::rules::Action;
 use crate::node::catalogue::Groups;
 use crate::refusal::{self, Reason, Refusal};
-use crate::state::{JournalRecord, Registered, TrimPolicy};
+use crate::state::{Command, FilledFrom, JournalRecord, Registered, Stage, TrimPolicy};
 
 #[derive(Clone)]
 pub struct CatalogueService(pub ServiceGate);
@@ -20,41 +20,47 @@ pub struct CatalogueService(pub ServiceGate);
 impl catalogue_server::Catalogue for CatalogueService {
     async fn create(&self, request: Request<wire::CreateRequest>) -> Result<Response<wire::CreateReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let policy = match wire::TrimPolicy::try_from(request.policy) {
-            Ok(wire::TrimPolicy::Checkpointed) => TrimPolicy::Checkpointed,
-            Ok(wire::TrimPolicy::Free | wire::TrimPolicy::Unspecified) => TrimPolicy::Free,
-            // Refuse an unknown policy instead of using `free`, because a newer client may mean a stricter one.
-            Err(_) => {
-                let message = format!("this node does not know the trim policy {}", request.policy);
-                return Err(Refusal::new(Reason::Invalid, message).into());
-            }
-        };
-        let name: JournalName = request.name.parse().map_err(invalid)?;
-        let context = self.0.open()?;
-        // A child journal has the rules of its parent, but it also takes a name that another journal then cannot have.
-        context.allow(&extensions, Action::Administer, name.as_str())?;
-        if request.parent != 0 {
-            context.allow(&extensions, Action::Administer, &context.name_for_rules(&extensions, request.parent)?)?;
-        }
-        self.check_quota(request.quota_bytes)?;
-        let new = JournalRecord {
-            name: name.as_str().to_owned(),
-            policy,
-            quota_bytes: request.quota_bytes,
-            lineage: request.lineage,
-            generation: request.generation,
-            first: request.first,
-            parent: request.parent,
-            ..JournalRecord::default()
-        };
-        let (id, record, created) = context.groups.create(new).await.map_err(status_of)?;
+        let new = self.new_record(&extensions, request)?;
+        let groups = self.0.open()?.groups;
+        let (id, record, created) = groups.create(new, Command::CreateJournal).await.map_err(status_of)?;
         Ok(Response::new(wire::CreateReply { journal: Some(journal_info(id, Some(&record))), created }))
+    }
+
+    async fn begin_filling(
+        &self,
+        request: Request<wire::BeginFillingRequest>,
+    ) -> Result<Response<wire::BeginFillingReply>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let wire::BeginFillingRequest { journal, holder, lineage, generation, replaces, filled_from } = request;
+        let new = self.new_record(&extensions, journal.unwrap_or_default())?;
+        if replaces.len() > Lineage::REPLACED_MAX {
+            let message = format!("a journal replaces at most {} lineages", Lineage::REPLACED_MAX);
+            return Err(Refusal::new(Reason::Invalid, message).into());
+        }
+        let context = self.0.open()?;
+        let filled_from = filled_from.map(|from| FilledFrom { key: from.key, position: from.position });
+        let new = JournalRecord { lineage, generation, replaces, filled_from, ..new };
+        let begun = context.groups.create(new, |record| Command::BeginFilling { record, holder });
+        let (id, record, _) = begun.await.map_err(status_of)?;
+        Ok(Response::new(wire::BeginFillingReply { journal: Some(journal_info(id, Some(&record))) }))
+    }
+
+    async fn publish(&self, request: Request<wire::PublishRequest>) -> Result<Response<wire::PublishReply>, Status> {
+        let (_, extensions, wire::PublishRequest { journal_id: id, holder }) = request.into_parts();
+        let context = self.0.open()?;
+        for id in std::iter::once(id).chain((holder > 0).then_some(holder)) {
+            context.allow(&extensions, Action::Administer, &context.name_for_rules(&extensions, id)?)?;
+        }
+        context.groups.system().command(&Command::Publish { id, holder }).await.map_err(status_of)?;
+        tracing::info!(journal = context.groups.name_of(id), id, replaces = holder, "filling published");
+        let info = |id: u64| context.groups.with_catalogue(|it| Some(journal_info(id, Some(it.journals.get(&id)?))));
+        Ok(Response::new(wire::PublishReply { journal: info(id), replaced: info(holder) }))
     }
 
     async fn delete(&self, request: Request<wire::DeleteRequest>) -> Result<Response<wire::DeleteReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let id = self.administered(&extensions, &request.name).await?;
-        self.0.open()?.groups.delete(id).await.map_err(status_of)?;
+        let (id, stage) = self.administered(&extensions, &request.name).await?;
+        self.0.open()?.groups.delete(id, stage).await.map_err(status_of)?;
         Ok(Response::new(wire::DeleteReply {}))
     }
 
@@ -68,7 +74,8 @@ impl catalogue_server::Catalogue for CatalogueService {
         let journals = journals.iter().filter(|(_, record)| record.checkpoint.is_none());
         let visible = journals.filter(|(id, _)| context.shows(caller(&extensions), **id));
         let journals = visible.map(|(id, record)| journal_info(*id, Some(record))).collect();
-        Ok(Response::new(wire::ListReply { journals }))
+        let cluster_id = format!("{:032x}", context.groups.shared().cluster());
+        Ok(Response::new(wire::ListReply { journals, cluster_id }))
     }
 
     async fn set_quota(
@@ -76,7 +83,7 @@ impl catalogue_server::Catalogue for CatalogueService {
         request: Request<wire::SetQuotaRequest>,
     ) -> Result<Response<wire::SetQuotaReply>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let id = self.administered(&extensions, &request.name).await?;
+        let (id, _) = self.administered(&extensions, &request.name).await?;
         self.check_quota(request.quota_bytes)?;
         let record = self.0.open()?.groups.set_quota(id, request.quota_bytes).await.map_err(status_of)?;
         Ok(Response::new(wire::SetQuotaReply { journal: Some(journal_info(id, Some(&record))) }))
@@ -114,6 +121,35 @@ impl catalogue_server::Catalogue for CatalogueService {
 }
 
 impl CatalogueService {
+    /// The record of a new journal, if the request is valid and the caller may administer that journal.
+    fn new_record(&self, extensions: &Extensions, request: wire::CreateRequest) -> Result<JournalRecord, Refusal> {
+        let policy = match wire::TrimPolicy::try_from(request.policy) {
+            Ok(wire::TrimPolicy::Checkpointed) => TrimPolicy::Checkpointed,
+            Ok(wire::TrimPolicy::Free | wire::TrimPolicy::Unspecified) => TrimPolicy::Free,
+            // Refuse an unknown policy instead of using `free`, because a newer client may mean a stricter one.
+            Err(_) => {
+                let message = format!("this node does not know the trim policy {}", request.policy);
+                return Err(Refusal::new(Reason::Invalid, message));
+            }
+        };
+        let name: JournalName = request.name.parse().map_err(invalid)?;
+        let context = self.0.open()?;
+        // A child journal has the rules of its parent, but it also takes a name that another journal then cannot have.
+        context.allow(extensions, Action::Administer, name.as_str())?;
+        if request.parent != 0 {
+            context.allow(extensions, Action::Administer, &context.name_for_rules(extensions, request.parent)?)?;
+        }
+        self.check_quota(request.quota_bytes)?;
+        Ok(JournalRecord {
+            name: name.as_str().to_owned(),
+            policy,
+            quota_bytes: request.quota_bytes,
+            first: request.first,
+            parent: request.parent,
+            ..JournalRecord::default()
+        })
+    }
+
     /// Checks that the caller may append to the journal and trim it, and returns this node's Raft groups. Checkpoint
     /// calls need both permissions, because a checkpoint replaces the entries that it covers.
     fn groups_for_checkpoint(&self, extensions: &Extensions, journal: u64) -> Result<Arc<Groups>, Refusal> {
@@ -124,18 +160,18 @@ impl CatalogueService {
         Ok(context.groups)
     }
 
-    /// The id of the journal that has this name now, if the caller may administer it.
-    async fn administered(&self, extensions: &Extensions, name: &str) -> Result<u64, Refusal> {
+    /// The id and stage of the journal that is listed under this name now, if the caller may administer it.
+    async fn administered(&self, extensions: &Extensions, name: &str) -> Result<(u64, Stage), Refusal> {
         let context = self.0.open()?;
-        let id_of = |name: &str| context.groups.with_catalogue(|catalogue| catalogue.by_name(name).map(|(id, _)| id));
+        let find = || context.groups.with_catalogue(|it| it.listed_as(name).map(|(id, record)| (id, record.stage)));
         // Check the access rules first, because a caller without permission must not learn whether the journal exists.
         context.allow(extensions, Action::Administer, &context.asked_name_for_rules(extensions, name))?;
         context.groups.caught_up().await?;
-        let id = id_of(name).ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?;
+        let (id, stage) = find().ok_or_else(|| refusal::no_such_journal(format!("named `{name}`")))?;
         // Check the rules again, because the first check may have used the wrong name. A child journal has the rules of
         // its parent, but this node may not have known the journal and its parent before catching up.
         context.allow(extensions, Action::Administer, &context.name_for_rules(extensions, id)?)?;
-        Ok(id)
+        Ok((id, stage))
     }
 
     /// The smallest quota is two segments, because a trim removes whole segments and never the one that is being

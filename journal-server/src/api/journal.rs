@@ -1,4 +1,4 @@
-//! The gRPC service `Journal`: appends, reads and trims entries.
+//! The gRPC service `Journal`: appends, reads and trims entries, and closes journals.
 
 use std::sync::Arc;
 
@@ -41,7 +41,8 @@ impl journal_server::Journal for JournalService {
         }
         let (group, permission) = self.0.open()?.group_for_stream(&extensions, Action::Append, id)?;
         let charges = extensions.get::<Charges>().cloned().unwrap_or_default();
-        let replies = append::serve(&group, permission, caller(&extensions).writer(), charges, first, requests)?;
+        let (writer, may_copy) = (caller(&extensions).writer(), self.0.open()?.may_copy(caller(&extensions), id));
+        let replies = append::serve(&group, permission, writer, may_copy, charges, first, requests)?;
         Ok(Response::new(replies.boxed()))
     }
 
@@ -93,6 +94,18 @@ impl journal_server::Journal for JournalService {
         Ok(Response::new(wire::TrimReply { start }))
     }
 
+    async fn close(&self, request: Request<wire::CloseRequest>) -> Result<Response<wire::CloseReply>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let context = self.0.open()?;
+        let group = context.group(&extensions, Action::Administer, request.journal_id)?;
+        // A checkpoint is not closed, because its readers expect it to stay as it was registered.
+        let is_named = |it: &JournalRecord| it.checkpoint.is_none();
+        if !context.groups.with_catalogue(|catalogue| catalogue.journals.get(&group.id()).is_some_and(is_named)) {
+            return Err(Refusal::new(Reason::Invalid, "neither the catalogue nor a checkpoint can be closed").into());
+        }
+        Ok(Response::new(wire::CloseReply { tail: group.end().await.map_err(status_of)? }))
+    }
+
     async fn describe(&self, request: Request<wire::DescribeRequest>) -> Result<Response<wire::DescribeReply>, Status> {
         let (_, extensions, request) = request.into_parts();
         let id = match request.which {
@@ -132,7 +145,8 @@ fn describe(context: &ServiceContext, group: &Arc<Group>) -> wire::DescribeReply
     wire::DescribeReply {
         journal: Some(journal_info(group.id(), record.as_ref())),
         start: progress.start,
-        tail: progress.tail,
+        tail: progress.end(),
+        closed: progress.closed_at.is_some(),
         term: status.term,
         leader: status.leader.map(address),
         cluster_id: format!("{:032x}", context.groups.shared().cluster()),
@@ -180,6 +194,7 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
             Err(TailEnd::Gap { start }) => tail_reply::Kind::Gap(wire::Gap { start }),
             Err(TailEnd::Behind { holds_from }) => tail_reply::Kind::Behind(wire::Behind { holds_from }),
             Err(TailEnd::Failed(why)) => return Some((Err(Status::data_loss(why)), None)),
+            Err(TailEnd::Closed) => return Some((Err(refusal::closed().into()), None)),
             Err(TailEnd::Stopped) => return Some((Err(refusal::shutting_down().into()), None)),
         };
         Some((Ok(reply(kind)), None))

@@ -36,7 +36,7 @@ use crate::node::catalogue::Groups;
 use crate::process::metrics;
 use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
-use crate::state::{Checkpoint, JournalRecord, Registered, TrimPolicy};
+use crate::state::{Checkpoint, JournalRecord, Registered, Stage, TrimPolicy, stem};
 
 /// Replaces the reason of a trouble for a caller that may not see all journals, because a reason can name any journal.
 const REASON_HIDDEN: &str = "the reason is shown only to callers with a rule for the journals `*`";
@@ -168,6 +168,16 @@ impl ServiceContext {
         self.groups.get(id)
     }
 
+    /// Whether the caller may set the time and the writer of entries. Only an administrator may, and only in a filling,
+    /// because audit logs rely on both.
+    fn may_copy(&self, caller: &Caller, id: u64) -> bool {
+        self.groups.with_catalogue(|catalogue| {
+            let name = catalogue.name_for_rules(id);
+            catalogue.journals.get(&id).is_some_and(|record| record.stage == Stage::Filling)
+                && name.is_some_and(|name| self.rules.decide(caller, Action::Administer, name).is_ok())
+        })
+    }
+
     /// The name under which the rules list the journal with this id. A caller without any permission for the journal
     /// is refused here, because the refusals of later checks contain the name.
     fn name_for_rules(&self, extensions: &Extensions, id: u64) -> Result<String, Refusal> {
@@ -181,9 +191,11 @@ impl ServiceContext {
     /// The name under which the rules list the journal that the caller asks for by name. For a journal that the caller
     /// may not see, this is the asked name itself, so that a refusal does not show whether the journal exists.
     fn asked_name_for_rules(&self, extensions: &Extensions, name: &str) -> String {
-        let id = self.groups.with_catalogue(|catalogue| catalogue.by_name(name).map(|(id, _)| id));
+        let id = self.groups.with_catalogue(|catalogue| catalogue.listed_as(name).map(|(id, _)| id));
         let listed = id.and_then(|id| self.groups.name_for_rules(id));
-        listed.filter(|it| self.rules.decide_any(caller(extensions), it).is_ok()).unwrap_or_else(|| name.to_owned())
+        listed
+            .filter(|it| self.rules.decide_any(caller(extensions), it).is_ok())
+            .unwrap_or_else(|| stem(name).to_owned())
     }
 
     fn name_of(&self, id: u64) -> Result<String, Refusal> {
@@ -203,14 +215,23 @@ fn journal_info(id: u64, record: Option<&JournalRecord>) -> wire::JournalInfo {
         TrimPolicy::Free => wire::TrimPolicy::Free,
         TrimPolicy::Checkpointed => wire::TrimPolicy::Checkpointed,
     };
+    let stage = match record.map(|record| record.stage) {
+        None | Some(Stage::Published) => wire::Stage::Published,
+        Some(Stage::Filling) => wire::Stage::Filling,
+        Some(Stage::Replaced) => wire::Stage::Replaced,
+    };
+    let filled_from = record.and_then(|record| record.filled_from);
     wire::JournalInfo {
         id,
-        name: record.map_or_else(|| JournalName::SYSTEM.to_owned(), |record| record.name.clone()),
+        name: record.map_or_else(|| JournalName::SYSTEM.to_owned(), |record| record.listed_name(id).into_owned()),
         policy: record.map_or(wire::TrimPolicy::Unspecified, policy).into(),
         quota_bytes: record.map_or(0, |record| record.quota_bytes),
         lineage: record.map_or(0, |record| record.lineage),
         generation: record.map_or(0, |record| record.generation),
         parent: record.map_or(0, |record| record.parent),
+        replaces: record.map_or_else(Vec::new, |record| record.replaces.clone()),
+        filled_from: filled_from.map(|from| wire::FilledFrom { key: from.key, position: from.position }),
+        stage: stage.into(),
     }
 }
 

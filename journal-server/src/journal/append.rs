@@ -43,11 +43,13 @@ pub struct OfferedEntry {
     pub payload: Bytes,
     pub crc: u32,
     pub urgent: bool,
+    /// The stamp of an entry that is copied from another journal. Other entries are stamped when they are admitted.
+    pub stamp: Option<Box<Stamp>>,
 }
 
 impl OfferedEntry {
     fn weight(&self) -> usize {
-        self.payload.len() + ENTRY_OVERHEAD_BYTES
+        self.payload.len() + self.stamp.as_ref().map_or(0, |stamp| stamp.writer().len()) + ENTRY_OVERHEAD_BYTES
     }
 }
 
@@ -129,6 +131,7 @@ impl Drop for UndecidedMessage {
 impl Group {
     /// Opens an append stream for `writer`, if this node leads.
     pub fn append(self: &Arc<Self>, writer: Arc<str>) -> Result<AppendStream, Refusal> {
+        drop(self.hold_open()?);
         let leadership = self.leadership.watch();
         let term = match &*leadership.borrow() {
             Leadership::Leading { term } => *term,
@@ -221,7 +224,13 @@ impl AppendStream {
         if let Some(why) = self.not_leading() {
             return self.end(why);
         }
+        let group = self.group.clone();
+        let _open = match group.hold_open() {
+            Ok(open) => open,
+            Err(why) => return self.end(why),
+        };
         let message = UndecidedMessage::hold(permit, &self.group.undecided);
+        let stamp = Stamp::new(self.group.shared.env.wall_clock.now_ms(), self.writer.clone());
         let mut feed = Vec::with_capacity(entries.len());
         let mut refused = None;
         for entry in entries {
@@ -232,14 +241,15 @@ impl AppendStream {
             self.group.shared.admission.on_admitted(entry.weight());
             let slot = self.outcomes.issue(entry.weight(), message.clone());
             let kind = if entry.urgent { Kind::Urgent } else { Kind::Entry };
-            feed.push((slot, kind, entry.crc, entry.payload));
+            let stamp = entry.stamp.map_or_else(|| stamp.clone(), |copied| *copied);
+            feed.push((slot, kind, entry.crc, stamp, entry.payload));
         }
         let fed = feed.len() as u64;
         self.issued += fed;
-        let stamp = Stamp::new(self.group.shared.env.wall_clock.now_ms(), self.writer.clone());
-        self.group.replica.propose(self.term, &stamp, feed, &self.outcomes).await;
+        self.group.replica.propose(self.term, feed, &self.outcomes).await;
         if fed > 0 {
             let now = Instant::now();
+            *self.group.appended.lock() = Some(now);
             self.group.stages.admission.record(now - since);
             self.fed.push_back((self.issued, now));
         }

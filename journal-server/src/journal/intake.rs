@@ -122,7 +122,7 @@ mod tests {
             (checkpoint(Some(registered)), false, 0, Err(Reason::Invalid)),
         ];
         for (intake, urgent, written_bytes, expected) in table {
-            let entry = OfferedEntry { payload: "a piece".into(), crc: 0, urgent };
+            let entry = OfferedEntry { payload: "a piece".into(), crc: 0, urgent, stamp: None };
             let admitted = intake.admit(&entry, || written_bytes, &LowOnSpace).map_err(|why| why.reason);
             assert_eq!(admitted, expected, "{intake:?}, urgent: {urgent}, {written_bytes} bytes");
         }

@@ -1,8 +1,9 @@
 //! Whether this node leads the group and may serve clients as its leader.
 //!
-//! Being Raft's leader is not enough. Until an entry of its own term is committed, a leader does not know the tail. And
-//! a leader that has not heard from a majority for an election timeout may be deposed already. An append stream ends as
-//! soon as the state is no longer `Leading` with the term in which the stream was opened.
+//! Being Raft's leader is not enough. Until an entry of its own term is committed and applied, a leader knows neither
+//! the tail nor whether the journal is closed. And a leader that has not heard from a majority for an election timeout
+//! may be deposed already. An append stream ends as soon as the state is no longer `Leading` with the term in which the
+//! stream was opened.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +112,7 @@ async fn follow(
                 std::future::pending().await
             }
         };
-        // A new leader also waits until its first entry is committed.
+        // A new leader also waits until its first entry is committed and applied.
         let committed = async {
             if leads && !is_serving { drop(progress_changes.changed().await) } else { std::future::pending().await }
         };
@@ -153,7 +154,7 @@ fn decide(
         return transfer.map_or_else(not_ready, Leadership::Transferring);
     }
     let quorum_age_ms = status.quorum_age_ms.unwrap_or(u64::MAX);
-    if progress.get().tail_term != status.term {
+    if progress.get().applied_term != status.term {
         return Leadership::Not(refusal::nothing_committed());
     }
     if quorum_age_ms > timing.election_ms_max {
@@ -178,6 +179,8 @@ mod tests {
         progress.committed(LogId::new(3, 7));
         let decide = |frozen: Option<String>, transfer| decide(&status, frozen, &progress, timing, transfer);
         let (frozen, moved) = (Some("it needs another level".to_owned()), refusal::moved(None));
+        assert!(matches!(decide(None, None), Leadership::Not(_)), "an unapplied entry may close the journal");
+        progress.applied(LogId::new(3, 7), &crate::state::GroupState::Journal(Default::default()));
         assert_eq!(decide(None, None), Leadership::Leading { term: 3 });
         assert!(
             matches!(decide(frozen.clone(), None), Leadership::Not(why) if why.reason == refusal::Reason::NotReady)

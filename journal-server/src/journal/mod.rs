@@ -1,10 +1,11 @@
 //! One group on this node: a journal, or the catalogue. Combines the group's log with its Raft replica, and offers the
-//! client operations: append, tail, check the tail, trim.
+//! client operations: append, tail, check the tail, trim, close.
 //!
 //! Owns the group's tasks; holds no state of its own beyond handles. Nothing here depends on the wire protocol.
 
 mod append;
 mod check;
+mod closing;
 mod engine;
 mod intake;
 pub(crate) mod leadership;
@@ -29,7 +30,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto::{JournalId, NodeId};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{RwLock, mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::identity;
@@ -55,6 +57,10 @@ pub struct Group {
     metrics_label: String,
     /// Number of client messages that have at least one entry which Raft has received but not decided yet.
     undecided: Arc<AtomicU64>,
+    /// Keeps client entries from following the closing entry: see `closing.rs`.
+    proposals: Arc<RwLock<()>>,
+    /// When this node last gave client entries to Raft.
+    appended: Mutex<Option<Instant>>,
     stages: append::Stages,
     /// Cancelled when this group is closed or the node stops.
     stop: CancellationToken,
@@ -194,6 +200,8 @@ impl Group {
             checks,
             intake: Mutex::default(),
             undecided: Arc::new(AtomicU64::new(0)),
+            proposals: Arc::default(),
+            appended: Mutex::default(),
             stages: append::Stages::of(&metrics_label),
             metrics_label,
             shared,
@@ -272,12 +280,19 @@ impl Group {
         &self.metrics_label
     }
 
+    /// Whether this node has admitted an entry in the last minute. `journal delete` takes that as a sign of use.
+    pub fn appended_recently(&self) -> bool {
+        self.appended.lock().is_some_and(|at| at.elapsed() < Duration::from_secs(60))
+    }
+
     /// The linearizable tail (ReadIndex). Concurrent callers share one quorum round.
     pub async fn check_tail(&self) -> Result<(u64, Progress), Refusal> {
+        drop(self.hold_open()?);
         if let Leadership::Not(refusal) | Leadership::Transferring(refusal) = self.leadership() {
             return Err(refusal);
         }
         let tail = self.checks.check_tail().await?;
+        drop(self.hold_open()?);
         Ok((tail, self.progress()))
     }
 
@@ -303,7 +318,8 @@ impl Group {
             Outcome::Refused(refused) => {
                 let reason = match &refused {
                     crate::state::Refused::NoSuchJournal => Reason::NoSuchJournal,
-                    crate::state::Refused::Exists => Reason::Exists,
+                    crate::state::Refused::Exists | crate::state::Refused::OtherHolder => Reason::Exists,
+                    crate::state::Refused::Closed => Reason::Closed,
                     crate::state::Refused::ChangeUnderWay(_) | crate::state::Refused::OtherCheckpoint(_) => {
                         Reason::ChangeUnderWay
                     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::Group;
+use super::closing::is_closing;
 use crate::raft::progress::Progress;
 use journal_log::{Kind, LogEntry};
 
@@ -35,6 +36,8 @@ pub enum TailEnd {
     /// This node cannot read its own log.
     Failed(String),
     Stopped,
+    /// The journal is closed, and the reader has all its entries.
+    Closed,
 }
 
 pub struct TailCursor {
@@ -58,11 +61,15 @@ impl TailCursor {
             if self.next < progress.start {
                 return Err(TailEnd::Gap { start: progress.start });
             }
+            if progress.closed_at.is_some_and(|end| self.next >= end) {
+                return Err(TailEnd::Closed);
+            }
             if self.next < holds_from {
                 return Err(TailEnd::Behind { holds_from });
             }
             if self.next < progress.tail {
                 match self.read(progress).await {
+                    Ok(run) if run.from == run.to => return Err(TailEnd::Closed),
                     Ok(run) => return Ok(run),
                     // The journal was trimmed between reading the progress and reading the log. Retry with the new
                     // progress.
@@ -90,18 +97,21 @@ impl TailCursor {
         self.next <= purged || self.next < self.progress.borrow().start
     }
 
+    /// Reads the next run. The run covers no position if the closing entry is next.
     async fn read(&mut self, progress: Progress) -> std::io::Result<Run> {
         let (from, max_bytes) = (self.next, self.group.shared.limits.tail_run_bytes);
         let log = self.group.replica.log();
         let offload = self.group.shared.offload();
-        let read = crate::raft::reading::read(log, offload, from, progress.tail, max_bytes).await?;
+        let read = crate::raft::reading::read(log, offload, from, progress.end(), max_bytes).await?;
         let Some(last) = read.last() else {
             return Err(std::io::Error::other(format!("nothing can be read at {from}")));
         };
-        let to = last.id.position + 1;
+        // The closing entry may be committed without being applied yet, so `progress` may not show it.
+        let closed_at = read.iter().find(|entry| is_closing(entry)).map(|entry| entry.id.position);
+        let to = closed_at.unwrap_or(last.id.position + 1);
         let is_entry = |entry: &LogEntry| matches!(entry.kind, Kind::Entry | Kind::Urgent);
         let entries = read.into_iter().filter(is_entry).collect();
         self.next = to;
-        Ok(Run { from, to, entries, watermark: progress.tail, term: progress.tail_term })
+        Ok(Run { from, to, entries, watermark: closed_at.unwrap_or(progress.end()), term: progress.tail_term })
     }
 }

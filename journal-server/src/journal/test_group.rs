@@ -87,7 +87,7 @@ pub async fn open() -> (Arc<Shared>, Arc<Group>) {
 /// Appends an entry, and waits until it is committed.
 pub async fn append(group: &Arc<Group>, payload: Bytes) {
     let mut stream = group.append(Arc::default()).unwrap();
-    stream.offer(vec![OfferedEntry { crc: crc32fast::hash(&payload), payload, urgent: false }]).await;
+    stream.offer(vec![OfferedEntry { crc: crc32fast::hash(&payload), payload, urgent: false, stamp: None }]).await;
     while stream.take().is_empty() {
         stream.changed().await;
     }

@@ -21,7 +21,7 @@ use crate::process::fatal::{ExitReason, Failure};
 use crate::process::health::Check;
 use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
-use crate::state::{Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome};
+use crate::state::{Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage};
 use journal_log::Options;
 
 /// The first pause and the longest pause before a failed operation is tried again. The pause doubles with each attempt.
@@ -176,7 +176,7 @@ impl Groups {
     pub fn name_of(&self, id: u64) -> Option<String> {
         match id {
             0 => Some(JournalName::SYSTEM.to_owned()),
-            _ => self.with_catalogue(|catalogue| catalogue.journals.get(&id).map(|record| record.name.clone())),
+            _ => self.with_catalogue(|catalogue| catalogue.journals.get(&id).map(|it| it.listed_name(id).into_owned())),
         }
     }
 
@@ -230,14 +230,19 @@ impl Groups {
 
     /// Creates a journal, or finds the existing journal of that name. Returns once the journal has a leader. A new
     /// journal gets `Catalogue::founders` as its first voters, and a random lineage unless `new` specifies one.
-    pub async fn create(&self, new: JournalRecord) -> Result<(u64, JournalRecord, bool), CommandError> {
+    /// `command` makes the command that creates the journal or its filling.
+    pub async fn create(
+        &self,
+        new: JournalRecord,
+        command: impl FnOnce(JournalRecord) -> Command,
+    ) -> Result<(u64, JournalRecord, bool), CommandError> {
         self.caught_up().await?;
         let lineage = match new.lineage {
             0 => self.shared.env.rng.next_u64().max(1),
             lineage => lineage,
         };
         let (name, voters) = (new.name.clone(), self.with_catalogue(Catalogue::founders));
-        let create = Command::CreateJournal(JournalRecord { voters, lineage, ..new });
+        let create = command(JournalRecord { voters, lineage, ..new });
         let (id, created) = match self.system.command(&create).await? {
             Outcome::Journal { id, created } => (id, created),
             other => return Err(CommandError::Unknown(format!("unexpected result of creating a journal: {other:?}"))),
@@ -248,8 +253,13 @@ impl Groups {
         Ok((id, record, created))
     }
 
-    pub async fn delete(&self, id: u64) -> Result<(), CommandError> {
-        self.system.command(&Command::DeleteJournal { id }).await.map(drop)
+    /// Deletes the journal that was found in this stage. A filling is not deleted if it is published meanwhile.
+    pub async fn delete(&self, id: u64, stage: Stage) -> Result<(), CommandError> {
+        let command = match stage {
+            Stage::Filling => Command::AbandonFilling { id },
+            Stage::Published | Stage::Replaced => Command::DeleteJournal { id },
+        };
+        self.system.command(&command).await.map(drop)
     }
 
     pub async fn set_quota(&self, id: u64, quota_bytes: u64) -> Result<JournalRecord, CommandError> {
@@ -411,7 +421,7 @@ impl Groups {
         };
         let mut pause = RETRY_MIN;
         loop {
-            let genesis = GroupState::Journal(Journal { start: record.first });
+            let genesis = GroupState::Journal(Journal { start: record.first, closed_at: None });
             let opening = Opening { give_up, on_wait: &on_wait };
             let (voters, lost) = (record.voters.clone(), self.lost.clone());
             let options = log_options(&self.shared.options, record);

@@ -55,6 +55,9 @@ impl Groups {
     /// Begins a checkpoint; returns the id of the journal that stores its pieces. Works only on the catalogue's leader.
     pub async fn begin_checkpoint(&self, journal: u64, replaces: u64, bytes_max: u64) -> Result<u64, CommandError> {
         self.caught_up().await?;
+        if self.get(journal).is_ok_and(|group| group.progress().closed_at.is_some()) {
+            return Err(refusal::closed().into());
+        }
         let env = &self.shared().env;
         let begin = BeginCheckpoint {
             journal,
@@ -140,6 +143,10 @@ impl Groups {
         let mut sizes: BTreeMap<u64, CheckpointSizes> = BTreeMap::new();
         // The checkpoints are ordered by id, so the newest registered one comes last.
         for (id, parent, is_registered) in checkpoints {
+            // A closed journal gets no further checkpoint, so no space is kept for one.
+            if self.get(parent).is_ok_and(|group| group.progress().closed_at.is_some()) {
+                continue;
+            }
             let bytes = self.get(id).map_or(0, |group| group.replica().log().written_bytes());
             let sizes = sizes.entry(parent).or_default();
             if is_registered { sizes.newest = bytes } else { sizes.next = bytes }
@@ -164,6 +171,7 @@ pub fn trim_of(node: &Node, groups: &Groups, journal: &Group) -> Trim {
         (catalogue.trim_point(journal.id()), has_one)
     });
     match trim_point {
+        _ if journal.progress().closed_at.is_some() => Trim::Done,
         None if has_one => Trim::WaitsForSecond,
         None => Trim::Done,
         Some((before, _)) if before <= journal.progress().start => Trim::Done,

@@ -103,7 +103,9 @@ impl OfGroup {
         let gauges = self.checkpoints.get_or_insert_with(|| OfCheckpoints::new(&id.to_string()));
         gauges.registered.set(newest.map_or(0.0, |it| it.time_ms as f64 / 1000.0));
         gauges.bytes.set(newest.map_or(0.0, |it| it.bytes as f64));
-        gauges.tail_bytes.set(group.replica().log().bytes_above(newest.map_or(0, |it| it.position)) as f64);
+        // A closed journal gets no further checkpoint, so its tail must not raise an alert.
+        let tail_bytes = group.replica().log().bytes_above(newest.map_or(0, |it| it.position));
+        gauges.tail_bytes.set(if group.progress().closed_at.is_some() { 0.0 } else { tail_bytes as f64 });
         let waits = matches!(group.leadership(), Leadership::Leading { .. })
             && matches!(trim_of(node, groups, group), Trim::WaitsFor { .. });
         gauges.trim_waits.set(f64::from(u8::from(waits)));

@@ -410,7 +410,7 @@ mod tests {
         let disk = FaultDisk::new(7);
         let (log, writer) = open_log(&disk);
         let voters = members().nodes().map(|(node, member)| (*node, member.clone())).collect();
-        begin_log(&log, &GroupState::Journal(Journal { start: 5000 }), &voters).await.unwrap();
+        begin_log(&log, &GroupState::Journal(Journal { start: 5000, closed_at: None }), &voters).await.unwrap();
         log.close();
         writer.join().unwrap();
 
@@ -509,7 +509,7 @@ mod tests {
         let cut = LogId::new(2, 10);
         let membership = types::membership_out(&members());
         let at = Some(wire(LogId::new(1, 0)));
-        let state = GroupState::Journal(Journal { start: 11 });
+        let state = GroupState::Journal(Journal { start: 11, closed_at: None });
         let request = peer::SnapshotRequest {
             group_id: 1,
             vote: vote(4, 2),

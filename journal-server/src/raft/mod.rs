@@ -199,13 +199,12 @@ impl Replica {
     pub async fn propose(
         &self,
         term: u64,
-        stamp: &Stamp,
-        entries: Vec<(u64, Kind, u32, Bytes)>,
+        entries: Vec<(u64, Kind, u32, Stamp, Bytes)>,
         outcomes: &Arc<AppendOutcomes>,
     ) {
         let leader = types::CommittedLeaderId::new(term);
-        for (slot, kind, crc, body) in entries {
-            let write = self.raft.write(Data { kind, crc, stamp: stamp.clone(), body });
+        for (slot, kind, crc, stamp, body) in entries {
+            let write = self.raft.write(Data { kind, crc, stamp, body });
             let write = write.with_leader(leader).responder(Responder::new(outcomes.clone(), slot));
             // A failure drops the responder, which answers `Unknown`.
             if let Err(fatal) = write.await {
@@ -232,8 +231,9 @@ impl Replica {
             return Err(refusal::not_leader(status.leader.map(|(_, member)| member.address)));
         }
         // A new leader may not know how much earlier leaders have committed. All of it lies below the first entry of
-        // this term, so the tail is sure to include it once an entry of this term is committed.
-        if self.progress.get().tail_term != status.term {
+        // this term, so the tail is sure to include it once an entry of this term is committed. That entry must also be
+        // applied, because only then does this node know whether an earlier leader has closed the journal.
+        if self.progress.get().applied_term != status.term {
             return Err(refusal::nothing_committed());
         }
         let claim = LeaderClaim {

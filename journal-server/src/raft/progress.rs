@@ -4,6 +4,7 @@
 
 use tokio::sync::watch;
 
+use crate::state::GroupState;
 use journal_log::LogId;
 
 /// The positions that bound what a reader may see.
@@ -17,6 +18,17 @@ pub struct Progress {
     pub start: u64,
     /// One past the last applied position.
     pub applied: u64,
+    /// The term of the last applied entry.
+    pub applied_term: u64,
+    /// The position of the journal's closing entry, once that entry is applied.
+    pub closed_at: Option<u64>,
+}
+
+impl Progress {
+    /// The tail that clients see. The log of a closed journal still grows by Raft's own entries.
+    pub fn end(&self) -> u64 {
+        self.closed_at.unwrap_or(self.tail)
+    }
 }
 
 #[derive(Debug)]
@@ -45,14 +57,16 @@ impl ProgressTracker {
         });
     }
 
-    /// Records the applied position and the start. Wakes readers only if the start has moved, because readers wait for
-    /// commits and not for applied entries.
-    pub fn applied(&self, last: LogId, start: u64) {
+    /// Records the applied position and the state there. Wakes readers only if the state or the term has changed,
+    /// because readers wait for commits and not for applied entries.
+    pub fn applied(&self, last: LogId, state: &GroupState) {
         self.0.send_if_modified(|progress| {
             progress.applied = progress.applied.max(last.position + 1);
-            let trimmed = start > progress.start;
-            progress.start = progress.start.max(start);
-            trimmed
+            let before = *progress;
+            progress.applied_term = progress.applied_term.max(last.term);
+            progress.start = progress.start.max(state.start());
+            progress.closed_at = progress.closed_at.or(state.closed_at());
+            *progress != before
         });
     }
 }

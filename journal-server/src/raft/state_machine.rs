@@ -99,7 +99,7 @@ impl StateMachine {
             progress.committed(committed);
         }
         if let Some(applied) = applied {
-            progress.applied(applied, state.start());
+            progress.applied(applied, &state);
         }
         let version_at = version.map_or(0, |version| version.at.position);
         Ok(StateMachine {
@@ -267,8 +267,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<openraft::storage::EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        // Saving a new version may be deferred (`may_wait`) only if the change is a trim. In a journal, the only
-        // changes are trims and memberships, so `may_wait` is set for all of a journal's entries except memberships.
+        // Saving a new version may be deferred (`may_wait`) only if the change is a trim. In an open journal, the only
+        // changes are trims and memberships, so `may_wait` is set for all of its entries except memberships.
         let is_journal = matches!(**self.state.borrow(), GroupState::Journal(_));
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
@@ -286,7 +286,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 self.apply_one(id, entry.payload)
             };
             if !self.is_frozen() {
-                self.note_applied(id, changed, may_wait);
+                let closes = changed && self.state.borrow().closed_at().is_some();
+                self.note_applied(id, changed, may_wait && !closes);
             }
             if let Some(responder) = responder {
                 responder.send(outcome);
@@ -296,7 +297,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             self.log.applied_hint(types::segment_id(saved));
         }
         if let Some(applied) = &self.applied {
-            self.progress.applied(types::segment_id(applied), self.state.borrow().start());
+            self.progress.applied(types::segment_id(applied), &self.state.borrow());
         }
         Ok(())
     }
@@ -337,9 +338,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.progress.committed(types::segment_id(&at));
         // Publish the state before the applied position, because a reader that sees the applied position must find its
         // effect in the state.
-        let start = state.start();
         self.state.send_replace(Arc::new(state));
-        self.progress.applied(types::segment_id(&at), start);
+        self.progress.applied(types::segment_id(&at), &self.state.borrow());
         Ok(())
     }
 

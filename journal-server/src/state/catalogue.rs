@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Checkpoint, Command, Member, MemberChange, Outcome, Refused, TrimPolicy};
+use super::{Checkpoint, Command, FilledFrom, Member, MemberChange, Outcome, Refused, Stage, TrimPolicy, stem};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalogue {
@@ -30,7 +30,9 @@ pub struct Catalogue {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalRecord {
+    /// The name that access rules are matched against. Clients see [`JournalRecord::listed_name`].
     pub name: String,
+    pub stage: Stage,
     pub policy: TrimPolicy,
     /// The quota on each node's disk, in bytes. With 0, only the disk limits the journal.
     pub quota_bytes: u64,
@@ -39,8 +41,11 @@ pub struct JournalRecord {
     /// A random number drawn by the node that created the journal. A restored journal keeps the lineage of the journal
     /// that it continues.
     pub lineage: u64,
-    /// How many restores lie between the beginning of the lineage and this journal.
+    /// 0 for a journal that was created or imported. For a restore, a time in milliseconds since 1970.
     pub generation: u64,
+    /// The other lineages that this journal stands in for.
+    pub replaces: Vec<u64>,
+    pub filled_from: Option<FilledFrom>,
     /// The position at which the log begins. In a create command, 0 selects the default, which is 1.
     pub first: u64,
     /// The parent journal. This journal has the parent's access rules, and is deleted with the parent. 0 if there is no
@@ -97,10 +102,15 @@ impl Catalogue {
         Some(&self.journals.get(&record.parent).unwrap_or(record).name)
     }
 
-    /// The journal of this name. Checkpoints are not found, because clients address them by id only.
+    /// The journal of this name. Checkpoints and fillings are not found, because clients address them by id only.
     pub fn by_name(&self, name: &str) -> Option<(u64, &JournalRecord)> {
+        self.listed_as(name).filter(|(_, record)| record.stage != Stage::Filling)
+    }
+
+    /// Like `by_name`, but also finds a filling, so that an operator can delete it.
+    pub fn listed_as(&self, name: &str) -> Option<(u64, &JournalRecord)> {
         let mut journals = self.journals.iter().filter(|(_, record)| record.checkpoint.is_none());
-        journals.find(|(_, record)| record.name == name).map(|(id, record)| (*id, record))
+        journals.find(|(id, record)| record.listed_name(**id) == name).map(|(id, record)| (*id, record))
     }
 
     /// The members that the catalogue lists as voters. This includes a node whose promotion is still under way.
@@ -125,6 +135,10 @@ impl Catalogue {
             Command::Found { members } => self.found(members),
             Command::CreateJournal(record) => self.create(position, record),
             Command::DeleteJournal { id } => self.delete(*id),
+            Command::BeginFilling { record, holder } => self.begin_filling(position, record, *holder),
+            Command::Publish { id, holder } => self.publish(*id, *holder),
+            Command::AbandonFilling { id } => self.abandon_filling(*id),
+            Command::Close => Outcome::Refused(Refused::Invalid("the catalogue cannot be closed".into())),
             Command::SetQuota { id, quota_bytes } => match self.journals.get_mut(id) {
                 Some(record) => {
                     record.quota_bytes = *quota_bytes;
@@ -181,7 +195,15 @@ impl Catalogue {
                 Outcome::Refused(Refused::Exists)
             };
         }
+        self.add_named(position, new)
+    }
+
+    /// Checks and adds a journal that a client has asked for.
+    pub(super) fn add_named(&mut self, position: u64, new: &JournalRecord) -> Outcome {
         let invalid = |why: &str| Outcome::Refused(Refused::Invalid(why.to_owned()));
+        if stem(&new.name) != new.name {
+            return invalid("names that end in `.closed-` or `.filling-` and a number are reserved");
+        }
         match self.journals.get(&new.parent) {
             None if new.parent > 0 => return Outcome::Refused(Refused::NoSuchJournal),
             Some(parent) if parent.parent > 0 => return invalid("the parent journal has a parent itself"),
@@ -209,7 +231,7 @@ impl Catalogue {
     }
 
     /// Deletes a journal and its children.
-    fn delete(&mut self, id: u64) -> Outcome {
+    pub(super) fn delete(&mut self, id: u64) -> Outcome {
         if !self.journals.contains_key(&id) {
             return Outcome::Refused(Refused::NoSuchJournal);
         }

@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Catalogue, JournalRecord, Member, Outcome, Refused, TrimPolicy};
+use super::{Catalogue, JournalRecord, Member, Outcome, Refused, Stage, TrimPolicy};
 
 /// Number of registered checkpoints that a journal keeps.
 const KEPT: usize = 2;
@@ -78,7 +78,7 @@ impl Catalogue {
     pub fn trimmable_further(&self) -> Vec<u64> {
         let registered = |journal| self.checkpoints(journal).filter_map(|(_, it)| it.registered);
         let newest = |journal| registered(journal).last().map_or(0, |it| it.position);
-        let journals = self.journals.iter().filter(|(_, record)| record.parent == 0);
+        let journals = self.journals.iter().filter(|(_, record)| record.parent == 0 && record.stage != Stage::Replaced);
         journals.filter(|(id, record)| newest(**id) > record.covered).map(|(id, _)| *id).collect()
     }
 
@@ -86,6 +86,9 @@ impl Catalogue {
         let Some(parent) = self.journals.get(&begin.journal) else {
             return Outcome::Refused(Refused::NoSuchJournal);
         };
+        if parent.stage == Stage::Replaced {
+            return Outcome::Refused(Refused::Closed);
+        }
         if parent.parent > 0 {
             let why = "a journal that belongs to another one has no checkpoints";
             return Outcome::Refused(Refused::Invalid(why.to_owned()));

@@ -8,8 +8,8 @@ use prost::Message;
 use proto::{peer, state as wire};
 
 use super::{
-    BeginCheckpoint, Catalogue, Checkpoint, Command, GroupState, Journal, JournalRecord, Member, MemberChange,
-    MemberRecord, PendingChange, Registered, TrimPolicy,
+    BeginCheckpoint, Catalogue, Checkpoint, Command, FilledFrom, GroupState, Journal, JournalRecord, Member,
+    MemberChange, MemberRecord, PendingChange, Registered, Stage, TrimPolicy,
 };
 
 /// The highest feature level that this build understands.
@@ -42,6 +42,12 @@ pub fn encode_command(command: &Command) -> Bytes {
         Command::Found { members } => Wire::Found(wire::Found { members: members_out(members) }),
         Command::CreateJournal(record) => Wire::Create(record_out(0, record)),
         Command::DeleteJournal { id } => Wire::Delete(wire::DeleteJournal { id: *id }),
+        Command::Close => Wire::Close(wire::Close {}),
+        Command::BeginFilling { record, holder } => {
+            Wire::BeginFilling(wire::BeginFilling { record: Some(record_out(0, record)), holder: *holder })
+        }
+        Command::Publish { id, holder } => Wire::Publish(wire::Publish { id: *id, holder: *holder }),
+        Command::AbandonFilling { id } => Wire::AbandonFilling(wire::DeleteJournal { id: *id }),
         Command::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota { id: *id, quota_bytes: *quota_bytes }),
         Command::ChangeMembers(change) => Wire::Change(change_out(change)),
         Command::ChangeReconciled { change_id, group_id } => {
@@ -80,6 +86,13 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
         Wire::Found(found) => Command::Found { members: members_in(found.members) },
         Wire::Create(record) => Command::CreateJournal(record_in(record)?),
         Wire::Delete(delete) => Command::DeleteJournal { id: delete.id },
+        Wire::Close(_) => Command::Close,
+        Wire::BeginFilling(begin) => {
+            let record = record_in(begin.record.ok_or_else(|| missing("the filling"))?)?;
+            Command::BeginFilling { record, holder: begin.holder }
+        }
+        Wire::Publish(publish) => Command::Publish { id: publish.id, holder: publish.holder },
+        Wire::AbandonFilling(abandon) => Command::AbandonFilling { id: abandon.id },
         Wire::Quota(quota) => Command::SetQuota { id: quota.id, quota_bytes: quota.quota_bytes },
         Wire::Change(change) => Command::ChangeMembers(change_in(change)?),
         Wire::Reconciled(reconciled) => {
@@ -110,7 +123,9 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
 pub fn encode_version(state: &GroupState, membership: (Option<peer::LogId>, peer::Membership)) -> Bytes {
     use wire::version::State as Wire;
     let state = match state {
-        GroupState::Journal(journal) => Wire::Journal(wire::JournalState { start: journal.start }),
+        GroupState::Journal(journal) => {
+            Wire::Journal(wire::JournalState { start: journal.start, closed_at: journal.closed_at.unwrap_or(0) })
+        }
         GroupState::Catalogue(catalogue) => Wire::Catalogue(catalogue_out(catalogue)),
     };
     let (membership_at, membership) = membership;
@@ -125,7 +140,10 @@ pub fn decode_version(bytes: &[u8]) -> Result<(GroupState, Option<peer::LogId>, 
         return Err(BadState::Level(version.level));
     }
     let state = match version.state.ok_or_else(|| missing("the state"))? {
-        Wire::Journal(journal) => GroupState::Journal(Journal { start: journal.start }),
+        Wire::Journal(journal) => GroupState::Journal(Journal {
+            start: journal.start,
+            closed_at: Some(journal.closed_at).filter(|at| *at > 0),
+        }),
         Wire::Catalogue(catalogue) => GroupState::Catalogue(catalogue_in(catalogue)?),
     };
     Ok((state, version.membership_at, version.membership.unwrap_or_default()))
@@ -143,6 +161,23 @@ fn policy_in(policy: u32) -> Result<TrimPolicy, BadState> {
         1 => Ok(TrimPolicy::Free),
         2 => Ok(TrimPolicy::Checkpointed),
         other => Err(BadState::Malformed(format!("no trim policy has number {other}"))),
+    }
+}
+
+fn stage_out(stage: Stage) -> u32 {
+    match stage {
+        Stage::Published => 0,
+        Stage::Filling => 1,
+        Stage::Replaced => 2,
+    }
+}
+
+fn stage_in(stage: u32) -> Result<Stage, BadState> {
+    match stage {
+        0 => Ok(Stage::Published),
+        1 => Ok(Stage::Filling),
+        2 => Ok(Stage::Replaced),
+        other => Err(BadState::Malformed(format!("no stage has number {other}"))),
     }
 }
 
@@ -230,6 +265,9 @@ fn record_out(id: u64, record: &JournalRecord) -> wire::JournalRecord {
         first: record.first,
         parent: record.parent,
         checkpoint: record.checkpoint.as_ref().map(checkpoint_out),
+        stage: stage_out(record.stage),
+        replaces: record.replaces.clone(),
+        filled_from: record.filled_from.map(|FilledFrom { key, position }| wire::FilledFrom { key, position }),
         covered: record.covered,
     }
 }
@@ -245,6 +283,9 @@ fn record_in(record: wire::JournalRecord) -> Result<JournalRecord, BadState> {
         first: record.first,
         parent: record.parent,
         checkpoint: record.checkpoint.map(checkpoint_in).transpose()?,
+        stage: stage_in(record.stage)?,
+        replaces: record.replaces,
+        filled_from: record.filled_from.map(|wire::FilledFrom { key, position }| FilledFrom { key, position }),
         covered: record.covered,
     })
 }
@@ -341,8 +382,11 @@ mod tests {
     }
 
     fn record() -> impl Strategy<Value = JournalRecord> {
-        ("[a-z]{1,9}", policy(), any::<[u64; 6]>(), members(), prop::option::of(checkpoint())).prop_map(
-            |(name, policy, numbers, voters, checkpoint)| {
+        let stage = prop::sample::select(vec![Stage::Published, Stage::Filling, Stage::Replaced]);
+        let filled_from = any::<[u64; 2]>().prop_map(|[key, position]| FilledFrom { key, position });
+        let filled = (stage, prop::collection::vec(any::<u64>(), 0..3), prop::option::of(filled_from));
+        ("[a-z]{1,9}", policy(), any::<[u64; 6]>(), members(), prop::option::of(checkpoint()), filled).prop_map(
+            |(name, policy, numbers, voters, checkpoint, (stage, replaces, filled_from))| {
                 let [quota_bytes, lineage, generation, first, parent, covered] = numbers;
                 JournalRecord {
                     name,
@@ -355,6 +399,9 @@ mod tests {
                     parent,
                     checkpoint,
                     covered,
+                    stage,
+                    replaces,
+                    filled_from,
                 }
             },
         )
@@ -372,6 +419,10 @@ mod tests {
             any::<u64>().prop_map(|before| Command::Trim { before }),
             members().prop_map(|members| Command::Found { members }),
             record().prop_map(Command::CreateJournal),
+            Just(Command::Close),
+            (record(), 0..3u64).prop_map(|(record, holder)| Command::BeginFilling { record, holder }),
+            (0..30u64, 0..3u64).prop_map(|(id, holder)| Command::Publish { id, holder }),
+            (0..30u64).prop_map(|id| Command::AbandonFilling { id }),
             any::<u64>().prop_map(|id| Command::DeleteJournal { id }),
             (any::<u64>(), any::<u64>()).prop_map(|(id, quota_bytes)| Command::SetQuota { id, quota_bytes }),
             change().prop_map(Command::ChangeMembers),

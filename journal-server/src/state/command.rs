@@ -10,6 +10,8 @@ pub enum Command {
     Trim {
         before: u64,
     },
+    /// Ends a journal. Valid in every group except `system`. Only `Group::end` may propose it.
+    Close,
     /// Records the members that the cluster was formed with. The first leader of the group `system` proposes it. The
     /// command has no effect once the catalogue has members.
     Found {
@@ -18,6 +20,21 @@ pub enum Command {
     /// Creates a journal. Its id is the position of this entry.
     CreateJournal(JournalRecord),
     DeleteJournal {
+        id: u64,
+    },
+    /// Creates a filling, if the journal `holder` has its name (0: if no journal has it). The id of the filling is the
+    /// position of this entry.
+    BeginFilling {
+        record: JournalRecord,
+        holder: u64,
+    },
+    /// Gives a filling its name, on the same condition.
+    Publish {
+        id: u64,
+        holder: u64,
+    },
+    /// Deletes a filling, unless it was published meanwhile.
+    AbandonFilling {
         id: u64,
     },
     SetQuota {
@@ -112,6 +129,10 @@ pub enum Refused {
     NoSuchJournal,
     #[error("a journal of this name exists with another trim policy, parent or first position")]
     Exists,
+    #[error("a journal of this name was created, deleted or replaced meanwhile")]
+    OtherHolder,
+    #[error("the journal is closed")]
+    Closed,
     #[error("another change of members is under way (asked for at position {0}); it continues automatically")]
     ChangeUnderWay(u64),
     /// `BeginCheckpoint::replaces` differs from the id of the journal's unfinished checkpoint. Holds the actual id, or

@@ -1,13 +1,14 @@
 //! The replicated state machine of a group, which applies its control entries. It uses no clock, randomness or I/O, so
 //! that every node that has applied the same entries holds the same state.
 //!
-//! The state is small by design. The state of a journal is only its first readable position (`start`). The state of the
-//! catalogue lists the journals and members. The payload of ordinary entries is never read.
+//! The state is small by design. The state of a journal is only its first readable position (`start`), and where it was
+//! closed. The state of the catalogue lists the journals and members. The payload of ordinary entries is never read.
 
 mod catalogue;
 mod checkpoints;
 mod codec;
 mod command;
+mod fillings;
 mod members;
 mod types;
 
@@ -15,6 +16,7 @@ pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
 pub use checkpoints::{BeginCheckpoint, Checkpoint, Registered};
 pub use codec::{BadState, LEVEL, decode_command, decode_version, encode_command, encode_version};
 pub use command::{Command, MemberChange, Outcome, Refused};
+pub use fillings::{FilledFrom, Stage, stem};
 pub use members::{GroupView, MemberStep, next_step};
 pub use types::{Member, TrimPolicy};
 
@@ -31,12 +33,14 @@ pub enum GroupState {
 pub struct Journal {
     /// The first readable position. Never goes back.
     pub start: u64,
+    /// The position of the closing entry, which is the final tail. Never changes once it is set.
+    pub closed_at: Option<u64>,
 }
 
 impl Default for Journal {
     fn default() -> Self {
         // Position 0 holds the membership that the group began with, never an entry.
-        Journal { start: 1 }
+        Journal { start: 1, closed_at: None }
     }
 }
 
@@ -49,10 +53,24 @@ impl GroupState {
         }
     }
 
+    /// The position of a journal's closing entry.
+    pub fn closed_at(&self) -> Option<u64> {
+        match self {
+            GroupState::Journal(journal) => journal.closed_at,
+            GroupState::Catalogue(_) => None,
+        }
+    }
+
     /// Executes one control entry. A command is refused if it does not belong to this group or if the state forbids it.
     /// A refused command changes nothing, and every node returns the same reason.
     pub fn apply(&mut self, position: u64, command: &Command) -> Outcome {
         match (self, command) {
+            (GroupState::Journal(journal), Command::Close) => {
+                journal.closed_at.get_or_insert(position);
+                Outcome::Done
+            }
+            // A closed journal is kept as it is. So its closing entry stays in the log, where tail streams end at it.
+            (GroupState::Journal(Journal { closed_at: Some(_), .. }), _) => Outcome::Refused(Refused::Closed),
             (state, Command::Trim { before }) => state.trim(position, *before),
             (GroupState::Catalogue(catalogue), command) => catalogue.apply(position, command),
             (GroupState::Journal(_), _) => {
@@ -83,5 +101,16 @@ mod tests {
         assert_eq!(state.apply(51, &Command::Trim { before: 10 }), Outcome::Trimmed { start: 20 });
         assert_eq!(state.apply(52, &Command::Trim { before: 999 }), Outcome::Trimmed { start: 52 });
         assert_eq!(state.start(), 52);
+    }
+
+    #[test]
+    fn a_closed_journal_keeps_its_entries_and_its_end() {
+        let mut state = GroupState::Journal(Journal::default());
+        assert_eq!(state.apply(50, &Command::Close), Outcome::Done);
+        assert_eq!(state.apply(51, &Command::Close), Outcome::Done);
+        assert_eq!(state.apply(52, &Command::Trim { before: 52 }), Outcome::Refused(Refused::Closed));
+        assert_eq!((state.start(), state.closed_at()), (1, Some(50)));
+        let written = encode_version(&state, (None, proto::peer::Membership::default()));
+        assert_eq!(decode_version(&written).unwrap().0, state);
     }
 }

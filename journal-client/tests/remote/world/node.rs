@@ -310,6 +310,10 @@ impl wire::journal_server::Journal for Service {
         Ok(Response::new(wire::TrimReply { start: start? }))
     }
 
+    async fn close(&self, _: Request<wire::CloseRequest>) -> Result<Response<wire::CloseReply>, Status> {
+        Err(Status::unimplemented("this world has no fillings"))
+    }
+
     async fn describe(&self, request: Request<wire::DescribeRequest>) -> Result<Response<wire::DescribeReply>, Status> {
         use wire::describe_request::Which;
         add(&self.node().counts.describes, 1);
@@ -440,6 +444,17 @@ impl wire::catalogue_server::Catalogue for Service {
         Ok(Response::new(wire::CreateReply { journal, created }))
     }
 
+    async fn begin_filling(
+        &self,
+        _: Request<wire::BeginFillingRequest>,
+    ) -> Result<Response<wire::BeginFillingReply>, Status> {
+        Err(Status::unimplemented("this world has no fillings"))
+    }
+
+    async fn publish(&self, _: Request<wire::PublishRequest>) -> Result<Response<wire::PublishReply>, Status> {
+        Err(Status::unimplemented("this world has no fillings"))
+    }
+
     async fn delete(&self, request: Request<wire::DeleteRequest>) -> Result<Response<wire::DeleteReply>, Status> {
         self.leads()?;
         self.world.change(|log| log.deleted.push(request.into_inner().name));
@@ -449,7 +464,7 @@ impl wire::catalogue_server::Catalogue for Service {
 
     async fn list(&self, _: Request<wire::ListRequest>) -> Result<Response<wire::ListReply>, Status> {
         let journals = self.world.with_log(|log| log.created.iter().map(|name| info(name, 1)).collect());
-        Ok(Response::new(wire::ListReply { journals }))
+        Ok(Response::new(wire::ListReply { journals, cluster_id: self.cluster().into() }))
     }
 
     async fn set_quota(&self, _: Request<wire::SetQuotaRequest>) -> Result<Response<wire::SetQuotaReply>, Status> {

@@ -92,6 +92,14 @@ pub fn time(ms: u64) -> String {
     format!("{year:04}-{month:02}-{day_of_month:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
 }
 
+/// A generation as the time of its restore, to the second. `-` for a journal that was created or imported.
+pub fn generation(generation: u64) -> String {
+    match generation {
+        0 => "-".into(),
+        ms => format!("{}Z", time(ms).split('.').next().unwrap_or_default()),
+    }
+}
+
 /// Formats microseconds as milliseconds: `0.14`.
 pub fn millis(micros: u64) -> String {
     let millis = micros as f64 / 1000.0;

@@ -4,13 +4,14 @@ use std::io::Write;
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use journal_client::{JournalInfo, TrimPolicy};
+use journal_client::{JournalInfo, Stage, TrimPolicy};
+use journal_server::view::{Journal, JournalState, View};
 use journal_service::values::size;
 use proto::JournalName;
 
 use crate::confirm::confirm;
 use crate::connect::Connection;
-use crate::format::{Table, bytes};
+use crate::format::{Table, bytes, generation};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -43,12 +44,20 @@ enum Policy {
 }
 
 #[derive(clap::Args)]
-#[command(after_help = "Example:\n  journal delete audit --yes")]
+#[command(after_help = "\
+A journal is in use while a client follows it, and for a minute after an append.
+
+Examples:
+  journal delete audit --yes
+  journal delete kubernetes.closed-7      # the journal that a restore has replaced")]
 pub struct Delete {
     name: JournalName,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
+    /// Delete it even if it is in use
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args)]
@@ -92,10 +101,37 @@ pub async fn delete(connection: &Connection, args: Delete) -> anyhow::Result<()>
         let what = format!("This permanently deletes {} and all its entries on every node.", args.name);
         confirm(&what, args.name.as_str(), &format!("delete {}", args.name))?;
     }
-    let deleted = connection.admin()?.delete(&args.name).await;
+    let admin = connection.admin()?;
+    if !args.force {
+        // Ask all nodes, because each knows only its own readers.
+        let view = View::take(&admin).await?;
+        let id = view.journals.iter().find(|it| it.name == args.name.as_str()).map(|it| it.id);
+        for journal in view.journals.iter().filter(|it| id == Some(it.id) || id == Some(it.parent)) {
+            if let Some(why) = why_kept(journal) {
+                bail!("nothing is deleted, because {} {why}; --force deletes it anyway", journal.name);
+            }
+        }
+    }
+    let deleted = admin.delete(&args.name).await;
     deleted.with_context(|| format!("cannot delete {}", args.name))?;
     println!("deleted {}", args.name);
     Ok(())
+}
+
+/// Why deleting this journal is probably a mistake, as a sentence without its subject.
+fn why_kept(journal: &Journal) -> Option<String> {
+    let mut readers: Vec<&str> = journal.readers.iter().map(|reader| reader.name.as_str()).collect();
+    readers.dedup();
+    match journal.state {
+        JournalState::Filling => None,
+        _ if !readers.is_empty() => Some(format!("is in use: {} follows it", readers.join(" and "))),
+        JournalState::Open if journal.appended_recently => {
+            Some("is in use: it was appended to in the last minute".into())
+        }
+        JournalState::Open if journal.leader.is_none() => Some("has no leader, so its use cannot be checked".into()),
+        JournalState::AwaitsReplacement => Some("is closed, and its replacement is not published yet".into()),
+        JournalState::Open | JournalState::Replaced => None,
+    }
 }
 
 pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
@@ -106,7 +142,7 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
         writeln!(out, "{}", serde_json::to_string_pretty(&list)?)?;
         return Ok(());
     }
-    let mut table = Table::new(&["JOURNAL", ">ID", "POLICY", ">QUOTA", "LINEAGE", ">GENERATION"]);
+    let mut table = Table::new(&["JOURNAL", ">ID", "POLICY", ">QUOTA", "LINEAGE", "RESTORED"]);
     for journal in &journals {
         table.row(vec![
             journal.name.clone(),
@@ -114,7 +150,7 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
             policy(journal).into(),
             if journal.quota_bytes == 0 { "-".into() } else { bytes(journal.quota_bytes) },
             journal.lineage.to_string(),
-            journal.generation.to_string(),
+            generation(journal.generation),
         ]);
     }
     if table.is_empty() {
@@ -123,6 +159,9 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
     }
     for line in table.lines() {
         writeln!(out, "{line}")?;
+    }
+    for JournalInfo { name, .. } in journals.iter().filter(|journal| journal.stage == Stage::Filling) {
+        eprintln!("{name} is incomplete: run its import, restore or salvage again, or `journal delete {name}`");
     }
     Ok(())
 }
@@ -162,6 +201,12 @@ fn json(journal: &JournalInfo) -> serde_json::Value {
         "quota_bytes": journal.quota_bytes,
         "lineage": journal.lineage.to_string(),
         "generation": journal.generation,
+        "replaces": journal.replaces.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "stage": match journal.stage {
+            Stage::Published => "published",
+            Stage::Filling => "filling",
+            Stage::Replaced => "replaced",
+        },
         "parent": journal.parent.map(|parent| parent.0),
     })
 }

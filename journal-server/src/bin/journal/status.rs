@@ -6,14 +6,15 @@ use anyhow::bail;
 
 use crate::checkpoints;
 use crate::connect::Connection;
-use crate::format::{Table, age, bytes, count, millis, plural};
+use crate::format::{Table, age, bytes, count, generation, millis, plural};
 use journal_server::view::{Journal, Node, View};
 
 #[derive(clap::Args)]
 #[command(after_help = "\
 Times are milliseconds of the last minute: median, 99th percentile, longest. LAG is how far the slowest
-follower is behind its leader, in positions. GEN counts the restores of a journal. TAIL of a checkpoint is the
-size of the entries after it, which a reader must replay after loading the checkpoint.
+follower is behind its leader, in positions. RESTORED is the generation of a journal: the time of its
+restore. TAIL of a checkpoint is the size of the entries after it, which a reader must replay after loading the
+checkpoint. NAME.filling-ID is an unfinished import, restore or salvage; NAME.closed-ID was replaced by one.
 
 Examples:
   journal status
@@ -135,13 +136,14 @@ fn nodes(nodes: &[Node]) -> Table {
 
 fn journals(journals: &[Journal]) -> Table {
     let mut table = Table::new(&[
-        "JOURNAL", ">ID", ">GEN", "POLICY", "LEADER", ">TERM", ">START", ">TAIL", ">LAG", ">DISK", ">QUOTA", "VOTERS",
+        "JOURNAL", ">ID", "RESTORED", "POLICY", "LEADER", ">TERM", ">START", ">TAIL", ">LAG", ">DISK", ">QUOTA",
+        "VOTERS",
     ]);
     for journal in journals {
         table.row(vec![
             journal.name.clone(),
             journal.id.to_string(),
-            journal.generation.to_string(),
+            generation(journal.generation),
             journal.policy.clone(),
             journal.leader.clone().unwrap_or_else(|| "none".into()),
             journal.term.to_string(),

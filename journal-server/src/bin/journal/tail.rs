@@ -5,7 +5,7 @@ use std::io::Write;
 use anyhow::{Context, bail};
 use clap::ArgGroup;
 use futures::StreamExt;
-use journal_client::{Error, Journal, TailEntry, TailError, TailFrom};
+use journal_client::{Error, Journal, Reason, Tail, TailEntry, TailError, TailFrom};
 use proto::{JournalName, Position};
 
 use crate::connect::Connection;
@@ -78,7 +78,11 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let journal = journal.with_context(|| format!("cannot open the journal {}", args.journal))?;
 
     // Without --follow, reading ends at the tail that this call returns, even if more entries are appended meanwhile.
-    let bounds = journal.check_tail().await.context("cannot read the journal's tail")?;
+    let bounds = match journal.check_tail().await {
+        Err(Error::Refused(why)) if why.reason == Reason::Closed => closed_bounds(&journal).await,
+        bounds => bounds,
+    };
+    let bounds = bounds.context("cannot read the journal's tail")?;
     let from = match args.from {
         From::Start => bounds.start,
         From::Tail => bounds.tail,
@@ -108,6 +112,19 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
         }
     }
     bail!("the tail stream ended unexpectedly")
+}
+
+/// The start and the final tail of a closed journal.
+async fn closed_bounds(journal: &dyn Journal) -> Result<Tail, Error> {
+    for _ in 0..50 {
+        let description = journal.describe().await?;
+        if description.closed {
+            return Ok(Tail { start: description.start, tail: description.tail, term: description.term });
+        }
+        // The node that answered has not applied the closing entry yet, so its tail may be too low.
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    Err(Error::Unavailable("the journal is closed, but the nearest node lags behind".into()))
 }
 
 fn explain(error: TailError) -> anyhow::Error {

@@ -1,0 +1,124 @@
+//! Finds the journal that continues a reader's own, in whichever cluster the nodes belong to now.
+//!
+//! All other calls of a client stay with the cluster that it reached first, and take the first answer. After a lost
+//! majority both would be wrong: new nodes may have the old addresses, and old nodes may come back.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use proto::JournalName;
+use proto::journal as wire;
+use proto::journal::describe_request::Which;
+
+use super::nodes::Nodes;
+use super::{Cluster, RemoteJournal, description};
+use crate::error::{Error, Reason};
+use crate::identity::JournalIdentity;
+use crate::journal::Description;
+use crate::refusal::error_of_status;
+
+impl Cluster {
+    /// Asks every known node for the journal of this name, whatever cluster the node belongs to. Returns the latest
+    /// replacement of `own`; if there is none, `own` itself; otherwise the journal with the highest generation. The
+    /// caller decides whether it may use the result. The journal has a client of its own, which stays with the
+    /// journal's cluster.
+    ///
+    /// Asks once, and takes at most [`Settings::attempt_timeout`](super::Settings::attempt_timeout). Fails with
+    /// [`Reason::NoSuchJournal`] only if a majority of the endpoints says so, and no node has such a journal.
+    pub async fn latest(
+        &self,
+        name: &JournalName,
+        own: Option<&JournalIdentity>,
+    ) -> Result<(RemoteJournal, Description), Error> {
+        let (addresses, asking) = (self.nodes.addresses(), self.nodes.fresh());
+        let answers = join_all(addresses.iter().map(|address| self.describe_at(&asking, address, name))).await;
+        let found: Vec<&Description> = answers.iter().flatten().collect();
+        let Some(best) = best(&found, own) else {
+            let errors = addresses.iter().zip(&answers).filter_map(|(address, it)| Some((address, it.as_ref().err()?)));
+            return Err(failure(&errors.collect::<Vec<_>>(), self.nodes.configured().len() / 2 + 1));
+        };
+        let nodes = self.nodes.fresh();
+        nodes.check_cluster(&best.cluster_id)?;
+        let member = |address: &String| wire::NodeAddress { node_id: 0, address: address.clone() };
+        nodes.update_members(&best.nodes.iter().map(member).collect::<Vec<_>>());
+        let cluster = Cluster { nodes: Arc::new(nodes), settings: self.settings.clone() };
+        Ok((cluster.journal_with_id(best.id), best.clone()))
+    }
+
+    async fn describe_at(&self, nodes: &Nodes, address: &str, name: &JournalName) -> Result<Description, Error> {
+        let request = wire::DescribeRequest { which: Some(Which::Name(name.as_str().to_owned())) };
+        let (mut client, timeout) = (nodes.writing(address)?, self.settings.attempt_timeout);
+        match tokio::time::timeout(timeout, client.describe(request)).await {
+            Ok(Ok(reply)) => description(reply.into_inner()),
+            Ok(Err(status)) => Err(error_of_status(&status)),
+            Err(_) => Err(Error::Unavailable(format!("no answer in {timeout:?}"))),
+        }
+    }
+}
+
+/// The answer that [`Cluster::latest`] takes. Of two journals with the same generation, the one that more nodes report
+/// wins. Of the answers about one journal, the most recent wins.
+fn best<'a>(found: &[&'a Description], own: Option<&JournalIdentity>) -> Option<&'a Description> {
+    found.iter().copied().max_by_key(|it| {
+        let key = it.identity().key;
+        let kinship = own.map(|own| (it.is_replacement_of(own), key == own.key));
+        let reports = found.iter().filter(|other| other.identity().key == key).count();
+        (kinship, it.generation, reports, key, it.closed, it.term, it.tail)
+    })
+}
+
+/// The error to report if no node has described the journal.
+fn failure(errors: &[(&String, &Error)], majority: usize) -> Error {
+    let reason = |error: &Error| match error {
+        Error::Refused(refusal) => Some(refusal.reason),
+        _ => None,
+    };
+    let lasting = errors.iter().map(|(_, error)| *error).filter(|it| reason(it).is_some_and(|it| !it.is_transient()));
+    let (absent, refused): (Vec<&Error>, Vec<&Error>) =
+        lasting.partition(|it| reason(it) == Some(Reason::NoSuchJournal));
+    match refused.first().or(absent.get(majority - 1)) {
+        Some(error) => (*error).clone(),
+        None => {
+            let errors: Vec<String> = errors.iter().map(|(address, error)| format!("{address}: {error}")).collect();
+            Error::Unavailable(errors.join("; "))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::Lineage;
+
+    use super::*;
+    use crate::{Journal, MemoryJournal, Refusal};
+
+    #[tokio::test]
+    async fn a_replacement_beats_the_own_journal_and_that_beats_all_others() {
+        let base = MemoryJournal::new("a").describe().await.unwrap();
+        let journal = |cluster: &str, lineage, generation| Description {
+            cluster_id: cluster.into(),
+            lineage: Lineage(lineage),
+            generation,
+            ..base.clone()
+        };
+        let (own, older, later) = (journal("own", 1, 10), journal("older", 1, 5), journal("later", 1, 20));
+        let (created, copy) = (journal("created", 2, 0), journal("copy", 3, 99));
+        let standing_in = Description { replaces: vec![Lineage(1)], ..journal("standing in", 4, 30) };
+        let closed = Description { closed: true, ..own.clone() };
+        let identity = own.identity();
+        let chosen = |found: &[&Description]| best(found, Some(&identity)).cloned().unwrap();
+        assert_eq!(chosen(&[&own, &own, &later, &copy]), later);
+        assert_eq!(chosen(&[&standing_in, &later, &copy]), standing_in);
+        assert_eq!(chosen(&[&created, &created, &own, &older, &copy]), own);
+        assert_eq!(chosen(&[&closed, &own]), closed);
+        assert_eq!(best(&[&older, &later, &own], None), Some(&later));
+    }
+
+    #[test]
+    fn only_a_majority_can_say_that_there_is_no_journal() {
+        let absent = Error::Refused(Refusal::new(Reason::NoSuchJournal, "none"));
+        let (address, silent) = ("a:1".to_owned(), Error::Unavailable("down".into()));
+        assert_eq!(failure(&[(&address, &absent), (&address, &silent), (&address, &absent)], 2), absent);
+        assert!(matches!(failure(&[(&address, &absent), (&address, &silent)], 2), Error::Unavailable(_)));
+    }
+}
