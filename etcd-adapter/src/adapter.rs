@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
-use journal_client::{Description, Journal};
+use journal_client::Journal;
 use parking_lot::Mutex;
 use proto::Trouble;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Services, Shared};
@@ -17,6 +18,7 @@ use crate::front::connection::{Front, certificates};
 use crate::front::health::Health;
 use crate::front::listen::OpenListeners;
 use crate::front::listen::{ClientListener, Threads};
+use crate::front::offline::Offline;
 use crate::front::pages::Pages;
 use crate::front::standby_service::{StandbyService, TunnelPages};
 use crate::memory::Budget;
@@ -24,7 +26,11 @@ use crate::metrics::Metrics;
 use crate::process::drain::Drain;
 use crate::process::tasks::Tasks;
 use crate::replica::apply::{Fatal, SharedApplyStatus};
+use crate::replica::boot::find::{Finder, Found, log_refusal};
+use crate::replica::boot::progress::Step;
+use crate::replica::boot::{CannotContinue, Record, Replaced};
 use crate::replica::env::Env;
+use crate::replica::linearizable::Shorter;
 use crate::replica::proposal::EndReason;
 use crate::replica::{Background, Process, Replica, boot, name};
 use etcd_state::command::Command;
@@ -37,6 +43,11 @@ const GRACE: Duration = Duration::from_secs(5);
 const FOLLOW_MAX: Duration = Duration::from_secs(2);
 /// Timeout at shutdown for appending this adapter's last entry, which ends its producer (its session in the journal).
 const LEAVE_MAX: Duration = Duration::from_secs(1);
+/// Pause between attempts to find the journal.
+const FIND_AGAIN: Duration = Duration::from_millis(500);
+/// If the journal cannot be reached for this long at a start, the adapter hands out its store, and refuses other calls.
+/// Until then clients wait in the accept queue, so that an election of the journal's leader fails no call.
+const OFFLINE_AFTER: Duration = Duration::from_secs(5);
 
 /// A running adapter.
 pub struct Adapter {
@@ -58,6 +69,7 @@ pub struct Adapter {
     /// The tasks and threads of the replica.
     background: Background,
     threads: Arc<Threads>,
+    env: Env,
 }
 
 impl Adapter {
@@ -133,7 +145,8 @@ impl Adapter {
             let metrics = metrics.clone();
             async move { metrics.certificates.keep_reading().await }
         });
-        let health = Arc::new(Health { metrics, ..Health::default() });
+        let data_directory = Some(boot::data_directory(&config, &env));
+        let health = Arc::new(Health { metrics, data_directory, ..Health::default() });
         let pages = Pages::new(health.clone());
         let memory = Budget::new(config.memory_bytes);
         let http = Arc::new(config.http.clone());
@@ -152,7 +165,12 @@ impl Adapter {
             serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
         }
 
-        let (shared, background) = begin(&config, &env, journal, &health, &memory, &stop).await?;
+        let with_front = |listener: ClientListener| {
+            let front = Front { pages: pages.clone(), ..front(None, &listener) };
+            (Arc::new(listener), front)
+        };
+        let mut listeners: Vec<_> = client_listeners.into_iter().map(with_front).collect();
+        let (shared, background) = begin(&config, &env, journal, &health, &memory, &stop, &listeners).await?;
         let services = Services::new(shared.clone());
         let not_accepting = Drain::within(&closing);
         not_accepting.begin();
@@ -166,12 +184,8 @@ impl Adapter {
             };
             serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
         }
-        let with_front = |listener: ClientListener| {
-            let front = front(Some(services.clone()), &listener);
-            (Arc::new(listener), front)
-        };
-        let listeners = client_listeners.into_iter().map(with_front).collect();
-        Ok(Adapter { addresses, shared, listeners, drain, closing, stop, tasks, threads, background })
+        listeners.iter_mut().for_each(|(_, front)| front.services = Some(services.clone()));
+        Ok(Adapter { addresses, shared, listeners, drain, closing, stop, tasks, threads, background, env })
     }
 
     /// Ends a failover: accepts this adapter's own clients again, once it has applied everything that they may have
@@ -225,11 +239,23 @@ impl Adapter {
         }
     }
 
-    /// Handles a failure. Rebuilding the store cures two failures: the store has diverged from those of the other
-    /// adapters, or it needs entries that the journal has trimmed. In these cases, stops this adapter and returns `Ok`.
-    /// The caller must then start a new `Adapter`, which rebuilds the store. Returns an error, which ends the process,
-    /// after any other failure, or if the diverged store cannot be dropped.
+    /// Handles a failure. Rebuilding the store cures three failures: the store has diverged from those of the other
+    /// adapters, it needs entries that the journal has trimmed, or the journal was replaced. In these cases, stops this
+    /// adapter and returns `Ok`. The caller must then start a new `Adapter`, which rebuilds the store. Returns an
+    /// error, which ends the process, after any other failure, or if the diverged store cannot be dropped.
     pub async fn replace_store(self, config: &Config, error: anyhow::Error) -> anyhow::Result<()> {
+        let (env, journal) = (self.env.clone(), self.background.journal.clone());
+        if error.is::<Replaced>() || error.is::<Shorter>() {
+            // The store may be the only copy of the last writes.
+            let replica = self.shared.replica.clone();
+            self.abandon().await;
+            replica.flush(env.drive).await;
+            if error.is::<Shorter>() {
+                return Err(error);
+            }
+            tracing::warn!("restarting the adapter on another journal: {error}");
+            return Ok(());
+        }
         match error.downcast_ref() {
             Some(Fatal::Diverged { position }) => {
                 tracing::error!(
@@ -237,9 +263,8 @@ impl Adapter {
                     %position,
                     "dropping the store and rebuilding it from the journal: {error}"
                 );
-                let journal = self.background.journal.clone();
                 self.abandon().await;
-                boot::drop_store(config, &Env::default(), &*journal)
+                boot::drop_store(config, &env, &*journal)
                     .await
                     .context("the store has diverged and could not be dropped")
             }
@@ -248,6 +273,11 @@ impl Adapter {
                 tracing::warn!("restarting the adapter from a newer checkpoint: {error}");
                 self.abandon().await;
                 Ok(())
+            }
+            Some(Fatal::Removed) => {
+                self.abandon().await;
+                boot::leave(config, &env, &*journal).await;
+                Err(error)
             }
             // Returned without a graceful shutdown, because answers from a state that may be wrong must stop at once.
             _ => Err(error),
@@ -309,16 +339,46 @@ async fn begin(
     config: &Config,
     env: &Env,
     journal: Option<Arc<dyn Journal>>,
-    health: &Health,
+    health: &Arc<Health>,
     memory: &Budget,
     stop: &CancellationToken,
+    listeners: &[(Arc<ClientListener>, Front)],
 ) -> anyhow::Result<(Arc<Shared>, Background)> {
     // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in memory. No other
     // adapter reads that journal, so this adapter may trim the entries that it has applied.
     let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
-    let (journal, description) = open_journal(config, env, journal, health).await?;
+    let finder = match journal {
+        Some(journal) => Finder::Given(journal),
+        None => Finder::new(config, env, health.metrics.clone())?,
+    };
     let process = Process { config, env, metrics: &health.metrics, memory, progress: &health.progress, stop };
-    let (replica, mut background) = Replica::start(journal, description, process).await?;
+    let mut refused = None;
+    let (record, (replica, mut background)) = loop {
+        let Found { journal, description } =
+            wait_for_journal(&finder, refused.take(), process, health, listeners).await?;
+        let record = Record::of(&description);
+        let wrapped = env.wrap_journal.as_ref().map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
+        let started = tokio::select! {
+            biased;
+            started = Replica::start(wrapped, description, process) => started,
+            () = finder.lost(&*journal, &health.progress) => continue,
+        };
+        match started.map_err(anyhow::Error::downcast::<CannotContinue>) {
+            Ok(started) => break (record, started),
+            Err(Ok(why)) => refused = Some((record, why)),
+            Err(Err(error)) => {
+                if matches!(error.downcast_ref(), Some(Fatal::Removed)) {
+                    boot::leave(config, env, &*journal).await;
+                }
+                return Err(error);
+            }
+        }
+    };
+    health.progress.enter(Step::Finding);
+    let (replacement, stop) = (finder.replacement(replica.clone(), record, health.progress.clone()), stop.clone());
+    background.tasks.spawn(async move {
+        stop.run_until_cancelled(replacement).await.map_or(Ok(()), |replaced| Err(replaced.into()))
+    });
     let shared = Arc::new(Shared::new(replica.clone(), config, env, memory.clone(), health.metrics.clone()));
     replica.report_ready().await;
     let _ = health.shared.set(shared.clone());
@@ -328,22 +388,49 @@ async fn begin(
     Ok((shared, background))
 }
 
-async fn open_journal(
-    config: &Config,
-    env: &Env,
-    journal: Option<Arc<dyn Journal>>,
-    health: &Health,
-) -> anyhow::Result<(Arc<dyn Journal>, Description)> {
-    let (journal, description) = match journal {
-        Some(journal) => {
-            let description = journal.describe().await?;
-            (journal, description)
+/// Looks for a journal that the adapter may run on, for as long as it takes, and hands out the store meanwhile.
+/// `refused` is a journal that the store does not fit, with the reason. Only another journal ends that trouble.
+async fn wait_for_journal(
+    finder: &Finder,
+    refused: Option<(Record, CannotContinue)>,
+    process: Process<'_>,
+    health: &Arc<Health>,
+    listeners: &[(Arc<ClientListener>, Front)],
+) -> anyhow::Result<Found> {
+    let Process { config, env, progress, .. } = process;
+    let began = Instant::now();
+    let (mut offline, mut is_opened, mut logged) = (None::<Offline>, false, String::new());
+    loop {
+        let step = match (finder.find(config, env).await?, &refused) {
+            (Ok(found), Some((record, why))) if record.is_of(&found.description) => Step::Refused(why.0.clone()),
+            (Err(step), _) => step,
+            (Ok(found), _) => {
+                progress.enter(Step::Finding);
+                if let Some(offline) = offline {
+                    offline.close().await;
+                }
+                return Ok(found);
+            }
+        };
+        let is_refused = matches!(step, Step::Refused(_));
+        match &step {
+            Step::Refused(why) => log_refusal(progress, why),
+            // The details after the colon change from attempt to attempt, and are not worth a line each.
+            Step::Waiting(why) if why.split(':').next() != logged.split(':').next() => {
+                tracing::warn!(trouble = %Trouble::NO_JOURNAL, "waiting for the journal: {why}");
+                logged.clone_from(why);
+            }
+            _ => {}
         }
-        None => boot::open_journal(config, env.connector.clone(), health.metrics.clone(), &health.progress).await?,
-    };
-    match &env.wrap_journal {
-        Some(wrap_journal) => Ok((wrap_journal(journal), description)),
-        None => Ok((journal, description)),
+        progress.enter(step);
+        if !is_opened && (is_refused || began.elapsed() >= OFFLINE_AFTER) {
+            is_opened = true;
+            offline = Offline::open(process, health, listeners).await.unwrap_or_else(|error| {
+                tracing::warn!("the store cannot be handed out: {error:#}");
+                None
+            });
+        }
+        tokio::time::sleep(FIND_AGAIN).await;
     }
 }
 

@@ -59,6 +59,7 @@ troubles! {
     ADAPTER_DOWN = "adapter-down",
     FAILED_OVER = "failed-over",
     NO_JOURNAL = "no-journal",
+    CANNOT_CONTINUE = "cannot-continue",
     STALE = "stale",
     QUOTA = "quota",
     NO_SPACE = "no-space",

@@ -144,7 +144,10 @@ impl Maintenance for MaintenanceService {
 
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let shared = &self.0;
-        shared.check_known(&Credentials::of(&request)).await?;
+        let client = Credentials::of(&request);
+        if !shared.is_local_root(&client) {
+            shared.check_known(&client).await?;
+        }
         let own_alarm = shared.replica.journal_alarm();
         let read = shared.replica.view.published(|state| {
             let alarms: Vec<_> = state.alarms().chain(own_alarm).collect();
@@ -206,7 +209,7 @@ impl Maintenance for MaintenanceService {
     type SnapshotStream = ReceiverStream<Result<SnapshotResponse, Status>>;
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.0.check_root(&Credentials::of(&request)).await?;
+        self.0.check_root_locally(&Credentials::of(&request)).await?;
         Ok(snapshot::stream(self.0.clone()))
     }
 

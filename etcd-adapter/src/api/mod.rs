@@ -65,6 +65,7 @@ pub struct Shared {
     pub memory: Budget,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) tokens: Tokens,
+    local_tokens: auth::LocalTokens,
     pub(crate) passwords: Passwords,
 }
 
@@ -83,6 +84,7 @@ impl Shared {
             memory,
             metrics,
             tokens: Tokens::new(config.auth.tokens.clone(), env.random.clone(), env.wall_clock.clone()),
+            local_tokens: auth::LocalTokens::new(&env.random),
             passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
         }
     }

@@ -76,7 +76,8 @@ impl Services {
         let started = self.shared.calls.started(request.uri().path(), timeout);
         let version = request.headers().get("client-api-version").map(HeaderValue::as_bytes);
         self.shared.calls.called(request.uri().path(), version);
-        let checked = check_learner(request.uri().path(), &self.shared)
+        let checked = check_offline(request.uri().path(), &self.shared)
+            .and_then(|()| check_learner(request.uri().path(), &self.shared))
             .and_then(|()| check_metadata(request.headers(), &self.shared));
         let response = match checked {
             Err(status) => status.into_http(),
@@ -163,6 +164,16 @@ fn as_internal_client_error(mut response: Response<Body>) -> Response<Body> {
         headers.insert("grpc-status", HeaderValue::from_static("2"));
     }
     response
+}
+
+/// Methods that an adapter serves from its store alone, while it has no journal to run on.
+const WHILE_OFFLINE: [&str; 3] =
+    ["/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
+
+/// Refuses calls to an offline adapter, except those of [`WHILE_OFFLINE`]. Even serializable reads are refused, because
+/// the store may be older than the state that clients saw before the adapter restarted.
+fn check_offline(path: &str, shared: &Shared) -> Result<(), Status> {
+    if shared.replica.is_offline && !WHILE_OFFLINE.contains(&path) { Err(status::NO_LEADER.into()) } else { Ok(()) }
 }
 
 /// Methods that a learner serves. `Range` is listed for serializable reads only: [`Shared::range`] refuses linearizable

@@ -90,7 +90,7 @@ impl Services {
                 _ => {}
             }
         }
-        let (path, method) = found.filter(|_| is_grpc)?;
+        let (path, method) = found.filter(|_| is_grpc && !self.shared.replica.is_offline)?;
         let client = self.shared.calls.clients.of(version);
         Some(Unary { method, metrics: calls::method(path), leader_required, client, timeout, token })
     }

@@ -27,6 +27,7 @@ const FILE: &str = "config-file";
 pub const FLAGS: &[Flag] = &[
     flag(IDENTITY, "name", "NAME", "default", "The name of this adapter; must be unique among the journal's adapters"),
     flag(IDENTITY, "data-dir", "DIR", "", "Directory of the local store, ideally on tmpfs [default: NAME.etcd]"),
+    flag(IDENTITY, "initial-cluster-state", "new|existing", "new", "existing: never begin an empty cluster"),
     flag(
         IDENTITY,
         "config-file",
@@ -41,7 +42,7 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Addresses of the journal's nodes; a subset is enough, because the others are discovered",
     ),
-    flag(JOURNAL, "journal", "NAME", "kubernetes", "The journal that holds the data; created if it does not exist"),
+    flag(JOURNAL, "journal", "NAME", "kubernetes", "The journal that holds the data; `journal create` makes it"),
     flag(JOURNAL, "ephemeral", "", "", "Run without journal nodes; all data is lost when the process exits"),
     flag(JOURNAL, "unsafe-no-fsync", "", "", "Accepted only with --ephemeral, which never syncs anyway"),
     flag(JOURNAL, "tail-from", "leader|nearest", "leader", "Which node entries are read from"),
@@ -233,7 +234,6 @@ const IGNORED: &[&str] = &[
     "experimental-snapshot-catchup-entries",
     "experimental-warning-apply-duration",
     "heartbeat-interval",
-    "initial-cluster-state",
     "initial-cluster-token",
     "log-rotation-config-json",
     "logger",

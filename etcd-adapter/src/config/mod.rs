@@ -58,6 +58,8 @@ pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
     pub source: Source,
+    /// `--initial-cluster-state=existing`: the adapter must not begin an empty cluster.
+    pub joins_existing: bool,
     pub listen_client: Vec<Url>,
     pub listen_metrics: Vec<Url>,
     pub client_urls: Vec<String>,
@@ -294,6 +296,12 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         checkpoint_tail_bytes: g.get("checkpoint-tail-bytes", values::size).filter(|bytes| *bytes > 0),
         checkpoint_every: CHECKPOINT_EVERY,
         checkpoint_idle: CHECKPOINT_IDLE,
+        joins_existing: g
+            .get("initial-cluster-state", |text| match text {
+                "new" | "existing" => Ok(text == "existing"),
+                _ => Err("write new or existing".into()),
+            })
+            .unwrap_or(false),
         accept_replay: g.get("accept-replay", values::number).map(Position),
         prompt_progress: g.get("prompt-progress", values::boolean).unwrap_or(true),
         serving_threads: g.get("serving-threads", values::number).unwrap_or_else(threads_by_cores),

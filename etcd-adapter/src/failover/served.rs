@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use proto::Position;
 
-const FILE: &str = "served-position";
+pub(crate) const FILE: &str = "served-position";
 
 /// The process that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,12 +1,13 @@
 //! Answers health checks and metrics requests, even while the adapter is still starting.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use journal_service::metrics::Page;
+use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::time::{Instant, timeout};
 
@@ -17,7 +18,8 @@ use crate::failover::supervisor_stats;
 use crate::metrics::Metrics;
 use crate::metrics::writers::WriteCounts;
 use crate::replica::apply::ApplyStatus;
-use crate::replica::boot::progress::Progress;
+use crate::replica::boot::progress::{Progress, Step};
+use crate::replica::env::DataDirectory;
 use crate::replica::linearizable::Unconfirmed;
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{Usage, leading_parts};
@@ -29,12 +31,23 @@ const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 #[derive(Default)]
 pub struct Health {
     pub metrics: Arc<Metrics>,
-    pub progress: Progress,
+    pub progress: Arc<Progress>,
+    pub data_directory: Option<Arc<dyn DataDirectory>>,
+    /// The store, while it is handed out without a journal.
+    pub offline: Mutex<Weak<Shared>>,
     /// Set once clients can be served.
     pub shared: OnceLock<Arc<Shared>>,
 }
 
 impl Health {
+    /// Why a running adapter that has lost its journal cannot continue its cluster.
+    fn refusal(&self, shared: &Shared) -> Option<String> {
+        match self.progress.step() {
+            Step::Refused(why) if shared.replica.has_lost_journal() => Some(why),
+            _ => None,
+        }
+    }
+
     /// The current troubles (conditions that need an operator), as far as this adapter knows them without asking the
     /// journal.
     pub fn troubles(&self) -> BTreeSet<Trouble> {
@@ -62,6 +75,7 @@ impl Health {
                 let has_journal = shared.replica.has_leader();
                 all.extend([
                     (Trouble::NO_JOURNAL, !has_journal),
+                    (Trouble::CANNOT_CONTINUE, self.refusal(shared).is_some()),
                     (Trouble::STALE, shared.replica.is_behind()),
                     (Trouble::UPGRADE_NEEDED, stopped_by_level.is_some()),
                     (Trouble::DISAGREES, disagrees.is_some() || has_alarm(AlarmKind::Corrupt)),
@@ -121,6 +135,9 @@ impl HealthSource for Health {
                 None => Ok(()),
             },
             Check::LinearizableRead => {
+                if let Some(why) = self.refusal(shared) {
+                    return Err(format!("{}: {why}", Trouble::CANNOT_CONTINUE));
+                }
                 let began = Instant::now();
                 let (trouble, why) = match timeout(Duration::from_secs(2), shared.replica.reads.confirm()).await {
                     Ok(Ok(())) => return Ok(()),
@@ -170,7 +187,8 @@ impl HealthSource for Health {
     }
 
     fn hash(&self) -> String {
-        let Some(shared) = self.shared.get() else { return "null".into() };
+        let shared = self.shared.get().cloned().or_else(|| self.offline.lock().upgrade());
+        let Some(shared) = shared else { return "null".into() };
         let ApplyStatus { applied, hash, flushed, disagrees, .. } = *shared.replica.apply_status.lock();
         let page = serde_json::json!({
             "name": shared.config.name,

@@ -40,6 +40,7 @@ pub fn write(page: &mut Page, health: &Health, with_users: bool) {
         None => starting(page, &health.progress.step()),
     }
     page.each(adapter_trouble, health.troubles().iter().map(|trouble| ([trouble.to_string()], 1)));
+    page.one(adapter_kept_stores, health.data_directory.as_ref().map_or(0, |directory| directory.kept().len()));
     let certificates = health.metrics.certificates.all();
     page.each(adapter_tls_certificate_expiry_seconds, certificates.iter().map(|(flag, it)| ([flag], it.ends.max(0))));
     page.one(adapter_tls_failures_total, health.metrics.tls_failures.get());
@@ -80,7 +81,7 @@ fn supervisor(page: &mut Page) {
 /// The metrics that show the progress of the startup.
 fn starting(page: &mut Page, step: &Step) {
     match step {
-        Step::Finding | Step::Waiting(_) | Step::Reading(_) => {}
+        Step::Finding | Step::Waiting(_) | Step::Refused(_) | Step::Reading(_) => {}
         Step::Loading(loading) => {
             page.one(adapter_checkpoint_bytes, loading.bytes);
             page.one(adapter_checkpoint_loaded_bytes, loading.loaded());

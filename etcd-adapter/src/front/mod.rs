@@ -6,6 +6,7 @@ pub mod health;
 mod http1;
 pub mod listen;
 pub mod metrics;
+pub(crate) mod offline;
 pub mod pages;
 mod replaying;
 pub mod standby_service;

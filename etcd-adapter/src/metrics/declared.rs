@@ -10,6 +10,7 @@ proto::declare_metrics! {
     Gauge adapter_disagrees "1 while another adapter has a different state at the same position";
     Counter adapter_hash_comparisons_total "Times that states were compared";
     Counter adapter_hash_disagreements_total "Times that states differed";
+    Gauge adapter_kept_stores "Stores of replaced journals that are kept in the data directory";
     Counter adapter_replays_total "Stores that were rebuilt because states differed";
     Counter adapter_command_panics_total "Commands whose evaluation panicked, which is a bug";
     Gauge adapter_view_age_seconds "How old the state in the answer to a serializable read may be";

@@ -22,7 +22,7 @@ const BALLAST_PERCENT: u64 = 5;
 /// Upper limit for the ballast, in bytes. The ballast must make room for the entries that a restart replays: those that
 /// the store had not flushed. The store is flushed whenever this much is unflushed.
 const BALLAST_MAX: u64 = 64 << 20;
-const BALLAST: &str = "ballast";
+pub(crate) const BALLAST: &str = "ballast";
 
 /// Size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,6 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::process::liveness::Liveness;
+use crate::replica::boot::Record;
 use crate::replica::name::Identity;
 use crate::replica::store::{Memory, Store, StoreError};
 
@@ -53,6 +54,35 @@ pub trait DataDirectory: Send + Sync {
     fn identity(&self, drawn: Identity) -> io::Result<Identity> {
         Ok(drawn)
     }
+    /// The record of the journal that the adapter has run on. The default implementation saves none.
+    fn record(&self) -> io::Result<Option<Record>> {
+        Ok(None)
+    }
+    /// Replaces the record atomically.
+    fn keep_record(&self, _: &Record) -> io::Result<()> {
+        Ok(())
+    }
+    /// Whether the directory holds the files of an etcd member.
+    fn has_etcd_files(&self) -> bool {
+        false
+    }
+    /// Moves the store, which must be closed, into a data directory of its own with this record. Returns the place of
+    /// that directory.
+    fn set_aside(&self, _: &Record) -> io::Result<String> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+    /// The places of the stores that were set aside.
+    fn kept(&self) -> Vec<String> {
+        Vec::new()
+    }
+    /// Deletes a store that was set aside.
+    fn delete_kept(&self, _place: &str) -> io::Result<()> {
+        Ok(())
+    }
+    /// Deletes everything that the adapter has written, except the stores that were set aside.
+    fn clear(&self) -> io::Result<()> {
+        self.discard()
+    }
     /// Where the store is, for log lines and errors.
     fn place(&self) -> String;
 }
@@ -63,6 +93,9 @@ pub struct InMemory {
     store: Mutex<Arc<Memory>>,
     new: Mutex<Arc<Memory>>,
     identity: Mutex<Option<Identity>>,
+    record: Mutex<Option<Record>>,
+    /// The stores that were set aside, each with its place.
+    kept: Mutex<Vec<(String, Arc<InMemory>)>>,
 }
 
 impl InMemory {
@@ -79,7 +112,17 @@ impl InMemory {
     pub fn killed(&self) -> InMemory {
         let left = self.memory().copy();
         left.crash();
-        InMemory { identity: Mutex::new(*self.identity.lock()), ..InMemory::of(Arc::new(left)) }
+        InMemory {
+            identity: Mutex::new(*self.identity.lock()),
+            record: Mutex::new(self.record.lock().clone()),
+            kept: Mutex::new(self.kept.lock().clone()),
+            ..InMemory::of(Arc::new(left))
+        }
+    }
+
+    /// The data directories of the stores that were set aside.
+    pub fn kept_directories(&self) -> Vec<Arc<InMemory>> {
+        self.kept.lock().iter().map(|(_, directory)| directory.clone()).collect()
     }
 }
 
@@ -106,6 +149,39 @@ impl DataDirectory for InMemory {
 
     fn identity(&self, drawn: Identity) -> io::Result<Identity> {
         Ok(*self.identity.lock().get_or_insert(drawn))
+    }
+
+    fn record(&self) -> io::Result<Option<Record>> {
+        Ok(self.record.lock().clone())
+    }
+
+    fn keep_record(&self, record: &Record) -> io::Result<()> {
+        *self.record.lock() = Some(record.clone());
+        Ok(())
+    }
+
+    fn set_aside(&self, record: &Record) -> io::Result<String> {
+        let store = std::mem::take(&mut *self.store.lock());
+        let directory = InMemory { record: Mutex::new(Some(record.clone())), ..InMemory::of(store) };
+        let mut kept = self.kept.lock();
+        let place = format!("kept-{:016x}.{}", record.identity.key, kept.len());
+        kept.push((place.clone(), Arc::new(directory)));
+        Ok(place)
+    }
+
+    fn kept(&self) -> Vec<String> {
+        self.kept.lock().iter().map(|(place, _)| place.clone()).collect()
+    }
+
+    fn delete_kept(&self, place: &str) -> io::Result<()> {
+        self.kept.lock().retain(|(kept, _)| kept != place);
+        Ok(())
+    }
+
+    fn clear(&self) -> io::Result<()> {
+        *self.identity.lock() = None;
+        *self.record.lock() = None;
+        self.discard()
     }
 
     fn place(&self) -> String {

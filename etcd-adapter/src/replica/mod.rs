@@ -40,13 +40,14 @@ use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
 use crate::process::store_space::StoreSpace;
 use apply::SharedApplyStatus;
+use env::Drive;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::Alarm;
 use lease_clock::LeaseClock;
 use linearizable::ReadConfirmation;
 use proposal::Proposer;
 use snapshot::Snapshots;
-use view::View;
+use view::{ReadError, View};
 use watch::Hub;
 
 #[cfg(test)]
@@ -55,6 +56,9 @@ pub use start::{Background, Process};
 
 /// The journal's leader counts as lost if it has not answered for this many election timeouts.
 const LEADER_LOST_AFTER: u32 = 3;
+/// If the journal has not answered for this long, the adapter flushes its store and looks for a replacement. An idle
+/// adapter asks the journal every second, so this must be longer than a second.
+const JOURNAL_LOST_AFTER: Duration = Duration::from_millis(1500);
 
 /// The handles to this adapter's copy of the journal. Its tasks run as long as its [`Background`] lives.
 pub struct Replica {
@@ -80,6 +84,8 @@ pub struct Replica {
     forwarded: Option<ForwardedPosition>,
     /// Whether this adapter's status reports say that it is ready.
     reports_ready: Arc<AtomicBool>,
+    /// The store was opened without a journal, only to be handed out. Its state never changes.
+    pub(crate) is_offline: bool,
 }
 
 impl Replica {
@@ -96,7 +102,21 @@ impl Replica {
     /// Whether the journal answered recently, which means that it has a leader.
     pub fn has_leader(&self) -> bool {
         let lost_after = self.config.limits.election_timeout.max(Duration::from_secs(1)) * LEADER_LOST_AFTER;
-        self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
+        !self.is_offline && self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
+    }
+
+    /// Whether the journal has stopped answering, or is closed. This may be no more than an election.
+    pub(crate) fn has_lost_journal(&self) -> bool {
+        self.reads.last_answer().is_none_or(|answer| answer.at.elapsed() > JOURNAL_LOST_AFTER)
+    }
+
+    /// Flushes the store, so that it keeps all applied entries if the process is killed.
+    pub(crate) async fn flush(&self, drive: Drive) {
+        let store = self.view.store().clone();
+        let Some(flushed) = drive.run(move || store.flush().and_then(|()| store.flushed())).await else { return };
+        if let Ok(Some(flushed)) = self.view.record_failure(flushed.map_err(ReadError::from)) {
+            self.apply_status.lock().flushed = flushed.applied;
+        }
     }
 
     /// Whether this adapter joined as a learner and has not been promoted yet.

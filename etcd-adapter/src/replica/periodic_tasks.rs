@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::Replica;
 use crate::config::AutoCompaction;
 use crate::replica::auto_compaction::Schedule;
+use crate::replica::env::Drive;
 use crate::replica::lease_clock::{self, LEADER_ENTRY_EVERY};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::State;
@@ -144,6 +145,19 @@ pub async fn watch_journal(replica: Arc<Replica>) {
             tracing::info!("the journal answers again");
         }
         answered = answers;
+    }
+}
+
+/// Flushes the store when the journal is lost, because the store may then be the only copy of the last writes.
+pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
+    let mut flushed = None;
+    loop {
+        tokio::time::sleep(JOURNAL_TICK / 2).await;
+        let applied = Some(replica.view.applied());
+        if replica.has_lost_journal() && applied != flushed {
+            replica.flush(drive).await;
+            flushed = applied;
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use journal_client::{Description, Journal};
+use journal_client::{Description, Journal, MemoryJournal};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::sync::watch;
@@ -17,12 +17,13 @@ use super::boot::progress::Progress;
 use super::boot::replay::{self, ReplayedReplica};
 use super::checkpoint::due::{ENTRIES_PER_SECOND, Schedule};
 use super::checkpoint::write::Writer;
-use super::env::{Env, Worker};
+use super::env::{Drive, Env, Worker};
 use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
 use super::periodic_tasks::{
-    auto_compact, auto_disarm, raise_level, run_lease_clock, trim_applied, watch_journal, watch_store_space,
+    auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied, watch_journal,
+    watch_store_space,
 };
 use super::proposal::{Proposals, SelfDescription};
 use super::view::View;
@@ -38,6 +39,8 @@ use etcd_state::command::StatusReport;
 const REPORT_MAX: Duration = Duration::from_secs(2);
 /// How long the adapter waits for the journal to accept its `Hello`. After that, the adapter serves reads anyway.
 const HELLO_MAX: Duration = Duration::from_secs(1);
+/// Interval at which an offline replica opens the snapshots that clients have requested.
+const SNAPSHOTS_EVERY: Duration = Duration::from_millis(100);
 
 /// The parts of the process that a replica uses.
 #[derive(Clone, Copy)]
@@ -83,13 +86,15 @@ impl Replica {
         if let Source::Cluster(_) = config.source {
             replayed.applier.view.with_state(|state| boot::check_policy(&replayed.description, state))?;
         }
+        boot::record(config, env, &replayed.description)?;
         let (identity, current) = take_name(config, env, &replayed.applier.view, &*replayed.journal).await?;
 
         let (replica, proposals) = Replica::new(&mut replayed, identity, current, process);
+        let replica = Arc::new(replica);
         background.write_checkpoints(&replica, &replayed, process);
         let mut has_joined = replica.subscribe(&mut replayed.applier);
         background.follow_journal(&replica, replayed, proposals, process);
-        background.run_periodic_tasks(&replica);
+        background.run_periodic_tasks(&replica, env.drive);
         // Wait for the member id, because every response header contains it. If the id and a task's failure are both
         // ready, the id wins (`biased`): the start succeeds, and the caller gets the failure from `Adapter::failed`.
         tokio::select! {
@@ -99,6 +104,36 @@ impl Replica {
             error = background.tasks.first_failure() => return Err(error),
         }
         Ok((replica, background))
+    }
+
+    /// Opens the store without a journal, to hand it out. Returns `None` if the store holds no state. The replica's
+    /// only task, which opens snapshots, is added to `tasks`.
+    pub async fn offline(process: Process<'_>, tasks: &mut Tasks) -> anyhow::Result<Option<Arc<Replica>>> {
+        let Process { config, env, .. } = process;
+        let Some((record, store, state)) = boot::open_offline(config, env).await? else { return Ok(None) };
+        let (cluster_id, member) = (state.cluster(), state.member_named(&config.name).map(|member| member.id));
+        // The replica's parts need a journal, but never use this one, because their tasks do not run.
+        let journal: Arc<dyn Journal> = Arc::new(MemoryJournal::new(record.name));
+        let mut replayed = ReplayedReplica {
+            description: journal.describe().await?,
+            tail: journal.check_tail().await?,
+            entries: journal.clone(),
+            journal,
+            applier: Applier::new(state, store, record.identity.key, env.drive),
+            cluster_id,
+            store_space: None,
+        };
+        let (replica, _) = Replica::new(&mut replayed, Identity::default(), Position::NONE, process);
+        let member_id = OnceLock::from(member.unwrap_or_default());
+        let replica = Replica { journal_key: record.identity.key, member_id, is_offline: true, ..replica };
+        replica.proposer.stop();
+        let applier = replayed.applier;
+        tasks.until_stop(async move {
+            while applier.snapshots.serve(None, &applier.view).is_ok() {
+                tokio::time::sleep(SNAPSHOTS_EVERY).await;
+            }
+        });
+        Ok(Some(Arc::new(replica)))
     }
 
     /// Reports to the journal that this adapter is ready. Call it before the health checks pass. Once they pass, an
@@ -115,7 +150,7 @@ impl Replica {
         identity: Identity,
         current: Position,
         process: Process<'_>,
-    ) -> (Arc<Replica>, Proposals) {
+    ) -> (Replica, Proposals) {
         let Process { config, env, metrics, memory, .. } = process;
         let ReplayedReplica { journal, description, applier, cluster_id, store_space, tail, .. } = replayed;
         let (view, apply_status) = (applier.view.clone(), applier.apply_status.clone());
@@ -165,8 +200,9 @@ impl Replica {
             store_space: store_space.take(),
             forwarded: applier.served_position.as_ref().map(|served| served.forwarded()),
             reports_ready,
+            is_offline: false,
         };
-        (Arc::new(replica), proposals.measured_by(metrics.clone()))
+        (replica, proposals.measured_by(metrics.clone()))
     }
 
     /// Makes apply notify the replica's parts. The returned value turns true once the member id is known.
@@ -262,7 +298,8 @@ impl Background {
         self.tasks.spawn(async move { Ok(proposals.run(stop).await?) });
     }
 
-    fn run_periodic_tasks(&mut self, replica: &Arc<Replica>) {
+    fn run_periodic_tasks(&mut self, replica: &Arc<Replica>, drive: Drive) {
+        self.tasks.until_stop(flush_without_journal(replica.clone(), drive));
         self.tasks.until_stop(run_lease_clock(replica.clone()));
         self.tasks.until_stop(auto_compact(replica.clone()));
         self.tasks.until_stop(raise_level(replica.clone()));

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+mod local;
 mod passwords;
 mod permissions;
 mod tokens;
@@ -20,6 +21,7 @@ use etcd_state::command::{Access, AuthCommand, Caller, Command, PasswordHash, Pe
 use etcd_state::mvcc::{self, AuthRefusal};
 use passwords::TooLong;
 
+pub use local::LocalTokens;
 pub use passwords::Passwords;
 pub use tokens::Tokens;
 
@@ -139,6 +141,10 @@ service! {
             request: Request<AuthenticateRequest>,
         ) -> Result<Response<AuthenticateResponse>, Status> {
             let AuthenticateRequest { name, password } = request.into_inner();
+            let local = timeout(self.0.config.limits.request_timeout(), self.0.log_in_locally(&name, &password)).await;
+            if let Some(token) = local.map_err(|_| status::TIMEOUT)?? {
+                return Ok(Response::new(AuthenticateResponse { header: self.header(), token }));
+            }
             self.0.confirm().await?;
             let token = timeout(self.0.config.limits.request_timeout(), self.log_in(&name, &password)).await;
             let token = token.map_err(|_| status::TIMEOUT)??;

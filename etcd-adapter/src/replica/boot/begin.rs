@@ -4,9 +4,10 @@
 //! 2. else the newest checkpoint that can be loaded;
 //! 3. else an empty store, if the journal still has its first entry.
 //!
-//! An unusable store is deleted only when it can be replaced: a checkpoint was read completely, or the journal still
-//! has its first entry. A store that is ahead of the journal is never deleted. Such a store means that either the
-//! journal lost entries or the store belongs to a different journal, so an operator must examine both.
+//! A store of this journal that is behind or damaged is deleted only when it can be replaced: a checkpoint was read
+//! completely, or the journal still has its first entry. A store that is ahead of the journal, differs from it or
+//! belongs to another journal is never deleted, because it may be the last copy of acknowledged writes. The start then
+//! fails with [`CannotContinue`]. If the journal replaces the store's journal, the store is set aside (`follow.rs`).
 //!
 //! The list of checkpoints comes from any node and may be old. Also, while a checkpoint is being loaded, newer
 //! checkpoints may be registered. The older checkpoint may then be deleted, and the entries after it trimmed. So if a
@@ -22,8 +23,11 @@ use journal_client::{Description, Error, Journal, Registered, Tail, TailError};
 use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
+use super::find::{RESTORE, is_unused};
+use super::follow::SetAside;
 use super::load::{self, CheckpointError};
-use super::{RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
+use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, Record, cluster_id, journal_key};
+use crate::process::store_space::StoreSpace;
 use crate::replica::boot::progress::{Loading, Progress, Step};
 use crate::replica::env::{DataDirectory, Drive};
 use crate::replica::store::{Origin, Store, StoreError};
@@ -62,7 +66,7 @@ pub async fn newest(journal: &dyn Journal) -> Result<Option<Position>, Error> {
 }
 
 /// Whether a journal that begins at `start` has its first entry.
-fn is_whole(start: Position) -> bool {
+pub(super) fn is_whole(start: Position) -> bool {
     start <= State::new(0).applied()
 }
 
@@ -77,17 +81,34 @@ pub struct Sources<'a> {
     pub data_directory: Arc<dyn DataDirectory>,
     pub drive: Drive,
     pub progress: &'a Progress,
+    /// The position up to which clients of this adapter have seen this journal, as far as that is known.
+    pub served: Position,
+    pub store_space: Option<&'a StoreSpace>,
 }
 
 impl Sources<'_> {
     /// Opens or fills a store. Returns it with the state that it holds.
     pub async fn begin(&self) -> anyhow::Result<(Store, State)> {
-        let place = self.data_directory.place();
-        let mut has_old = match self.reopen().await? {
-            Local::Usable(store, state) => return Ok((store, *state)),
-            Local::Unusable => true,
-            Local::Empty => false,
+        let record = self.data_directory.record().context("cannot read the record in the data directory")?;
+        let (has_old, mut set_aside) = match record {
+            Some(earlier) if !earlier.is_of(self.description) => (false, self.follow(earlier).await?),
+            record => match self.reopen(record).await? {
+                Local::Usable(store, state) => return Ok((store, *state)),
+                Local::Unusable => (true, None),
+                Local::Empty => (false, None),
+            },
         };
+        let filled = self.fill(has_old, &mut set_aside).await?;
+        if let Some(old) = &set_aside {
+            let is_short = self.store_space.is_some_and(|space| space.falls_short(1).unwrap_or(false));
+            self.delete_if_spare(old, is_short).await?;
+        }
+        Ok(filled)
+    }
+
+    /// Fills a new store. `has_old` says that there is an unusable store, which the new one replaces.
+    async fn fill(&self, mut has_old: bool, set_aside: &mut Option<SetAside>) -> anyhow::Result<(Store, State)> {
+        let place = self.data_directory.place();
         let mut unusable = Vec::new();
         for _ in 0..TRIES_MAX {
             self.progress.enter(Step::Finding);
@@ -124,7 +145,14 @@ impl Sources<'_> {
                     has_old = false;
                 }
                 Err(CheckpointError::Store(error)) => {
-                    return Err(error).with_context(|| format!("cannot fill the store in {place}"));
+                    if let Some(old) = set_aside.take()
+                        && self.delete_if_spare(&old, true).await?
+                    {
+                        continue;
+                    }
+                    let kept = self.data_directory.kept().join(", ");
+                    let advice = if kept.is_empty() { kept } else { format!(" (to make room, move {kept} elsewhere)") };
+                    return Err(error).with_context(|| format!("cannot fill the store in {place}{advice}"));
                 }
                 Err(why) => {
                     tracing::error!("the checkpoint at {position} cannot be used: {why}");
@@ -141,7 +169,7 @@ impl Sources<'_> {
     }
 
     /// Opens the local store, and checks that the adapter can follow the journal from the store's state.
-    async fn reopen(&self) -> anyhow::Result<Local> {
+    async fn reopen(&self, record: Option<Record>) -> anyhow::Result<Local> {
         let place = self.data_directory.place();
         let reading = self.open(|data_directory| {
             let store = data_directory.open()?;
@@ -154,6 +182,10 @@ impl Sources<'_> {
             data_directory.discard()?;
             Ok(None)
         });
+        let was_ahead = record.as_ref().is_some_and(|record| record.is_ahead);
+        let refuse = |why: &dyn std::fmt::Display| -> anyhow::Result<Local> {
+            Err(CannotContinue(format!("the store in {place} cannot be used, because {why}: {RESTORE}")).into())
+        };
         let why = match self.progress.follow(Step::Reading(place.clone()), reading).await {
             Ok(None) => return Ok(Local::Empty),
             Ok(Some(((origin, state), store))) => match self.check(origin, &state).await {
@@ -162,15 +194,25 @@ impl Sources<'_> {
                     tracing::info!(%applied, revision, "the store is reopened");
                     return Ok(Local::Usable(store, Box::new(state)));
                 }
-                Err(why @ Mismatch::Ahead { .. }) => {
-                    bail!(
-                        "the store in {place} cannot be used, because {why}: the journal lost entries, or the store is \
-                         another cluster's; nothing was deleted"
-                    );
+                Err(why @ Mismatch::Behind { .. }) if !was_ahead => why.to_string(),
+                Err(Mismatch::Behind { .. }) => return refuse(&"it holds entries that the journal has lost"),
+                Err(why) => {
+                    if let Some(record) = record {
+                        let record = Record { is_ahead: true, ..record };
+                        self.data_directory.keep_record(&record).context("cannot write the record")?;
+                    }
+                    return refuse(&why);
                 }
-                Err(why) => why.to_string(),
             },
-            Err(error) if error.is_damage() => error.to_string(),
+            Err(error) if error.is_damage() => {
+                // The store's position is unknown. The journal holds as much if it has all that clients have seen here.
+                self.progress.enter(Step::Finding);
+                let is_empty = record.is_none() && ask("tail", || is_unused(&**self.journal)).await;
+                if was_ahead || is_empty || self.served > tail_of(&**self.journal).await.tail {
+                    return refuse(&format_args!("it may hold more than the journal, and {error}"));
+                }
+                error.to_string()
+            }
             Err(error) => return Err(error).with_context(|| format!("cannot open the store in {place}")),
         };
         tracing::warn!("the store in {place} cannot be used, and will be rebuilt: {why}");
@@ -245,25 +287,33 @@ impl Sources<'_> {
         }
     }
 
-    /// Opens a store. This may block for long, so it runs on another thread, while this thread keeps answering probes
-    /// and systemd. Retries after an I/O error, because the store may still be locked by its previous user, which is
-    /// about to release it. That user is a process that is exiting or, if the adapter restarted within this process, a
-    /// background task from before the restart.
-    async fn open<T: Send + 'static>(
+    pub(super) async fn open<T: Send + 'static>(
         &self,
-        open: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
+        with: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
     ) -> Result<T, StoreError> {
-        let mut tries = 0;
-        loop {
-            let data_directory = self.data_directory.clone();
-            let opened = self.drive.run(move || open(&*data_directory)).await;
-            match opened.unwrap_or_else(|| Err(StoreError::Engine("opening was interrupted".into()))) {
-                Err(StoreError::Open(_)) if tries < RELEASE_TRIES => {
-                    tries += 1;
-                    sleep(RELEASE_RETRY).await;
-                }
-                opened => return opened,
+        open(&self.data_directory, self.drive, with).await
+    }
+}
+
+/// Opens a store. This may block for long, so it runs on another thread, while this thread keeps answering probes
+/// and systemd. Retries after an I/O error, because the store may still be locked by its previous user, which is
+/// about to release it. That user is a process that is exiting or, if the adapter restarted within this process, a
+/// background task from before the restart.
+pub(super) async fn open<T: Send + 'static>(
+    data_directory: &Arc<dyn DataDirectory>,
+    drive: Drive,
+    open: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
+) -> Result<T, StoreError> {
+    let mut tries = 0;
+    loop {
+        let data_directory = data_directory.clone();
+        let opened = drive.run(move || open(&*data_directory)).await;
+        match opened.unwrap_or_else(|| Err(StoreError::Engine("opening was interrupted".into()))) {
+            Err(StoreError::Open(_)) if tries < RELEASE_TRIES => {
+                tries += 1;
+                sleep(RELEASE_RETRY).await;
             }
+            opened => return opened,
         }
     }
 }

@@ -1,12 +1,15 @@
-//! Bootstrap: opens the journal, and opens a store that holds the adapter's starting state. `begin.rs` chooses that
+//! Bootstrap: [`find`]s the journal, and opens a store that holds the adapter's starting state. `begin.rs` chooses that
 //! state. The adapter then applies the entries that the store lacks ([`replay`]), and notices a restored journal
 //! ([`generation`]). It reports its [`progress`] meanwhile.
 
 mod begin;
 mod directory;
+pub mod find;
+mod follow;
 pub mod generation;
 mod load;
 pub mod progress;
+mod record;
 pub mod replay;
 
 use std::sync::Arc;
@@ -14,28 +17,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use journal_client::{
-    Cluster, Connector, Description, Journal, MemoryJournal, Settings, TailFrom, TcpConnector, TrimPolicy,
-};
-use proto::Trouble;
-use xxhash_rust::xxh3::xxh3_64;
+use journal_client::{Description, Journal, TrimPolicy};
+use proto::Position;
 
 use crate::config::{Config, Source, request_bytes_max};
-use crate::failover::served::{ServedPosition, Writer};
-use crate::metrics::Metrics;
-use crate::metrics::traffic::CountingConnector;
+use crate::failover::served::{self, ServedPosition, Writer};
 use crate::process::store_space::StoreSpace;
-use crate::replica::boot::progress::{Progress, Step};
+use crate::replica::boot::progress::Progress;
 use crate::replica::env::{DataDirectory, Env, InMemory};
 use crate::replica::name::Identity;
 use crate::replica::store::Store;
 use begin::Sources;
 pub use begin::{newest, tail_of};
-pub use directory::Directory;
+pub use directory::{Directory, is_data_directory, read_stopped};
 use etcd_state::mvcc::State;
+pub use find::{CannotContinue, Replaced};
+pub use record::Record;
 
-/// Pause between attempts to reach the journal.
-const RETRY: Duration = Duration::from_millis(500);
 /// How many times to retry opening or deleting a store, and the pause between attempts. Retries are needed because the
 /// store's previous user may still hold it.
 const RELEASE_TRIES: u32 = 50;
@@ -43,9 +41,6 @@ const RELEASE_RETRY: Duration = Duration::from_millis(100);
 /// Before [`drop_store`] deletes the store, it asks the journal whether a new store could be filled. It waits this long
 /// for the answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// Maximum size in bytes of an entry of an ephemeral journal: enough for the highest request size limit that can be
-/// configured.
-const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
 
 /// The result of the bootstrap: the adapter's store, and the state that the store holds.
 pub struct Boot {
@@ -56,67 +51,6 @@ pub struct Boot {
     pub store_space: Option<StoreSpace>,
     /// The served position. Only for a store in the data directory.
     pub served_position: Option<ServedPosition>,
-}
-
-/// Opens the journal, creating it if it is absent, and describes it. Retries for as long as it takes.
-///
-/// Nodes are reached through `connector`, or by TCP if there is none. The traffic to them is counted.
-pub async fn open_journal(
-    config: &Config,
-    connector: Option<Arc<dyn Connector>>,
-    metrics: Arc<Metrics>,
-    progress: &Progress,
-) -> anyhow::Result<(Arc<dyn Journal>, Description)> {
-    let Source::Cluster(source) = &config.source else {
-        let journal = MemoryJournal::with_entry_bytes_max("ephemeral", EPHEMERAL_ENTRY_BYTES);
-        let description = journal.describe().await?;
-        return Ok((Arc::new(journal), description));
-    };
-    let connector = match connector {
-        Some(connector) => connector,
-        None => {
-            let connector = Arc::new(TcpConnector::new(source.tls.clone(), source.allow_plaintext)?);
-            metrics.certificates.add("journal-cert-file", connector.clone());
-            connector
-        }
-    };
-    let connector = Arc::new(CountingConnector { connector, metrics });
-    let tail_from = if source.nearest { TailFrom::Nearest } else { TailFrom::Leader };
-    let settings = Settings { tail_from, ..Settings::default() };
-    let cluster = Cluster::new(source.endpoints.clone(), connector, settings)?;
-    let mut is_logged = false;
-    loop {
-        let opened = async {
-            let journal = cluster.journal_or_create(&source.name, TrimPolicy::Checkpointed, 0).await?;
-            let description = journal.describe().await?;
-            Ok::<_, journal_client::Error>((journal, description))
-        };
-        match opened.await {
-            Ok((journal, description)) => {
-                progress.enter(Step::Finding);
-                return Ok((Arc::new(journal), description));
-            }
-            Err(journal_client::Error::Refused(refusal)) if !refusal.reason.is_transient() => {
-                bail!("the journal `{}` cannot be opened: {refusal}", source.name);
-            }
-            Err(error) => {
-                let unreached = matches!(error, journal_client::Error::Unavailable(_));
-                // A node that rejects this adapter's TLS setup may close the connection before its reason arrives, and
-                // then looks unreachable. So add a hint about the TLS flags that may be missing.
-                let tls_hint = match &source.tls {
-                    _ if !unreached => "",
-                    None => "; this adapter connects without TLS (--journal-ca-file)",
-                    Some(tls) if tls.identity.is_none() => "; no client certificate is set (--journal-cert-file)",
-                    Some(_) => "",
-                };
-                if !std::mem::replace(&mut is_logged, true) {
-                    tracing::warn!(trouble = %Trouble::NO_JOURNAL, "waiting for the journal: {error}{tls_hint}");
-                }
-                progress.enter(Step::Waiting(format!("{error}{tls_hint}")));
-                tokio::time::sleep(RETRY).await;
-            }
-        }
-    }
 }
 
 /// Checks that the journal is trimmed only up to its checkpoints. A journal that its users may trim freely is unsafe:
@@ -165,6 +99,9 @@ pub async fn boot(
             Some(StoreSpace::begin(&config.data_dir, config.space)?)
         }
     };
+    let served = store_space.as_ref().and_then(|_| served::read(&config.data_dir));
+    let served =
+        served.filter(|(key, _)| *key == journal_key(description)).map_or(Position::NONE, |(_, served)| served);
     let served_position = match store_space {
         None => None,
         Some(_) => Some(
@@ -172,8 +109,15 @@ pub async fn boot(
                 .with_context(|| format!("cannot write to {}", config.data_dir.display()))?,
         ),
     };
-    let sources =
-        Sources { journal, description, data_directory: data_directory(config, env), drive: env.drive, progress };
+    let sources = Sources {
+        journal,
+        description,
+        data_directory: data_directory(config, env),
+        drive: env.drive,
+        progress,
+        served,
+        store_space: store_space.as_ref(),
+    };
     let (store, state) = sources.begin().await?;
     Ok(Boot { cluster_id: cluster_id(description), store, state, store_space, served_position })
 }
@@ -196,22 +140,46 @@ pub fn cluster_id(description: &Description) -> u64 {
 /// they belong to the same journal. A restored journal gets a different key, so adapters reject the stores of the old
 /// journal. Such a store may reflect entries that the restore lost.
 pub fn journal_key(description: &Description) -> u64 {
-    xxh3_64(format!("{}/{}", description.cluster_id, description.id.0).as_bytes())
+    description.identity().key
 }
 
 /// Deletes the local store, so that the next start fills another one. First asks the journal whether a new store can be
 /// filled, from a checkpoint or from the first entry. If the journal does not confirm this, returns an error and keeps
 /// the store.
 pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> anyhow::Result<()> {
+    check_refills(journal).await?;
+    STORES_DROPPED.fetch_add(1, Ordering::Relaxed);
+    delete(&*data_directory(config, env), |data_directory| data_directory.discard()).await
+}
+
+/// Empties the data directory of a member that was removed, because kubeadm needs an empty directory to add the machine
+/// again. Keeps everything unless the journal confirms that it can fill a store, because the store might otherwise be
+/// the last copy.
+pub async fn leave(config: &Config, env: &Env, journal: &dyn Journal) {
+    let left = async {
+        check_refills(journal).await?;
+        delete(&*data_directory(config, env), |data_directory| data_directory.clear()).await
+    };
+    if let Err(error) = left.await {
+        tracing::warn!("the store of this removed member is kept: {error:#}");
+    }
+}
+
+async fn check_refills(journal: &dyn Journal) -> anyhow::Result<()> {
     let newest = tokio::time::timeout(ANSWER_MAX, newest(journal)).await;
     if newest.context("the journal did not report its checkpoints and start in time")??.is_none() {
         bail!("the journal has neither its first entry nor a checkpoint: nothing could fill the store anew");
     }
-    STORES_DROPPED.fetch_add(1, Ordering::Relaxed);
-    let data_directory = data_directory(config, env);
+    Ok(())
+}
+
+async fn delete(
+    data_directory: &dyn DataDirectory,
+    delete: fn(&dyn DataDirectory) -> std::io::Result<()>,
+) -> anyhow::Result<()> {
     let mut tries = 0;
     // Retry, because a flush that is still running writes into the directory.
-    while let Err(error) = data_directory.discard() {
+    while let Err(error) = delete(data_directory) {
         if tries == RELEASE_TRIES {
             return Err(error).with_context(|| format!("cannot delete the store in {}", data_directory.place()));
         }
@@ -219,6 +187,27 @@ pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> an
         tokio::time::sleep(RELEASE_RETRY).await;
     }
     Ok(())
+}
+
+/// Records the journal that the adapter runs on. Call it before the adapter serves or proposes anything.
+pub fn record(config: &Config, env: &Env, description: &Description) -> anyhow::Result<()> {
+    let (data_directory, record) = (data_directory(config, env), Record::of(description));
+    if data_directory.record()?.as_ref() != Some(&record) {
+        data_directory.keep_record(&record).context("cannot write the record")?;
+    }
+    Ok(())
+}
+
+/// Opens the store without a journal. Returns `None` unless it holds a state of the recorded journal.
+pub async fn open_offline(config: &Config, env: &Env) -> anyhow::Result<Option<(Record, Store, State)>> {
+    let data_directory = data_directory(config, env);
+    let Some(record) = data_directory.record()? else { return Ok(None) };
+    let loaded = begin::open(&data_directory, env.drive, |data_directory| {
+        let store = data_directory.open()?;
+        Ok(store.load()?.map(|(origin, state)| (origin, store, state)))
+    });
+    let loaded = loaded.await?.filter(|(origin, ..)| origin.journal == record.identity.key);
+    Ok(loaded.map(|(_, store, state)| (record, store, state)))
 }
 
 /// The identity, which distinguishes this adapter after a restart from a different adapter with the same name.
@@ -230,7 +219,7 @@ pub fn identity(config: &Config, env: &Env) -> std::io::Result<Identity> {
     }
 }
 
-fn data_directory(config: &Config, env: &Env) -> Arc<dyn DataDirectory> {
+pub(crate) fn data_directory(config: &Config, env: &Env) -> Arc<dyn DataDirectory> {
     match (&env.data_directory, &config.source) {
         (Some(data_directory), _) => data_directory.clone(),
         (None, Source::Ephemeral) => Arc::new(InMemory::default()),

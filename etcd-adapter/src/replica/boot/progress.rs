@@ -30,6 +30,8 @@ pub enum Step {
     Finding,
     /// The journal does not answer, for this reason.
     Waiting(String),
+    /// The adapter cannot continue its cluster, for this reason.
+    Refused(String),
     /// Reading the store that an earlier process left. The string says where the store is.
     Reading(String),
     Loading(Arc<Loading>),
@@ -67,7 +69,7 @@ impl Step {
     fn drawn(&self) -> progress_bar::ProgressLine {
         let (step, done, total, took, unit) = match self {
             Step::Finding => ("finding the journal and the store", 0, 0, Duration::ZERO, ("", 1)),
-            Step::Waiting(_) => ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1)),
+            Step::Waiting(_) | Step::Refused(_) => ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1)),
             Step::Reading(_) => ("reading the store", 0, 0, Duration::ZERO, ("", 1)),
             Step::Loading(it) => ("loading the checkpoint", it.loaded(), it.bytes, it.took(), ("MB", 1_000_000)),
             Step::Replaying(it) => {
@@ -82,6 +84,7 @@ impl Step {
     pub fn trouble(&self) -> Trouble {
         match self {
             Step::Waiting(_) => Trouble::NO_JOURNAL,
+            Step::Refused(_) => Trouble::CANNOT_CONTINUE,
             Step::Replaying(replay) if replay.is_disputed() => Trouble::DISAGREES,
             _ => Trouble::STARTING,
         }
@@ -93,6 +96,7 @@ impl fmt::Display for Step {
         match self {
             Step::Finding => write!(f, "finding the journal and the store"),
             Step::Waiting(why) => write!(f, "waiting for the journal: {why}"),
+            Step::Refused(why) => f.write_str(why),
             Step::Reading(place) => write!(f, "reading the store in {place}"),
             Step::Loading(loading) => loading.fmt(f),
             Step::Replaying(replay) => replay.fmt(f),

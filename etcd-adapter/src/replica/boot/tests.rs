@@ -1,9 +1,8 @@
 use std::io;
 use std::path::Path;
 
-use journal_client::Entry;
+use journal_client::{Entry, MemoryJournal};
 use parking_lot::Mutex;
-use proto::Position;
 
 use self::checkpoint::Checkpoints;
 use super::directory::Directory;
@@ -17,6 +16,7 @@ use etcd_state::mvcc::{ContentHash, Row};
 
 #[path = "../../../tests/front/checkpoint.rs"]
 mod checkpoint;
+mod last_copy;
 
 type Event = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
@@ -81,7 +81,10 @@ async fn begin(
     description: &Description,
 ) -> anyhow::Result<(Store, State)> {
     let (journal, progress): (Arc<dyn Journal>, _) = (Arc::new(journal.clone()), Progress::default());
-    Sources { journal: &journal, description, data_directory, drive: Drive::Tasks, progress: &progress }.begin().await
+    let (drive, served, store_space) = (Drive::Tasks, Position::NONE, None);
+    Sources { journal: &journal, description, data_directory, drive, progress: &progress, served, store_space }
+        .begin()
+        .await
 }
 
 /// Applies all of a journal to the store in a data directory.
@@ -124,30 +127,11 @@ async fn a_store_is_reused_if_the_journal_holds_the_next_entry() {
 }
 
 #[tokio::test]
-async fn a_damaged_or_foreign_store_is_filled_anew() {
+async fn a_damaged_store_is_filled_anew() {
     let journal_now = journal("a", 9).await;
-    let foreign = filled(&journal("b", 3).await).await;
-    assert_eq!(begins(foreign.clone(), &journal_now).await, Ok(1));
-    assert_eq!(
-        foreign.open().unwrap().load().unwrap().map(|(origin, _)| origin),
-        None,
-        "the foreign store was not deleted"
-    );
     let damaged = filled(&journal_now).await;
     *damaged.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
     assert_eq!(begins(damaged, &journal_now).await, Ok(1));
-}
-
-/// A store of the old journal must not be reused, because it may reflect entries that the restore lost and that clients
-/// have seen. The store is rejected even though the cluster id that clients see stays the same.
-#[tokio::test]
-async fn a_restored_journal_accepts_no_old_store() {
-    let journal = journal("a", 9).await;
-    let old = journal.describe().await.unwrap();
-    let restored = Description { cluster_id: "another".into(), ..old.clone() };
-    assert_eq!(cluster_id(&restored), cluster_id(&old));
-    let data_directory = filled(&journal).await;
-    assert_eq!(begin(data_directory, &journal, &restored).await.unwrap().1.applied(), Position(1));
 }
 
 /// A start that fails must keep the store, because the store may be the last copy of the data, or the adapter may have
@@ -161,7 +145,7 @@ async fn a_store_ahead_of_its_journal_is_never_deleted() {
     let unread = || Some(StoreError::Engine("too many open files".into()));
     for (filled_from, trouble, started_on, expected_error) in [
         (journal("a", 3).await, nothing(), &trimmed, "the journal begins at 6 and has no checkpoint"),
-        (journal("b", 7).await, nothing(), &trimmed, "the journal begins at 6 and has no checkpoint"),
+        (journal("b", 7).await, nothing(), &trimmed, "its entry at 7 differs"),
         (journal("a", 10).await, nothing(), &whole, "has applied up to 11, and the journal ends at 10"),
         (journal("a", 3).await, unread(), &whole, "too many open files"),
     ] {
@@ -203,8 +187,7 @@ async fn without_a_usable_store_the_newest_checkpoint_is_loaded() {
     append_and_register(&journal, &mut checkpoints, "b").await;
     let newest = append_and_register(&journal, &mut checkpoints, "c").await;
     append(&journal, "d", 3).await;
-    let foreign = filled(&self::journal("z", 3).await).await;
-    for data_directory in [Arc::default(), behind, foreign] {
+    for data_directory in [Arc::default(), behind] {
         assert_eq!(begins(data_directory.clone(), &journal).await, Ok(newest));
         // The next start finds the store and needs no checkpoint.
         let (origin, state) = data_directory.open().unwrap().load().unwrap().unwrap();

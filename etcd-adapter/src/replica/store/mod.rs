@@ -160,6 +160,11 @@ impl Store {
         Ok(Store { engine: Arc::new(Rocks::open(dir, options, sweeps.clone())?), sweeps })
     }
 
+    /// A store in a directory that no adapter uses. Nothing there is changed.
+    pub fn rocks_read_only(dir: &std::path::Path) -> Result<Store, StoreError> {
+        Ok(Store { engine: Arc::new(Rocks::open_read_only(dir)?), sweeps: Arc::new(Sweeps::new()) })
+    }
+
     /// Rebuilds the state that was last flushed (or last written, if this process wrote it). `None` if the store is
     /// empty.
     pub fn load(&self) -> Result<Option<(Origin, State)>, StoreError> {

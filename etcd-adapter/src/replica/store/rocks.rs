@@ -10,6 +10,7 @@
 //! cannot use one, because the compaction filter drops rows even if a snapshot includes them. It uses iterators
 //! instead, because RocksDB keeps the files that an open iterator reads.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
@@ -21,6 +22,7 @@ use rocksdb::{
     DBCompressionType, DBRawIterator, FlushOptions, IngestExternalFileOptions, IteratorMode, LogLevel, Options, Range,
     ReadOptions, ReadTier, SstFileWriter, WriteBatch, WriteOptions,
 };
+use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::engine::{Engine, EngineSnapshot, Record, StoreError};
 use super::row::{nearest_place, put_place, put_row, read_place, read_row};
@@ -59,6 +61,8 @@ const LOOKUPS: usize = 32;
 
 pub struct Rocks {
     db: DB,
+    /// The lock file of a store that is opened read-only.
+    _lock: Option<File>,
 }
 
 impl Rocks {
@@ -69,10 +73,27 @@ impl Rocks {
             ColumnFamilyDescriptor::new("default", meta_options()),
         ];
         match DB::open_cf_descriptors(&db_options(options), dir, families) {
-            Ok(db) => Ok(Rocks { db }),
+            Ok(db) => Ok(Rocks { db, _lock: None }),
             Err(error) if error.kind() == rocksdb::ErrorKind::IOError => Err(StoreError::Open(error.to_string())),
             Err(error) => Err(engine(error)),
         }
+    }
+
+    pub(super) fn open_read_only(dir: &Path) -> Result<Rocks, StoreError> {
+        // RocksDB takes no lock for reading. So take a shared one on the file that it locks for writing.
+        let lock = File::open(dir.join("LOCK")).ok();
+        if lock.as_ref().is_some_and(|lock| fcntl_lock(lock, FlockOperation::NonBlockingLockShared).is_err()) {
+            return Err(StoreError::Open("an adapter runs on them: stop it, or read from its address".into()));
+        }
+        let families = [
+            ColumnFamilyDescriptor::new(LOG, log_files()),
+            ColumnFamilyDescriptor::new(META, meta_options()),
+            ColumnFamilyDescriptor::new("default", meta_options()),
+        ];
+        let mut options = db_options(&RocksOptions::default());
+        options.create_if_missing(false);
+        let db = DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(engine)?;
+        Ok(Rocks { db, _lock: lock })
     }
 
     fn family(&self, name: &str) -> &ColumnFamily {

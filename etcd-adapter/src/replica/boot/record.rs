@@ -1,0 +1,55 @@
+//! The record in an adapter's data directory: which journal the adapter runs on. It is written before the adapter
+//! serves. With it, the adapter recognises a journal that is not the continuation of its cluster, even if the store is
+//! empty or damaged.
+
+use std::io;
+
+use journal_client::{Description, JournalIdentity};
+use proto::{JournalId, Lineage};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Record {
+    /// The journal's name when the record was written. Only for messages.
+    pub name: String,
+    pub id: JournalId,
+    pub identity: JournalIdentity,
+    /// The store holds entries that this journal has lost. The journal may have grown again since then, so positions no
+    /// longer tell whether another copy has all that the store holds.
+    pub is_ahead: bool,
+}
+
+/// The record as JSON, so that an operator can read it.
+#[derive(Serialize, Deserialize)]
+struct File {
+    journal: String,
+    id: u64,
+    key: u64,
+    lineage: u64,
+    generation: u64,
+    is_ahead: bool,
+}
+
+impl Record {
+    pub fn of(description: &Description) -> Record {
+        Record { name: description.name.clone(), id: description.id, identity: description.identity(), is_ahead: false }
+    }
+
+    /// Whether this is the record of that journal.
+    pub fn is_of(&self, description: &Description) -> bool {
+        self.identity.key == description.identity().key && self.identity.lineage == description.lineage
+    }
+
+    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
+        let JournalIdentity { key, lineage: Lineage(lineage), generation } = self.identity;
+        let file =
+            File { journal: self.name.clone(), id: self.id.0, key, lineage, generation, is_ahead: self.is_ahead };
+        Ok(serde_json::to_vec(&file)?)
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> io::Result<Record> {
+        let File { journal, id, key, lineage, generation, is_ahead } = serde_json::from_slice(bytes)?;
+        let identity = JournalIdentity { key, lineage: Lineage(lineage), generation };
+        Ok(Record { name: journal, id: JournalId(id), identity, is_ahead })
+    }
+}

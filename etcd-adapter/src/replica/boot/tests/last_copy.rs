@@ -1,0 +1,200 @@
+//! Which stores a start keeps, and which journals it follows.
+
+use journal_client::{AppendError, Appender, Error, FilledFrom, Registered, Tail, TailStream};
+use proto::{JournalId, Lineage};
+
+use super::*;
+use crate::process::store_space::{Measure, Space};
+
+/// A data directory on disk, with a store of all of `journal` and the record of that journal.
+async fn served(journal: &MemoryJournal) -> (tempfile::TempDir, Arc<Directory>) {
+    let dir = tempfile::tempdir().unwrap();
+    let directory = Arc::new(Directory::below(dir.path()));
+    fill(directory.clone(), journal).await.flush().unwrap();
+    directory.keep_record(&Record::of(&journal.describe().await.unwrap())).unwrap();
+    (dir, directory)
+}
+
+fn applied_in(dir: &Path) -> u64 {
+    read_stopped(dir).unwrap().2.applied().0
+}
+
+/// A replacement of `old` that holds everything below `position`.
+fn replacement(old: &Description, position: u64) -> Description {
+    let filled_from = Some(FilledFrom { key: journal_key(old), position: Position(position) });
+    Description { id: JournalId(2), generation: 7, filled_from, ..old.clone() }
+}
+
+async fn refusal(directory: Arc<dyn DataDirectory>, journal: &MemoryJournal, description: &Description) -> String {
+    let error = begin(directory, journal, description).await.map(drop).unwrap_err();
+    error.downcast::<CannotContinue>().unwrap().0
+}
+
+#[tokio::test]
+async fn a_store_is_set_aside_only_if_it_holds_more_than_the_replacement() {
+    let journal = journal("a", 9).await;
+    let old = journal.describe().await.unwrap();
+    let of_another = Some(FilledFrom { key: 1, position: Position(100) });
+    for (new, is_kept) in [
+        (replacement(&old, 10), false),
+        (replacement(&old, 9), true),
+        (Description { filled_from: None, ..replacement(&old, 10) }, true),
+        (Description { filled_from: of_another, ..replacement(&old, 10) }, true),
+    ] {
+        let (_dir, directory) = served(&journal).await;
+        assert_eq!(begin(directory.clone(), &journal, &new).await.unwrap().1.applied(), Position(1));
+        assert_eq!(directory.record().unwrap(), Some(Record::of(&new)));
+        assert_eq!(directory.kept().len(), usize::from(is_kept), "{:?}", new.filled_from);
+        for kept in directory.kept() {
+            let (identity, _, state) = read_stopped(Path::new(&kept)).unwrap();
+            assert_eq!((identity, state.applied()), (old.identity(), Position(10)));
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_created_journal_copy_or_older_generation_is_followed() {
+    let journal = journal("a", 3).await;
+    let own = Description { generation: 5, ..journal.describe().await.unwrap() };
+    let (dir, directory) = served(&journal).await;
+    directory.keep_record(&Record::of(&own)).unwrap();
+    let other = Description { id: JournalId(2), ..own.clone() };
+    for (description, reason) in [
+        (Description { lineage: Lineage(1), generation: 0, ..other.clone() }, "is not a replacement"),
+        (Description { lineage: Lineage(1), generation: 9, ..other.clone() }, "is not a replacement"),
+        (Description { generation: 4, ..other }, "is older than"),
+    ] {
+        let refused = refusal(directory.clone(), &journal, &description).await;
+        assert!(refused.contains(reason), "{refused}");
+        assert_eq!((applied_in(dir.path()), directory.record().unwrap()), (4, Some(Record::of(&own))));
+    }
+}
+
+#[tokio::test]
+async fn a_store_without_a_record_is_kept_on_another_journal() {
+    let journal = journal("a", 3).await;
+    let directory = filled(&journal).await;
+    let empty = MemoryJournal::new("empty");
+    let description = empty.describe().await.unwrap();
+    assert!(refusal(directory.clone(), &empty, &description).await.contains("it belongs to another journal"));
+    *directory.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
+    assert!(refusal(directory.clone(), &empty, &description).await.contains("may hold more than the journal"));
+    assert_eq!(begins(directory, &journal).await, Ok(4));
+}
+
+/// The journal lost entries, and then grew again. Its positions no longer tell whether it has what the store holds.
+#[tokio::test]
+async fn a_store_that_was_ahead_is_kept_after_the_journal_has_overtaken_it() {
+    let (dir, directory) = served(&journal("a", 9).await).await;
+    let shorter = journal("a", 3).await;
+    let description = shorter.describe().await.unwrap();
+    assert!(refusal(directory.clone(), &shorter, &description).await.contains("the journal ends at 4"));
+    append(&shorter, "b", 20).await;
+    shorter.trim(Position(15)).await.unwrap();
+    assert!(refusal(directory.clone(), &shorter, &description).await.contains("that the journal has lost"));
+    assert_eq!(applied_in(dir.path()), 10);
+    begin(directory.clone(), &journal("a", 3).await, &replacement(&description, 24)).await.unwrap();
+    assert_eq!(directory.kept().iter().map(|kept| applied_in(Path::new(kept))).collect::<Vec<_>>(), [10]);
+}
+
+#[tokio::test]
+async fn reading_a_stopped_store_changes_nothing() {
+    let (dir, _) = served(&journal("a", 3).await).await;
+    let files = || {
+        let files = std::fs::read_dir(dir.path().join("store")).unwrap().map(|file| file.unwrap().path());
+        files.map(|file| (std::fs::read(&file).unwrap(), file)).collect::<std::collections::BTreeSet<_>>()
+    };
+    let before = files();
+    assert!(is_data_directory(dir.path()));
+    assert_eq!(applied_in(dir.path()), 4);
+    assert!(files() == before);
+}
+
+/// A journal whose nodes also have the journal `other`, and give it out for every id.
+struct Beside {
+    journal: MemoryJournal,
+    other: MemoryJournal,
+}
+
+#[async_trait::async_trait]
+impl Journal for Beside {
+    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
+        self.journal.append(entry).await
+    }
+
+    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        self.journal.appender().await
+    }
+
+    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
+        self.journal.tail(from).await
+    }
+
+    async fn check_tail(&self) -> Result<Tail, Error> {
+        self.journal.check_tail().await
+    }
+
+    async fn trim(&self, before: Position) -> Result<Position, Error> {
+        self.journal.trim(before).await
+    }
+
+    async fn describe(&self) -> Result<Description, Error> {
+        self.journal.describe().await
+    }
+
+    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
+        self.journal.begin_checkpoint(replaces, bytes_max).await
+    }
+
+    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
+        self.journal.finish_checkpoint(id, checkpoint).await
+    }
+
+    fn checkpoint(&self, _: JournalId) -> Arc<dyn Journal> {
+        Arc::new(self.other.clone())
+    }
+}
+
+#[tokio::test]
+async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
+    let full: Measure = |_| Ok(Space { total: 1 << 30, free: 0 });
+    let roomy: Measure = |_| Ok(Space { total: 1 << 30, free: 1 << 30 });
+    for (measure, entries, is_closed, is_kept) in
+        [(full, 9, true, false), (roomy, 9, true, true), (full, 8, true, true), (full, 9, false, true)]
+    {
+        let (dir, directory) = served(&journal("a", 9).await).await;
+        let old = journal("a", entries).await;
+        let description = &replacement(&old.describe().await.unwrap(), 4);
+        if is_closed {
+            old.close();
+        }
+        let new: Arc<dyn Journal> = Arc::new(Beside { journal: journal("a", 3).await, other: old });
+        let store_space = StoreSpace::begin(dir.path(), measure).unwrap();
+        let sources = Sources {
+            journal: &new,
+            description,
+            data_directory: directory.clone(),
+            drive: Drive::Tasks,
+            progress: &Progress::default(),
+            served: Position::NONE,
+            store_space: Some(&store_space),
+        };
+        sources.begin().await.unwrap();
+        assert_eq!(directory.kept().len(), usize::from(is_kept), "{entries} entries, closed: {is_closed}");
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_store_is_kept_if_clients_saw_more_than_the_journal_has() {
+    let memory = journal("a", 3).await;
+    let (directory, description) = (filled(&memory).await, &memory.describe().await.unwrap());
+    let (journal, progress): (Arc<dyn Journal>, _) = (Arc::new(memory), &Progress::default());
+    for (served, is_rebuilt) in [(Position(5), false), (Position(4), true)] {
+        *directory.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
+        let (data_directory, drive) = (directory.clone(), Drive::Tasks);
+        let sources =
+            Sources { journal: &journal, description, data_directory, drive, progress, served, store_space: None };
+        assert_eq!(sources.begin().await.is_ok(), is_rebuilt);
+        assert_eq!(directory.open().unwrap().load().unwrap().is_none(), is_rebuilt);
+    }
+}
