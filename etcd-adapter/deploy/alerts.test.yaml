@@ -24,6 +24,16 @@ tests:
            exp_annotations: {summary: "a1:2381: serializable reads are 1m 28s old"}}]}
       - {eval_time: 20m, alertname: EtcdAdapterNoStandby, exp_alerts: []}
 
+  - name: the nodes are back with empty disks from 5m on
+    interval: 30s
+    input_series:
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a1:2381",trouble="cannot-continue"}', values: _x10 1x40}
+    alert_rule_test:
+      - {eval_time: 5m30s, alertname: EtcdAdapterCannotContinue, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdAdapterCannotContinue, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: cannot-continue, severity: critical},
+           exp_annotations: {summary: "a1:2381: cannot continue its cluster, and may hold the last copy"}}]}
+
   - name: the first of two adapters is down from 5m on, and the second from 15m on; the archiver is no adapter
     interval: 30s
     input_series:

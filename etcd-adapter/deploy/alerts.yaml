@@ -24,6 +24,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }}: the journal does not answer"}
+      - alert: EtcdAdapterCannotContinue
+        expr: adapter_trouble{trouble="cannot-continue"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: cannot continue its cluster, and may hold the last copy"}
       - alert: EtcdAdapterStale
         expr: adapter_view_age_seconds > 10
         for: 1m

@@ -94,7 +94,8 @@ fn the_examples_of_the_docs_are_valid() {
     for name in ["etcd-adapter.service", "etcd-adapter.pod.yaml"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(name);
         let text = std::fs::read_to_string(path).unwrap();
-        let flags: Vec<_> = text.split_whitespace().filter(|word| word.starts_with("--")).collect();
+        let words = text.lines().filter(|line| !line.trim_start().starts_with('#')).flat_map(str::split_whitespace);
+        let flags: Vec<_> = words.filter(|word| word.starts_with("--")).collect();
         let config = load(&flags).unwrap_or_else(|error| panic!("{name}: {error}"));
         assert!(flags.len() > 9 && config.ignored.is_empty(), "{name}: {:?}", config.ignored);
     }
