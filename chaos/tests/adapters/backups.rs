@@ -90,8 +90,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     assert!(exists.contains("the journal `imported` exists already"), "{exists}");
     // `RULES` allows the user `creator` to create a journal, but not to fill it.
     let refused = fill(&["import"], "creator", "half").unwrap_err();
-    let reasons = ["the journal `half` could not be filled, and is deleted again", "may not trim journal `half`"];
-    assert!(reasons.iter().all(|reason| refused.contains(reason)), "{refused}");
+    assert!(refused.contains("the journal `half` could not be filled, and nothing was changed"), "{refused}");
     let journals = cluster.client().unwrap().admin().list().await.unwrap();
     assert_eq!(
         journals.iter().map(|journal| &journal.name).collect::<Vec<_>>(),
@@ -105,7 +104,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let moment = || format!("--at={}ms ago", since.elapsed().as_millis());
     let restore = ["restore", "--from", &archive, &moment()];
     let restored = run(&restore, &journal_flags(cluster, "operator", "moment")).unwrap();
-    assert!(restored.contains("Restoring the cluster as it was at "), "{restored}");
+    assert!(restored.contains("with the journal `kubernetes` as it was at "), "{restored}");
 
     run(&["restore", "--from", &archive, &moment(), "--file", &past_file], &[]).unwrap();
     assert_eq!(snapshot_status(&past_file)["revision"], revision);

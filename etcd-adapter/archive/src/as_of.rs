@@ -12,7 +12,7 @@ use journal_client::{
 };
 use proto::{JournalId, Position};
 
-use crate::journal::{read_only, up_to};
+use crate::journal::{bounds, read_only, up_to};
 
 pub struct AsOf {
     past: Arc<dyn Journal>,
@@ -52,7 +52,7 @@ impl Journal for AsOf {
     }
 
     async fn check_tail(&self) -> Result<Tail, Error> {
-        let start = self.past.check_tail().await?.start;
+        let start = bounds(&*self.past).await?.start;
         Ok(Tail { start, ..self.future.check_tail().await? })
     }
 
@@ -63,7 +63,7 @@ impl Journal for AsOf {
     async fn describe(&self) -> Result<Description, Error> {
         let mut past = self.past.describe().await?;
         past.checkpoints.retain(|it| it.registered.is_some_and(|checkpoint| checkpoint.position < self.until));
-        Ok(Description { tail: self.future.check_tail().await?.tail, ..past })
+        Ok(Description { tail: self.future.check_tail().await?.tail, closed: false, ..past })
     }
 
     async fn begin_checkpoint(&self, _: Option<JournalId>, _: u64) -> Result<JournalId, Error> {

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
@@ -11,9 +12,15 @@ use journal_client::{
     TailError, TailStream, TrimPolicy,
 };
 use object_store::path::Path;
-use proto::{JournalId, Position};
+use proto::{JournalId, Lineage, Position};
+use tokio::time::sleep;
 
 use crate::store::{Archive, Timeline};
+
+/// How often a closed journal is asked for its end, and the pause between attempts. Together they allow a follower to
+/// lag by five seconds.
+const DESCRIBE_TRIES: u32 = 50;
+const DESCRIBE_RETRY: Duration = Duration::from_millis(100);
 
 /// A read-only journal that reads from an archive. Its first entry is the one after its oldest checkpoint.
 #[derive(Clone)]
@@ -52,19 +59,19 @@ impl ArchivedJournal {
     ) -> anyhow::Result<(ArchivedJournal, Description)> {
         let (record, contents) = (archive.record(timeline).await?, archive.contents(timeline).await?);
         let history = Description {
-            id: JournalId(1),
+            id: JournalId(record.id),
             name: record.name,
             policy: TrimPolicy::Checkpointed,
             lineage: timeline.lineage,
             generation: timeline.generation,
-            replaces: Vec::new(),
+            replaces: record.replaces.into_iter().map(Lineage).collect(),
             filled_from: None,
             closed: false,
             start: bases.start.next(),
             tail: until,
             term: 0,
             leader: None,
-            cluster_id: "archive".into(),
+            cluster_id: record.cluster_id,
             nodes: Vec::new(),
             entry_bytes_max: record.entry_bytes_max,
             disk_bytes: 0,
@@ -85,6 +92,23 @@ fn described(registered: &Registered) -> Checkpoint {
         begun_ms: registered.registered_ms,
         registered: Some(*registered),
     }
+}
+
+/// The start and the tail of a journal, which may be closed.
+pub(crate) async fn bounds(journal: &dyn Journal) -> Result<Tail, Error> {
+    match journal.check_tail().await {
+        Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => {}
+        other => return other,
+    }
+    // Any node may answer `describe`, and only one that has applied the closing entry knows the final tail.
+    for _ in 0..DESCRIBE_TRIES {
+        let Description { start, tail, term, closed, .. } = journal.describe().await?;
+        if closed {
+            return Ok(Tail { start, tail, term });
+        }
+        sleep(DESCRIBE_RETRY).await;
+    }
+    Err(Error::Unavailable("the journal is closed, but no node has reported its end".into()))
 }
 
 pub(crate) fn read_only() -> Refusal {

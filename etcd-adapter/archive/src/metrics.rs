@@ -19,6 +19,7 @@ proto::declare_metrics! {
     Gauge archive_last_entry_timestamp_seconds "When the last archived entry was written to the journal";
     Gauge archive_last_checkpoint_timestamp_seconds "When the last archived checkpoint was registered";
     Gauge archive_last_verified_timestamp_seconds "When a trial restore last gave the right state";
+    Gauge archive_refuses_journal "1 while the journal does not continue the archived cluster, and is not archived";
     Counter archive_failures_total "Attempts to archive that failed; the log has the reasons";
     Counter archive_verify_failures_total "Trial restores that failed; the log has the reasons";
     Counter archive_gaps_total "Times that entries were trimmed before they were archived";
@@ -33,6 +34,8 @@ pub struct Metrics {
     pub last_entry: AtomicU64,
     pub last_checkpoint: AtomicU64,
     pub last_verified: AtomicU64,
+    /// 1 or 0.
+    pub refuses: AtomicU64,
     pub failures: AtomicU64,
     pub verify_failures: AtomicU64,
     pub gaps: AtomicU64,
@@ -50,6 +53,7 @@ impl Metrics {
         page.one(archive_last_entry_timestamp_seconds, get(&self.last_entry));
         page.one(archive_last_checkpoint_timestamp_seconds, get(&self.last_checkpoint));
         page.one(archive_last_verified_timestamp_seconds, get(&self.last_verified));
+        page.one(archive_refuses_journal, get(&self.refuses));
         page.one(archive_failures_total, get(&self.failures));
         page.one(archive_verify_failures_total, get(&self.verify_failures));
         page.one(archive_gaps_total, get(&self.gaps));

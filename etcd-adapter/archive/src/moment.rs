@@ -17,6 +17,7 @@ use futures::StreamExt;
 use journal_client::{Journal, Run, Tail};
 use proto::Position;
 
+use crate::journal::bounds;
 use crate::store::{Archive, Contents};
 
 /// Number of parts (objects in the archive) that are read to find the position for a moment. Reading starts at the last
@@ -187,9 +188,9 @@ pub async fn end_in_archive(archive: &Archive, contents: &Contents, moment: Mome
     search.found().with_context(|| format!("the archive begins after {moment}"))
 }
 
-/// Finds where a moment ends in a running journal.
+/// Finds where a moment ends in a running or closed journal.
 pub async fn end_in_journal(journal: &dyn Journal, moment: Moment) -> anyhow::Result<End> {
-    let Tail { start, tail, .. } = journal.check_tail().await?;
+    let Tail { start, tail, .. } = bounds(journal).await?;
     let mut search = Search::new(moment, tail)?;
     let mut next = match moment {
         Moment::Time(_) => start,

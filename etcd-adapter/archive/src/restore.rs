@@ -14,28 +14,58 @@ use journal_client::{Description, Journal};
 use proto::Position;
 
 use crate::journal::ArchivedJournal;
-use crate::store::{Archive, Timeline};
+use crate::moment::Moment;
+use crate::store::{Archive, Contents, JournalRecord, Timeline};
+
+/// Chooses the timeline that was the latest at a moment, and returns it with its contents. If the archive holds several
+/// clusters, prefers the journal `name`, and then the one that was written last.
+///
+/// A timeline that was replaced is never chosen, even if its replacement cannot be restored yet, because it may end
+/// with the state that the operator has just undone.
+pub async fn choose(archive: &Archive, name: Option<&str>, moment: Moment) -> anyhow::Result<(Timeline, Contents)> {
+    let mut timelines = archive.timelines().await?;
+    if let Moment::Time(time_ms) = moment {
+        // A generation is the time of its restore.
+        timelines.retain(|(timeline, _)| timeline.generation <= time_ms);
+    }
+    let mut candidates = Vec::new();
+    for (timeline, record) in &timelines {
+        let replaces = |(later, record): &(Timeline, Option<JournalRecord>)| {
+            let stands_in = record.as_ref().is_some_and(|record| record.replaces.contains(&timeline.lineage.0));
+            later.generation > timeline.generation && (later.lineage == timeline.lineage || stands_in)
+        };
+        if !timelines.iter().any(replaces) {
+            let contents = archive.contents(*timeline).await?;
+            let has_name = record.as_ref().zip(name).is_none_or(|(record, name)| record.name == name);
+            let written_ms = contents.timed_parts().next_back().map(|part| part.time_ms);
+            candidates.push(((has_name, written_ms), *timeline, contents));
+        }
+    }
+    let chosen = candidates.into_iter().max_by_key(|(rank, ..)| *rank);
+    let chosen = chosen.map(|(_, timeline, contents)| (timeline, contents));
+    chosen.with_context(|| format!("the archive has nothing for {moment}: see `etcd-adapter archive list`"))
+}
 
 /// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, the
-/// replayed state is compared with that checkpoint. During the replay, values are stored in a directory below `work`.
-pub async fn restore(journal: Arc<dyn Journal>, history: &Description, work: &Path) -> anyhow::Result<Content> {
+/// replayed state is compared with that checkpoint. `env` says where the values are stored.
+pub async fn restore(journal: Arc<dyn Journal>, history: &Description, env: &Env) -> anyhow::Result<Content> {
     let mut config = ephemeral([])?;
     // An adapter refuses to start if its largest allowed request does not fit into an entry of the journal. A request
     // limit of 0 passes that check with any journal, and does no harm, because a replay serves no clients.
     config.limits.request_bytes = 0;
-    Content::replay(&config, &env(work), journal, history).await
+    Content::replay(&config, env, journal, history).await
 }
 
 /// Does a trial restore of the newest state. The replay starts at the second-newest checkpoint, if possible, so that
 /// the replayed state can be compared with the newest checkpoint. Returns the positions between which the archive was
 /// replayed.
-pub async fn verify(archive: &Archive, timeline: Timeline, work: &Path) -> anyhow::Result<(Position, Position)> {
+pub async fn verify(archive: &Archive, timeline: Timeline, env: &Env) -> anyhow::Result<(Position, Position)> {
     let contents = archive.contents(timeline).await?;
     let end = contents.end().context("the archive is empty")?;
     let base = contents.bases_before(end).rev().take(2).last();
     let base = base.context("the archive has no checkpoint from which its newest entry can be reached")?;
     let (journal, history) = ArchivedJournal::after(archive, timeline, base..base.next(), end).await?;
-    restore(Arc::new(journal), &history, work).await?;
+    restore(Arc::new(journal), &history, env).await?;
     Ok((base, end))
 }
 

@@ -1,8 +1,8 @@
 //! The layout of an archive, in an object store or a directory.
 //!
 //! ```text
-//! LINEAGE-GENERATION/                          a timeline: within it, a position always names the same entry
-//!     journal                                  the journal's name and limits, as JSON
+//! LINEAGE-GENERATION-KEY/                      a timeline: within it, a position always names the same entry
+//!     journal                                  the journal's name, ids and limits, as JSON
 //!     entries/FROM-TO-TIME                     the entries of [FROM, TO), the latest of them admitted at TIME
 //!     checkpoints/POSITION/FROM-TO-TIME        pieces of the checkpoint at POSITION
 //!     checkpoints/POSITION/registered          the checkpoint's metadata, as JSON; written last
@@ -26,7 +26,9 @@ use anyhow::{Context, anyhow, ensure};
 use bytes::{Buf, Bytes};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
-use journal_client::{ContentHash, Description, Error, Registered, Run, RunReader, TailError, TailStream};
+use journal_client::{
+    ContentHash, Description, Error, JournalIdentity, Registered, Run, RunReader, TailError, TailStream,
+};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
@@ -46,28 +48,35 @@ const READ_AHEAD: usize = 2;
 /// Number of `registered` objects (the metadata of checkpoints) that are read concurrently.
 const RECORDS_AT_ONCE: usize = 16;
 
-/// A lineage and a generation of a journal. A restored journal has a different timeline from its source.
+/// The identity of an archived journal. Each import, restore and salvage has a timeline of its own, because it has a
+/// key of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timeline {
     pub lineage: Lineage,
     pub generation: u64,
+    pub key: u64,
 }
 
 impl fmt::Display for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}-{}", self.lineage.0, self.generation)
+        write!(f, "{:016x}-{}-{:016x}", self.lineage.0, self.generation, self.key)
     }
 }
 
 impl Timeline {
     pub fn of(journal: &Description) -> Timeline {
-        Timeline { lineage: journal.lineage, generation: journal.generation }
+        let JournalIdentity { key, lineage, generation } = journal.identity();
+        Timeline { lineage, generation, key }
+    }
+
+    pub fn identity(self) -> JournalIdentity {
+        JournalIdentity { key: self.key, lineage: self.lineage, generation: self.generation }
     }
 
     fn parse(name: &str) -> Option<Timeline> {
-        let (lineage, generation) = name.split_once('-')?;
-        let lineage = Lineage(u64::from_str_radix(lineage, 16).ok()?);
-        Some(Timeline { lineage, generation: generation.parse().ok()? })
+        let [lineage, generation, key] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
+        let hex = |text| u64::from_str_radix(text, 16).ok();
+        Some(Timeline { lineage: Lineage(hex(lineage)?), generation: generation.parse().ok()?, key: hex(key)? })
     }
 }
 
@@ -75,8 +84,14 @@ impl Timeline {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JournalRecord {
     format: u32,
+    /// The name under which the journal was in use.
     pub name: String,
     pub entry_bytes_max: u64,
+    /// The ids from which the timeline's key is computed.
+    pub cluster_id: String,
+    pub id: u64,
+    /// The other lineages that this journal stands in for.
+    pub replaces: Vec<u64>,
 }
 
 /// The metadata of an archived checkpoint.
@@ -194,7 +209,12 @@ impl Archive {
         let mut timelines = Vec::new();
         for directory in listed.common_prefixes {
             if let Some(timeline) = directory.filename().and_then(Timeline::parse) {
-                timelines.push((timeline, self.record(timeline).await.ok()));
+                let is_missing = |error: &object_store::Error| matches!(error, object_store::Error::NotFound { .. });
+                match self.record(timeline).await {
+                    // A store that does not answer proves nothing about the record.
+                    Err(error) if error.downcast_ref().is_some_and(|error| !is_missing(error)) => return Err(error),
+                    record => timelines.push((timeline, record.ok())),
+                }
             }
         }
         timelines.sort_by_key(|(timeline, _)| *timeline);
@@ -211,8 +231,14 @@ impl Archive {
     /// Creates the timeline of a journal. Idempotent.
     pub async fn begin(&self, journal: &Description) -> anyhow::Result<Timeline> {
         let timeline = Timeline::of(journal);
-        let (name, entry_bytes_max) = (journal.name.clone(), journal.entry_bytes_max);
-        let record = serde_json::to_vec(&JournalRecord { format: FORMAT, name, entry_bytes_max })?;
+        let record = serde_json::to_vec(&JournalRecord {
+            format: FORMAT,
+            name: journal.name.clone(),
+            entry_bytes_max: journal.entry_bytes_max,
+            cluster_id: journal.cluster_id.clone(),
+            id: journal.id.0,
+            replaces: journal.replaces.iter().map(|lineage| lineage.0).collect(),
+        })?;
         self.put(&self.directory(timeline).join("journal"), record).await?;
         Ok(timeline)
     }
@@ -475,7 +501,7 @@ mod tests {
 
     use super::*;
 
-    const TIMELINE: Timeline = Timeline { lineage: Lineage(7), generation: 1 };
+    const TIMELINE: Timeline = Timeline { lineage: Lineage(7), generation: 1, key: 9 };
 
     fn run(from: u64, to: u64) -> Run {
         let entry = |position: u64| {

@@ -16,7 +16,9 @@ use etcd_archive::journal::ArchivedJournal;
 use etcd_archive::moment::{Moment, end_in_journal};
 use etcd_archive::restore::{env, ephemeral, verify};
 use etcd_archive::store::{Archive, Contents};
-use journal_client::{ContentHash, Journal, Registered};
+use etcd_state::command::{EntryBody, decode, encode};
+use futures::StreamExt;
+use journal_client::{ContentHash, Entry, Journal, Registered};
 use proto::Position;
 use tokio::time::timeout;
 use world::{REQUEST_BYTES_MAX, TIMEOUT, World, any_moment_is_restored, get, memory_dir, put, restored, until};
@@ -60,7 +62,7 @@ async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
     copying.abort();
     assert_eq!(world.metrics.gaps.load(Ordering::Relaxed), 1);
     let work = tempfile::tempdir().unwrap();
-    let (base, end) = verify(&archive, timeline, work.path()).await.unwrap();
+    let (base, end) = verify(&archive, timeline, &env(work.path())).await.unwrap();
     assert!(base > archived && end >= contents.end().unwrap(), "replayed from {base} to {end}");
     assert!(ArchivedJournal::open(&archive, timeline, archived.next()).await.is_err(), "a moment in the gap");
 }
@@ -100,8 +102,9 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
 
     damage(dir.path(), "entries");
     let work = tempfile::tempdir().unwrap();
-    let verified =
-        timeout(TIMEOUT, verify(&archive, timeline, work.path())).await.expect("the verification ends at the damage");
+    let verified = timeout(TIMEOUT, verify(&archive, timeline, &env(work.path())))
+        .await
+        .expect("the verification ends at the damage");
     assert!(verified.is_err(), "a damaged entry was applied");
 }
 
@@ -128,14 +131,34 @@ async fn a_trial_restore_fails_if_a_content_hash_differs() {
     let has_newest = |contents: &Contents| contents.checkpoints.iter().any(|it| it.position == newest.position);
     until(&archive, timeline, |contents| has_newest(contents) && contents.end() > Some(newest.position)).await;
     copying.abort();
-    verify(&archive, timeline, memory_dir().path()).await.unwrap();
+    verify(&archive, timeline, &env(memory_dir().path())).await.unwrap();
 
     archive.register(timeline, Registered { hash: ContentHash(newest.hash.0 ^ 1), ..newest }).await.unwrap();
-    let error = verify(&archive, timeline, memory_dir().path()).await.unwrap_err().to_string();
+    let error = verify(&archive, timeline, &env(memory_dir().path())).await.unwrap_err().to_string();
     assert!(
         error.starts_with("the replayed state differs") && error.ends_with(&format!(" {}", newest.position)),
         "{error}"
     );
+}
+
+/// The archive ends with an entry whose producer began at a position at which this history has no `Hello`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trial_restore_fails_at_an_entry_of_another_history() {
+    let (world, archive) = (World::begin().await, Archive::open("memory:///spliced").unwrap());
+    world.put(0).await;
+    world.adapter.shutdown().await;
+    let timeline = archive.begin(&world.journal.describe().await.unwrap()).await.unwrap();
+    let run = world.journal.tail(Position(1)).await.unwrap().next().await.unwrap().unwrap();
+    archive.write(&archive.entries(timeline), vec![run.clone()]).await.unwrap();
+    verify(&archive, timeline, &env(memory_dir().path())).await.unwrap();
+
+    let last = run.entries.last().unwrap();
+    let body = EntryBody { producer: last.position, ..decode(last.payload.clone()).unwrap() };
+    let position = world.journal.append(Entry::new(encode(&body))).await.unwrap();
+    let spliced = world.journal.tail(run.to).await.unwrap().next().await.unwrap().unwrap();
+    archive.write(&archive.entries(timeline), vec![spliced]).await.unwrap();
+    let error = verify(&archive, timeline, &env(memory_dir().path())).await.unwrap_err().to_string();
+    assert!(error.starts_with(&format!("the entry at {position} belongs to another history")), "{error}");
 }
 
 /// An earlier moment can also be served without an archive, directly from the running journal, if that journal still

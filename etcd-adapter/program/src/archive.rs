@@ -11,14 +11,13 @@ use etcd_adapter::adapter::Adapter;
 use etcd_adapter::config::Journal as JournalConfig;
 use etcd_adapter::transfer::{unless_stopped, until_stopped};
 use etcd_archive::as_of::AsOf;
-use etcd_archive::copy::{Copier, Open};
+use etcd_archive::copy::Copier;
 use etcd_archive::journal::ArchivedJournal;
-use etcd_archive::metrics::{self, Metrics};
+use etcd_archive::metrics;
 use etcd_archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
-use etcd_archive::restore::{env, ephemeral, verify};
-use etcd_archive::store::{Archive, Contents, Timeline};
-use futures::FutureExt;
-use journal_client::{Cluster, Description, Journal, Settings, TcpConnector};
+use etcd_archive::restore::{choose, env, ephemeral, verify};
+use etcd_archive::store::Archive;
+use journal_client::{Cluster, Description, Error, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -30,6 +29,9 @@ use crate::work::Work;
 /// restore. This is the shortest time between two such listings. The limit exists because object stores charge for each
 /// request.
 const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
+/// How long a command waits for a leader. It is longer than an adapter's wait, because one slow election must not fail
+/// a long restore, nor be reported as a lost majority.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Marks a `--from` that names a running journal instead of an archive.
 pub const JOURNAL_PREFIX: &str = "journal:";
 
@@ -134,7 +136,7 @@ pub struct When {
     /// [default: the newest moment]
     #[arg(long, value_name = "MOMENT")]
     at: Option<Moment>,
-    /// The timeline, if the archive has several: see `archive list` [default: the one that was written last]
+    /// The timeline, if the archive has several: see `archive list` [default: the latest one at that moment]
     #[arg(long)]
     timeline: Option<String>,
 }
@@ -149,8 +151,9 @@ pub async fn run(command: Command) -> anyhow::Result<()> {
 
 pub async fn rehearse(Rehearse { from, work }: Rehearse) -> anyhow::Result<()> {
     let archive = Archive::open(&from)?;
-    let (timeline, _) = choose(&archive, None).await?;
-    let (base, end) = unless_stopped(verify(&archive, timeline, work.begin()?.path())).await?;
+    let (timeline, _) = choose(&archive, None, Moment::Newest).await?;
+    let work = work.begin()?;
+    let (base, end) = unless_stopped(verify(&archive, timeline, &env(work.path()))).await?;
     println!("The archive restores the right state: replayed from {base} to {end}.");
     Ok(())
 }
@@ -171,36 +174,37 @@ async fn serve(Serve { from, when, work, journal, flags }: Serve) -> anyhow::Res
     Ok(())
 }
 
-fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
+pub fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
     let connector = Arc::new(TcpConnector::new(journal.tls.clone(), journal.allow_plaintext)?);
-    Ok(Cluster::new(journal.endpoints.clone(), connector, Settings::default())?)
+    Ok(Cluster::new(
+        journal.endpoints.clone(),
+        connector,
+        Settings { leader_timeout: LEADER_TIMEOUT, ..Settings::default() },
+    )?)
 }
 
 async fn archive(run: Run) -> anyhow::Result<()> {
     let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal } = run;
     let journal = journal.journal()?;
     let (archive, cluster) = (Archive::open(&to)?, connect(&journal)?);
-    let metrics = Arc::new(Metrics::default());
     let listener = TcpListener::bind(&metrics_listen).await;
     let listener = listener.with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
-    let name = journal.name.clone();
-    let open: Open = Arc::new(move || {
-        let (cluster, name) = (cluster.clone(), name.clone());
-        async move { Ok(Arc::new(cluster.journal(&name).await?) as Arc<dyn Journal>) }.boxed()
-    });
-    let copier = Copier { open, archive: archive.clone(), every, checkpoint_every, keep, metrics: metrics.clone() };
+    let copier =
+        Copier { every, checkpoint_every, keep, ..Copier::new(cluster, journal.name.clone(), archive.clone()) };
+    let (name, metrics) = (journal.name.as_str(), &copier.metrics);
     let verifying = async {
         if verify_every.is_zero() {
             return;
         }
-        // Run the first trial as soon as the archive can be restored, because an archiver that is restarted often may
-        // never run for a whole `verify_every`. If the wait times out, run the trial anyway: it fails, and logs why
-        // nothing can be restored.
-        let _ = timeout(verify_every, until_restorable(&archive, every)).await;
         loop {
+            // Run the first trial as soon as the archive can be restored, because an archiver that is restarted often
+            // may never run for a whole `verify_every`. Later trials wait too, because a new timeline may have just
+            // begun. If the wait times out, run the trial anyway: it fails, and logs why nothing can be restored.
+            let _ = timeout(verify_every, until_restorable(&archive, name, every)).await;
             let verified = async {
-                let (timeline, _) = choose(&archive, None).await?;
-                verify(&archive, timeline, work.begin()?.path()).await
+                let (timeline, _) = choose(&archive, Some(name), Moment::Newest).await?;
+                let work = work.begin()?;
+                verify(&archive, timeline, &env(work.path())).await
             };
             match verified.await {
                 Ok((base, end)) => {
@@ -221,31 +225,15 @@ async fn archive(run: Run) -> anyhow::Result<()> {
 
 /// Waits until the archive can be replayed up to its end. `every` is the interval at which the copier writes to the
 /// archive, so checking more often would find nothing new.
-async fn until_restorable(archive: &Archive, every: Duration) {
+async fn until_restorable(archive: &Archive, name: &str, every: Duration) {
     loop {
         sleep(every.max(LIST_EVERY_MIN)).await;
-        if let Ok((_, contents)) = choose(archive, None).await
+        if let Ok((_, contents)) = choose(archive, Some(name), Moment::Newest).await
             && contents.end().is_some_and(|end| contents.bases_before(end).next().is_some())
         {
             return;
         }
     }
-}
-
-/// Chooses the timeline with this name, or by default the one written last. Returns it with its archived contents.
-async fn choose(archive: &Archive, name: Option<&str>) -> anyhow::Result<(Timeline, Contents)> {
-    let mut chosen: Option<(Timeline, Contents)> = None;
-    let written = |contents: &Contents| contents.timed_parts().next_back().map(|part| part.time_ms);
-    for (timeline, _) in archive.timelines().await? {
-        if name.is_some_and(|name| name != timeline.to_string()) {
-            continue;
-        }
-        let contents = archive.contents(timeline).await?;
-        if chosen.as_ref().is_none_or(|(_, chosen)| written(&contents) > written(chosen)) {
-            chosen = Some((timeline, contents));
-        }
-    }
-    chosen.context("the archive is empty, or lacks the requested timeline: see `etcd-adapter archive list`")
 }
 
 /// A journal that ends at a moment.
@@ -255,6 +243,8 @@ pub struct Past {
     /// The journal's description, with its checkpoints. Whenever a replay reaches the position of one of these
     /// checkpoints, the replayed state is compared with that checkpoint.
     pub history: Description,
+    /// The highest generation in the archive, or the journal's own.
+    pub generation_max: u64,
 }
 
 /// Opens an archive or a running journal. `journal` says how to reach the latter.
@@ -266,23 +256,45 @@ pub async fn open(
     let moment = when.at.unwrap_or(Moment::Newest);
     if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
         let journal = JournalConfig { name: name.parse()?, ..journal()? };
-        let running: Arc<dyn Journal> = Arc::new(connect(&journal)?.journal(&journal.name).await?);
-        let end = end_in_journal(&*running, moment).await?;
+        let opened = async {
+            let running: Arc<dyn Journal> = Arc::new(connect(&journal)?.journal(&journal.name).await?);
+            anyhow::Ok((end_in_journal(&*running, moment).await?, running))
+        };
+        let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
+            Some(Error::Unavailable(_)) => error.context(
+                "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If a \
+                 majority is lost for good, restore from the adapters onto new nodes (see lost-majority.md)",
+            ),
+            _ => error,
+        })?;
         let journal = AsOf::new(running, end.until).await?;
         let history = journal.describe().await?;
-        return Ok(Past { journal: Arc::new(journal), end, history });
+        return Ok(Past { journal: Arc::new(journal), end, generation_max: history.generation, history });
     }
     let archive = Archive::open(from)?;
-    let (timeline, contents) = choose(&archive, when.timeline.as_deref()).await?;
-    let end = end_in_archive(&archive, &contents, moment).await?;
-    let (journal, history) = ArchivedJournal::open(&archive, timeline, end.until).await?;
-    Ok(Past { journal: Arc::new(journal), end, history })
+    let timelines: Vec<_> = archive.timelines().await?.into_iter().map(|(timeline, _)| timeline).collect();
+    let (timeline, contents) = match &when.timeline {
+        Some(name) => {
+            let named = timelines.iter().find(|timeline| timeline.to_string() == *name);
+            let timeline = *named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
+            (timeline, archive.contents(timeline).await?)
+        }
+        None => choose(&archive, journal().ok().as_ref().map(|journal| journal.name.as_str()), moment).await?,
+    };
+    let opened = async {
+        let end = end_in_archive(&archive, &contents, moment).await?;
+        anyhow::Ok((end, ArchivedJournal::open(&archive, timeline, end.until).await?))
+    };
+    let advice = || format!("cannot restore {moment} of the timeline {timeline} (--timeline chooses another)");
+    let (end, (journal, history)) = opened.await.with_context(advice)?;
+    let generation_max = timelines.iter().map(|timeline| timeline.generation).max().unwrap_or_default();
+    Ok(Past { journal: Arc::new(journal), end, history, generation_max })
 }
 
 async fn list(archive: &Archive) -> anyhow::Result<()> {
     let row = |cells: [&str; 6]| {
         let [timeline, journal, from, to, checkpoints, size] = cells;
-        println!("{timeline:<20}  {journal:<16}  {from:<19}  {to:<19}  {checkpoints:>11}  {size:>9}");
+        println!("{timeline:<47}  {journal:<16}  {from:<19}  {to:<19}  {checkpoints:>11}  {size:>9}");
     };
     row(["TIMELINE", "JOURNAL", "FIRST MOMENT (UTC)", "LAST MOMENT (UTC)", "CHECKPOINTS", "SIZE"]);
     for (timeline, record) in archive.timelines().await? {

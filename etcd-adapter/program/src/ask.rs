@@ -33,6 +33,13 @@ struct Adapters {
     /// Client addresses of adapters
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     endpoints: Vec<String>,
+    #[command(flatten)]
+    certificates: Certificates,
+}
+
+/// The TLS files for calls to adapters.
+#[derive(Args)]
+pub struct Certificates {
     /// Use TLS, and verify the adapters' certificates with these CA certificates
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
@@ -164,6 +171,25 @@ fn print_clients(before: &[Client], mut now: Vec<Client>) {
     println!("Changes and writes are counted since this adapter process started. Rates are averages over {seconds} s.");
 }
 
+impl Certificates {
+    fn tls(&self) -> Option<Tls> {
+        let identity = self.cert_file.clone().zip(self.key_file.clone()).map(|(cert, key)| Identity { cert, key });
+        self.ca_file.clone().map(|ca| Tls { ca, identity, server_name: None })
+    }
+
+    /// Returns an address without its scheme, and the TLS settings for it.
+    pub fn address<'a>(&self, address: &'a str) -> anyhow::Result<(&'a str, Option<Tls>)> {
+        Ok(match (address.strip_prefix("https://"), address.strip_prefix("http://")) {
+            (Some(bare), _) => (
+                bare,
+                Some(self.tls().context("an https address needs --ca-file to verify the adapter's certificate")?),
+            ),
+            (_, Some(bare)) => (bare, None),
+            (None, None) => (address, self.tls()),
+        })
+    }
+}
+
 impl Adapters {
     /// Asks all adapters at the same time, and prints their answers in order. Fails if any adapter does not respond.
     async fn each<T>(
@@ -183,21 +209,9 @@ impl Adapters {
         Ok(())
     }
 
-    fn tls(&self) -> Option<Tls> {
-        let identity = self.cert_file.clone().zip(self.key_file.clone()).map(|(cert, key)| Identity { cert, key });
-        self.ca_file.clone().map(|ca| Tls { ca, identity, server_name: None })
-    }
-
     /// Fetches an HTTP page from an adapter.
     async fn ask(&self, address: &str, path: &str) -> anyhow::Result<String> {
-        let (bare, tls) = match (address.strip_prefix("https://"), address.strip_prefix("http://")) {
-            (Some(bare), _) => (
-                bare,
-                Some(self.tls().context("an https address needs --ca-file to verify the adapter's certificate")?),
-            ),
-            (_, Some(bare)) => (bare, None),
-            (None, None) => (address, self.tls()),
-        };
+        let (bare, tls) = self.certificates.address(address)?;
         let asking = async {
             let stream = TcpStream::connect(bare).await?;
             let Some(tls) = tls else { return get(stream, bare, path).await };

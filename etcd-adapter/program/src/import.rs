@@ -1,8 +1,8 @@
 //! `etcd-adapter import`: creates a new journal from an etcd snapshot, or from the data directory of a stopped etcd.
 //! An import keeps the revisions, because it continues a cluster from its last state.
 //!
-//! The source is not changed. The journal is created only after the whole source has been read, and is deleted if it
-//! cannot be filled.
+//! The source is not changed. The journal is created only after the whole source has been read, and gets its name only
+//! when it is complete.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -10,9 +10,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use etcd_adapter::replica::store::{RocksOptions, Store};
-use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped};
+use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
+use etcd_archive::metrics::now_ms;
 use etcd_file::{LogEnd, Reader, Tail};
+use journal_client::{FillingKind, Published};
 
+use crate::archive::connect;
 use crate::flags::JournalFlags;
 use crate::work::Work;
 
@@ -40,22 +43,34 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
-    fill(&args.journal, &args.source, args.wal_dir, &args.work, false).await
+    let journal = args.journal.journal()?;
+    let name = &journal.name;
+    let destination = Destination::new(connect(&journal)?, name.clone(), FillingKind::Import);
+    destination.check().await?;
+    let work = args.work.begin()?;
+    let mut content = unless_stopped(read(&args.source, args.wal_dir, work.path())).await?;
+    publish(&destination, &mut content).await?;
+    println!("The journal `{name}` has {}.", summary(&content));
+    println!("Next: start adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had.");
+    print_log_end(&content);
+    Ok(())
 }
 
-/// Creates a journal from etcd's files. For `raise`, see [`Destination::fill`].
-pub async fn fill(
-    journal: &JournalFlags,
-    source: &Path,
-    wal_dir: Option<PathBuf>,
-    work: &Work,
-    raise: bool,
-) -> anyhow::Result<()> {
-    let destination = Destination::new(journal.journal()?).await?;
-    let work = work.begin()?;
-    let reading = read(source, wal_dir, Store::rocks(work.path(), &RocksOptions::default())?);
-    let mut content = unless_stopped(reading).await.with_context(|| format!("cannot read {}", source.display()))?;
-    destination.fill(&mut content, raise).await?;
+/// Fills and publishes the journal, and shows the progress.
+pub async fn publish(destination: &Destination, content: &mut Content) -> anyhow::Result<Published> {
+    let mut line = Line::new("written", content.state().logical_bytes());
+    let published =
+        until_stopped(destination.publish(content, now_ms(), &mut |rows, bytes| line.show(rows, bytes))).await?;
+    published.context("interrupted: run this command again")?
+}
+
+pub fn summary(content: &Content) -> String {
+    let state = content.state();
+    let (keys, leases, users) = (state.index().live(), state.leases().len(), state.auth().users().len());
+    format!("revision {}, {keys} keys, {leases} leases and {users} users", state.revision())
+}
+
+pub fn print_log_end(content: &Content) {
     if let Some(LogEnd { term, index }) = content.log_end {
         println!(
             "This member's log ends at term {term}, index {index}. If the cluster had several members, import each \
@@ -63,11 +78,10 @@ pub async fn fill(
              another member may lack acknowledged writes."
         );
     }
-    Ok(())
 }
 
 /// Reads a snapshot file, or the database and the WAL in the data directory of an etcd member.
-async fn read(source: &Path, wal_dir: Option<PathBuf>, store: Store) -> anyhow::Result<Content> {
+pub async fn read(source: &Path, wal_dir: Option<PathBuf>, work: &Path) -> anyhow::Result<Content> {
     let member = source.join("member");
     let is_member = source.is_dir();
     ensure!(
@@ -75,13 +89,24 @@ async fn read(source: &Path, wal_dir: Option<PathBuf>, store: Store) -> anyhow::
         "a member's database file lacks the latest writes: pass the data directory, which also contains the WAL"
     );
     let database = if is_member { member.join("snap/db") } else { source.to_owned() };
-    let mut reader = Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
+    let reader = Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
     let log: Option<Tail<BufReader<File>>> = if is_member {
         let dir = wal_dir.unwrap_or_else(|| member.join("wal"));
         Some(Tail::open(&dir, &reader).with_context(|| format!("cannot read {}", dir.display()))?)
     } else {
         None
     };
-    let mut line = Line::new("read", std::fs::metadata(&database)?.len());
+    let content = read_database(reader, log, std::fs::metadata(&database)?.len(), work).await;
+    content.with_context(|| format!("cannot read {}", source.display()))
+}
+
+/// Reads a database of `bytes` bytes into a new store in `work`, and shows the progress.
+pub async fn read_database(
+    mut reader: Reader<File>,
+    log: Option<Tail<BufReader<File>>>,
+    bytes: u64,
+    work: &Path,
+) -> anyhow::Result<Content> {
+    let (store, mut line) = (Store::rocks(work, &RocksOptions::default())?, Line::new("read", bytes));
     Content::read(&mut reader, log, store, &mut |rows, bytes| line.show(rows, bytes)).await
 }

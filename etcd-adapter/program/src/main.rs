@@ -10,6 +10,7 @@ mod archive;
 mod ask;
 mod flags;
 mod import;
+mod rescue;
 mod restore;
 mod work;
 
@@ -29,6 +30,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// Exit code for a bad command line, as with etcd.
 const USAGE: u8 = 2;
 
+/// The log filter of commands: warnings, and the progress of a replay.
+const COMMAND_LOG: &str = "warn,etcd_adapter::replica::boot::progress=info";
+
 const HELP: &str = "\
 Without a command, this program is an adapter. Every flag can also be set by a variable: ETCD_NAME for --name, but \
 JOURNAL_ENDPOINTS for --journal-endpoints, and likewise for all --journal-* flags. Most other etcd flags are accepted \
@@ -43,7 +47,7 @@ Examples:
 enum Command {
     /// Create a journal from an etcd snapshot or a stopped etcd's data directory, with the same revisions
     Import(import::Args),
-    /// Create a journal from an earlier state: a snapshot, etcd's data directory, an archive or a running journal
+    /// Create or replace a journal from a snapshot, an archive, a journal, running adapters or a data directory
     Restore(restore::Args),
     /// Copy a journal to object storage continuously, and look at what was copied
     #[command(subcommand)]
@@ -85,7 +89,7 @@ fn main() -> ExitCode {
 /// Starts logging and a runtime, and runs a subcommand.
 fn start(command: Command) -> anyhow::Result<()> {
     let is_server = matches!(command, Command::Archive(archive::Command::Run(_) | archive::Command::Serve(_)));
-    let level = std::env::var("RUST_LOG").unwrap_or_else(|_| if is_server { "info" } else { "warn" }.into());
+    let level = std::env::var("RUST_LOG").unwrap_or_else(|_| if is_server { "info" } else { COMMAND_LOG }.into());
     Log { level, json: false, outputs: Vec::new() }.begin(drop)?;
     // Reading a state blocks this thread for short periods. Worker threads keep the connections running meanwhile.
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;

@@ -4,40 +4,55 @@
 //! any that clients may remember. The source is not changed.
 
 use std::fs::File;
-use std::io::{BufWriter, Write};
+use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use etcd_adapter::config::LoadError;
+use etcd_adapter::replica::boot::{is_data_directory, read_stopped};
 use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped};
-use etcd_archive::restore::restore;
+use etcd_archive::moment::time;
+use etcd_archive::restore::{env, restore};
+use etcd_file::Reader;
+use journal_client::FillingKind;
 
-use crate::archive::{JOURNAL_PREFIX, Past, When, open};
+use crate::archive::{JOURNAL_PREFIX, Past, When, connect, open};
 use crate::flags::JournalFlags;
 use crate::import;
-use crate::work::Work;
+use crate::rescue::{Access, Fetched, names_adapters};
+use crate::work::{Work, WorkDir};
 
 #[derive(clap::Args)]
 #[command(
-    mut_arg("journal", |flag| flag.help("The journal to create [default: kubernetes]")),
+    mut_arg("journal", |flag| flag.help("The journal to create or replace [default: kubernetes]")),
     after_help = "\
-Revisions are raised, so that clients list again instead of trusting their caches. Stop the API servers first.
+Revisions are raised, so that clients list again instead of trusting their caches. Stop the API servers first. An \
+interrupted restore can be run again.
 
 Examples:
-  etcd-adapter restore --from backup.db --journal restored --journal-endpoints 10.0.0.1:7400
-  etcd-adapter restore --from s3://backup/prod --at '2 hours ago' \\
-    --journal restored --journal-endpoints 10.0.0.1:7400
-  etcd-adapter restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db
+  etcd-adapter restore --from backup.db --replace --journal-endpoints 10.0.0.1:7400
+  etcd-adapter restore --from s3://backup/prod --at '2 hours ago' --replace --dry-run \\
+    --journal-endpoints 10.0.0.1:7400
+  etcd-adapter restore --from http://10.0.0.11:2379,http://10.0.0.12:2379 --replace \\
+    --journal-endpoints 10.0.0.1:7400
+  etcd-adapter restore --from /run/etcd-adapter --file rescue.db
   etcd-adapter restore --from journal:kubernetes --from-endpoints 10.0.0.1:7400 \\
-    --journal-endpoints 10.0.1.1:7400"
+    --journal copy --journal-endpoints 10.0.1.1:7400"
 )]
 pub struct Args {
-    /// An etcd snapshot, a stopped etcd's data directory, an archive (a URL or a directory), or `journal:NAME` to read
-    /// the untrimmed entries of a running journal
+    /// A snapshot file; an archive (a URL or a directory); `journal:NAME`, a running or closed journal; the client URLs
+    /// of running adapters, of which the furthest is taken; or the data directory of a stopped adapter or etcd
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]
     when: When,
+    /// Take the name of the journal in use, which is closed and kept. Adapters and the archiver follow by themselves,
+    /// also onto new nodes. Without this flag, the new journal is a separate cluster
+    #[arg(long, conflicts_with = "file")]
+    replace: bool,
+    /// Read the source and print what would be restored and lost, but change nothing
+    #[arg(long)]
+    dry_run: bool,
     /// Nodes of the journal in `--from journal:NAME`, if it is in another cluster [default: --journal-endpoints]
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
     from_endpoints: Vec<String>,
@@ -51,62 +66,174 @@ pub struct Args {
     work: Work,
     #[command(flatten)]
     journal: JournalFlags,
+    #[command(flatten)]
+    access: Access,
+}
+
+/// What `--from` names.
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    /// An archive or a journal, which have many moments.
+    Entries,
+    Adapters,
+    StoppedAdapter,
+    /// A snapshot file, or etcd's data directory.
+    EtcdFiles,
 }
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
-    let Args { from, when, from_endpoints, wal_dir, file, work, journal } = args;
-    let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
-    let is_journal = from.starts_with(JOURNAL_PREFIX);
-    ensure!(is_journal || from_endpoints.is_empty(), usage("--from-endpoints needs --from journal:NAME"));
-    if let Some(file) = &file {
+    if let Some(file) = &args.file {
         ensure!(!file.exists(), "{} exists already", file.display());
     }
-    let path = Path::new(&from);
-    ensure!(is_journal || from.contains("://") || path.try_exists()?, "{from} does not exist");
-    // A directory is either etcd's or an archive. Only etcd's has `member`.
-    if path.is_file() || path.join("member").is_dir() {
-        ensure!(
-            when == When::default() && file.is_none(),
-            usage("--at, --timeline and --file need an archive or a journal as the source, not etcd's files")
+    let kind = args.kind()?;
+    if let Some(file) = &args.file {
+        let work = args.work.begin()?;
+        let content = unless_stopped(args.read(kind, work.path())).await?;
+        if args.dry_run {
+            println!("{DRY_RUN}");
+            return Ok(());
+        }
+        return write_file(&content, file).with_context(|| format!("cannot write {}", file.display()));
+    }
+    let journal = args.journal.journal()?;
+    let (name, filling) = (&journal.name, if args.replace { FillingKind::Replacement } else { FillingKind::Copy });
+    let destination = Destination::new(connect(&journal)?, name.clone(), filling);
+    // A dry run reads the source first, so that an operator can compare sources before the new nodes run.
+    if !args.dry_run {
+        destination.check().await?;
+    }
+    let work = args.work.begin()?;
+    let mut content = unless_stopped(args.read(kind, work.path())).await?;
+    let print = &mut |line| println!("{line}");
+    if args.dry_run {
+        let replaced = destination.check().await?;
+        destination.report_loss(&content, replaced.as_ref(), print).await;
+        println!("{DRY_RUN}");
+        return Ok(());
+    }
+    let published = import::publish(&destination, &mut content).await?;
+    println!("The journal `{name}` is published, as of {} UTC.", time(published.description.generation));
+    if let Some(closed) = &published.closed {
+        println!("The journal that had this name is closed, and kept as `{}` until you delete it.", closed.name);
+    }
+    // Delete the copy of the data first, because counting the lost writes may take long, and may be interrupted.
+    drop(work);
+    destination.report_loss(&content, published.closed.as_ref(), print).await;
+    if args.replace {
+        println!("Next: running adapters and the archiver follow by themselves. Start the API servers.");
+    } else {
+        println!(
+            "Next: start new adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had. \
+             Adapters that have served another journal follow only a restore with --replace."
         );
-        return import::fill(&journal, path, wal_dir, &work, true).await;
     }
-    ensure!(wal_dir.is_none(), usage("--wal-dir needs etcd's data directory as the source"));
+    Ok(())
+}
 
-    let source = || {
-        let mut source = journal.journal()?;
-        if !from_endpoints.is_empty() {
-            source.endpoints.clone_from(&from_endpoints);
-        }
-        anyhow::Ok(source)
-    };
-    let work = work.begin()?;
-    let replay = async {
-        let Past { journal, end, history } = open(&from, &when, source).await?;
-        println!("Restoring the cluster as it was at {end}.");
-        restore(journal, &history, work.path()).await
-    };
-    match file {
-        Some(file) => write_file(&unless_stopped(replay).await?, &file),
-        None => {
-            let destination = Destination::new(journal.journal()?).await?;
-            destination.fill(&mut unless_stopped(replay).await?, true).await
-        }
+const DRY_RUN: &str = "This was a dry run: nothing was changed.";
+
+impl Args {
+    /// Finds out what `--from` names, and checks that the other flags suit it.
+    fn kind(&self) -> anyhow::Result<Kind> {
+        let (from, path) = (&self.from, Path::new(&self.from));
+        let is_journal = from.starts_with(JOURNAL_PREFIX);
+        let kind = if names_adapters(from) {
+            Kind::Adapters
+        } else if is_journal || from.contains("://") {
+            Kind::Entries
+        } else {
+            let exists = path.try_exists().with_context(|| format!("cannot read {from}"))?;
+            ensure!(exists, "{from} does not exist (a running adapter is named by its URL, as in http://HOST:PORT)");
+            // Look for an adapter's files first, because an adapter may run in a directory that etcd has left.
+            if is_data_directory(path) {
+                Kind::StoppedAdapter
+            } else if path.is_file() || path.join("member").is_dir() {
+                Kind::EtcdFiles
+            } else {
+                Kind::Entries
+            }
+        };
+        let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
+        ensure!(is_journal || self.from_endpoints.is_empty(), usage("--from-endpoints needs --from journal:NAME"));
+        ensure!(
+            kind == Kind::Entries || self.when == When::default(),
+            usage("--at and --timeline need an archive or a journal as the source")
+        );
+        ensure!(
+            kind == Kind::EtcdFiles || self.wal_dir.is_none(),
+            usage("--wal-dir needs etcd's data directory as the source")
+        );
+        Ok(kind)
     }
+
+    /// Reads the source, and prints what it is and holds.
+    async fn read(&self, kind: Kind, work: &Path) -> anyhow::Result<Content> {
+        let (from, path) = (&self.from, Path::new(&self.from));
+        let content = match kind {
+            Kind::Entries => self.replay(work).await?,
+            Kind::Adapters => self.rescue(work).await?,
+            Kind::StoppedAdapter => read_stopped_adapter(path)?,
+            Kind::EtcdFiles => {
+                println!("Source: {from}.");
+                import::read(path, self.wal_dir.clone(), work).await?
+            }
+        };
+        let position = content.source.map(|source| format!(", up to position {}", source.position));
+        println!("It has {}{}.", import::summary(&content), position.unwrap_or_default());
+        import::print_log_end(&content);
+        Ok(content)
+    }
+
+    async fn replay(&self, work: &Path) -> anyhow::Result<Content> {
+        let nodes = || {
+            let mut nodes = self.journal.journal()?;
+            if !self.from_endpoints.is_empty() {
+                nodes.endpoints.clone_from(&self.from_endpoints);
+            }
+            anyhow::Ok(nodes)
+        };
+        let Past { journal, end, history, generation_max } = open(&self.from, &self.when, nodes).await?;
+        println!("Source: {}, with the journal `{}` as it was at {end}.", self.from, history.name);
+        let mut content = restore(journal, &history, &env(work)).await?;
+        content.generation_above = generation_max;
+        Ok(content)
+    }
+
+    async fn rescue(&self, work: &Path) -> anyhow::Result<Content> {
+        let Fetched { file, url, revision, silent } = self.access.fetch(&self.from, work).await?;
+        println!("Source: the adapter {url}. The furthest of all adapters has every acknowledged write.");
+        if !silent.is_empty() {
+            println!("May be lost: the last writes that were acknowledged by {}.", silent.join(", "));
+        }
+        let bytes = file.metadata()?.len();
+        let content = import::read_database(Reader::new(file)?, None, bytes, work).await?;
+        ensure!(content.state().revision() >= revision, "{url} sent an older state than it reported: try again");
+        Ok(content)
+    }
+}
+
+fn read_stopped_adapter(dir: &Path) -> anyhow::Result<Content> {
+    println!("Source: the store in {}.", dir.display());
+    let (journal, store, state) = read_stopped(dir)?;
+    if let Some(dispute) = store.origin()?.and_then(|origin| origin.dispute) {
+        println!("Prefer another adapter's store, because in this one {dispute}.");
+    }
+    println!("May be lost: what other adapters hold beyond this store, and the last minute if this one was killed.");
+    Ok(Content::of_store(journal, store, state))
 }
 
 fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut file = BufWriter::new(tempfile::NamedTempFile::new_in(directory)?);
+    let beside = WorkDir::below(directory)?;
+    let mut file = BufWriter::new(tempfile::NamedTempFile::new_in(beside.path())?);
     let mut line = Line::new("written", content.state().logical_bytes());
     content.write_file(&mut file, &mut |rows, bytes| line.show(rows, bytes))?;
     drop(line);
-    file.flush()?;
     let file = file.into_inner().map_err(|error| error.into_error())?;
     file.as_file().sync_all()?;
     let _: File = file.persist_noclobber(path)?;
-    let state = content.state();
-    println!("{} has revision {} and {} keys.", path.display(), state.revision(), state.index().live());
+    File::open(directory)?.sync_all()?;
+    println!("{} is written.", path.display());
     println!("Next: `etcd-adapter restore --from {}`, or `etcdutl snapshot restore`.", path.display());
     Ok(())
 }

@@ -1,78 +1,107 @@
 //! The new journal that a state is written to.
-
-use std::sync::Arc;
+//!
+//! The state goes into a *filling*: a journal that no lookup by name finds until it is published. So a transfer may be
+//! killed at any point, and run again. This module uses no signals, clock, threads or stdout, because the simulation
+//! runs it too.
 
 use anyhow::{Context, ensure};
-use journal_client::{Cluster, FillingKind, NewFilling, Settings, TcpConnector, TrimPolicy};
+use journal_client::{Cluster, Description, Error, FillingKind, Journal, NewFilling, Published, TrimPolicy};
 use proto::{JournalName, Position};
 
-use super::{Content, FIRST, Line};
-use crate::config::Journal;
+use super::{Content, FIRST, Progress, loss};
 
 /// The journal that a transfer will create.
 pub struct Destination {
     cluster: Cluster,
     name: JournalName,
+    kind: FillingKind,
 }
 
 impl Destination {
-    /// Fails if the journal exists.
-    pub async fn new(journal: Journal) -> anyhow::Result<Destination> {
-        let Journal { name, endpoints, tls, allow_plaintext, .. } = journal;
-        let connector = Arc::new(TcpConnector::new(tls, allow_plaintext)?);
-        let destination = Destination { cluster: Cluster::new(endpoints, connector, Settings::default())?, name };
-        let journals = destination.cluster.admin().list().await.context("cannot list the journals of the cluster")?;
-        ensure!(journals.iter().all(|journal| journal.name != destination.name.as_str()), destination.exists());
-        Ok(destination)
+    pub fn new(cluster: Cluster, name: JournalName, kind: FillingKind) -> Destination {
+        Destination { cluster, name, kind }
     }
 
-    fn exists(&self) -> String {
+    /// Fails if a filling cannot succeed, so that the caller finds out before it reads a large source. Returns the
+    /// journal that would be replaced. Changes nothing.
+    pub async fn check(&self) -> anyhow::Result<Option<Description>> {
         let name = &self.name;
-        format!(
-            "the journal `{name}` exists already: choose another name with --journal, or, if an interrupted import or \
-             restore left it behind, run `journal delete {name}`"
-        )
+        let journals = self.cluster.admin().list().await.map_err(|error| {
+            let advice = match error {
+                Error::Unavailable(_) => {
+                    "no majority of the journal's nodes answers. If the nodes use TLS, pass an administrator's \
+                     certificate (--journal-ca-file, --journal-cert-file, --journal-key-file). If a majority is lost \
+                     for good, start new nodes, and run this command again (see lost-majority.md)"
+                }
+                _ => "cannot list the journals of the cluster",
+            };
+            anyhow::Error::new(error).context(advice)
+        })?;
+        let Some(holder) = journals.iter().find(|journal| journal.name == name.as_str()) else { return Ok(None) };
+        let advice = match self.kind {
+            FillingKind::Import => format!("if it was never used, run `journal delete {name}`"),
+            _ => "add --replace to close it and take its name".to_owned(),
+        };
+        ensure!(
+            matches!(self.kind, FillingKind::Replacement),
+            "the journal `{name}` exists already: choose another name with --journal, or, {advice}"
+        );
+        let described = self.cluster.journal_with_id(holder.id).describe().await;
+        Ok(Some(described.with_context(|| format!("cannot describe the journal `{name}`"))?))
     }
 
-    /// Creates the journal with this content. On failure, no journal is left behind. Set `raise` if clients may
-    /// remember revisions above those of the content. The journal then gets a higher generation than the content, which
-    /// marks it as restored. The first adapter that sees this raises the revision above the remembered ones, so that
-    /// clients list their keys again.
-    pub async fn fill(&self, content: &mut Content, raise: bool) -> anyhow::Result<()> {
+    /// Fills a journal with this content, and publishes it. Then reports what may be lost, line by line.
+    ///
+    /// Unless the kind is `Import`, the journal gets a higher generation than the content. The first adapter that sees
+    /// this raises the revision above those that clients may remember, so that they list their keys again.
+    pub async fn fill(
+        &self,
+        content: &mut Content,
+        now_ms: u64,
+        report: &mut dyn FnMut(String),
+    ) -> anyhow::Result<Published> {
+        let published = self.publish(content, now_ms, &mut |_, _| ()).await?;
+        self.report_loss(content, published.closed.as_ref(), report).await;
+        Ok(published)
+    }
+
+    /// The first half of [`Destination::fill`].
+    pub async fn publish(
+        &self,
+        content: &mut Content,
+        now_ms: u64,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<Published> {
         let name = &self.name;
         let new = NewFilling {
             name: name.clone(),
             policy: TrimPolicy::Checkpointed,
             first: FIRST,
             parent: None,
-            kind: if raise { FillingKind::Copy } else { FillingKind::Import },
-            source: None,
-            source_position: Position::NONE,
-            generation_above: content.state().generation(),
-            now_ms: std::time::UNIX_EPOCH.elapsed()?.as_millis() as u64,
+            kind: self.kind,
+            source: content.source.map(|source| source.journal),
+            source_position: content.source.map_or(Position::NONE, |source| source.position),
+            generation_above: content.generation_above.max(content.state().generation()),
+            now_ms,
         };
         let filling = self.cluster.admin().begin_filling(new).await;
         let filling = filling.with_context(|| format!("cannot create the journal `{name}`"))?;
-        let mut line = Line::new("written", content.state().logical_bytes());
-        let written = async { content.write(filling.journal(), &mut |rows, bytes| line.show(rows, bytes)).await };
-        if let Err(error) = super::unless_stopped(written).await {
-            drop(filling.abandon().await);
-            return Err(error.context(format!("the journal `{name}` could not be filled, and is deleted again")));
+        if let Err(error) = content.write(filling.journal(), progress).await {
+            // A filling that cannot be deleted does no harm: it stays invisible, and the next filling deletes it.
+            let _ = filling.abandon().await;
+            return Err(error.context(format!("the journal `{name}` could not be filled, and nothing was changed")));
         }
-        filling.publish().await?;
-        drop(line);
-        let state = content.state();
-        let (keys, leases, users) = (state.index().live(), state.leases().len(), state.auth().users().len());
-        println!(
-            "The journal `{name}` has revision {}, {keys} keys, {leases} leases and {users} users.",
-            state.revision()
-        );
-        if raise {
-            println!("The first adapter raises the revision, so that clients list anew.");
+        filling.publish().await.with_context(|| {
+            format!(
+                "the journal `{name}` may not be published yet: look at `journal status`, or run this command again"
+            )
+        })
+    }
+
+    /// Reports what a replacement with this content loses. `replaced` is the journal that it closes.
+    pub async fn report_loss(&self, content: &Content, replaced: Option<&Description>, report: &mut dyn FnMut(String)) {
+        if matches!(self.kind, FillingKind::Replacement) {
+            loss::report(&self.cluster, &self.name, content.source, replaced, report).await;
         }
-        println!(
-            "Next: start adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had."
-        );
-        Ok(())
     }
 }

@@ -33,6 +33,7 @@ impl Line {
 }
 
 impl<W: Write> Line<W> {
+    /// `rows` is 0 for a step that counts only bytes.
     pub fn show(&mut self, rows: u64, bytes: u64) {
         self.show_at(Instant::now(), rows, bytes);
     }
@@ -47,9 +48,9 @@ impl<W: Write> Line<W> {
         match &mut self.output {
             Output::Bar(bar) => bar.draw(&ProgressLine { step, done: bytes, total, took, unit: ("MB", 1_000_000) }),
             Output::Lines(out) => {
+                let versions = if rows > 0 { format!("{rows} versions, ") } else { String::new() };
                 // Ignore errors, because the work must continue even if the output is closed.
-                let _ =
-                    writeln!(out, "{step}: {rows} versions, {} of about {} MB", bytes / 1_000_000, total / 1_000_000);
+                let _ = writeln!(out, "{step}: {versions}{} of about {} MB", bytes / 1_000_000, total / 1_000_000);
             }
         }
     }

@@ -1,13 +1,11 @@
-//! Moves the whole state of a cluster: out of etcd's files or a journal, and into a new journal or an etcd file.
-//! Clients find their keys with the same revisions, versions and leases.
+//! Moves the whole state of a cluster: out of etcd's files, a journal or a store, and into a new journal or an etcd
+//! file. Clients find their keys with the same revisions, versions and leases.
 //!
 //! 1. [`Content::read`] reads an etcd database, and applies the newer commands from the etcd member's write-ahead log.
 //!    These commands get the same revisions as in etcd. If the source is a journal, [`Content::replay`] replays it
 //!    instead, and checks the result against the hashes that the journal's adapters reported. The target is not touched
 //!    until the whole source has been read.
-//! 2. [`Content::write`] writes the result as a checkpoint of the new journal, and registers the checkpoint as its last
-//!    step. The journal begins at [`FIRST`] and not at 1, so an adapter cannot compute a state from its entries alone.
-//!    An adapter that starts before the checkpoint is registered therefore finds no initial state, and fails.
+//! 2. [`Content::write`] writes the result as a checkpoint of the new journal, which a [`Destination`] then publishes.
 //!    [`Content::write_file`] writes an etcd database instead of a checkpoint.
 //!
 //! Memory use is bounded by the size of the index, because the values are kept in a store during the transfer. The
@@ -15,18 +13,19 @@
 
 mod destination;
 mod line;
+mod loss;
 
 use std::io::{Read, Seek, Write};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use etcd_file::{LogEnd, Reader, Tail, Writer};
+use etcd_file::{LogEnd, Reader, Stamp, Tail, Writer};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::command::{EntryBody, Hello, LEVEL};
 use etcd_state::mvcc::{At, ContentHash, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row};
-use journal_client::{Description, Entry, Journal, Registered};
-use proto::Position;
+use journal_client::{Description, Entry, Journal, JournalIdentity, Registered};
+use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::yield_now;
 
@@ -54,15 +53,33 @@ const PIECE_BYTES: usize = 4 << 20;
 /// Called with the number of rows that are done, and the bytes of their keys and values.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
+/// The place in a journal that a state comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Source {
+    pub journal: JournalIdentity,
+    /// The state holds all entries below this position.
+    pub position: Position,
+}
+
 /// The state of a cluster.
 pub struct Content {
     state: State,
     store: Store,
     /// Where etcd's write-ahead log ended, if the source had one.
     pub log_end: Option<LogEnd>,
+    /// `None` for the files of an etcd.
+    pub source: Option<Source>,
+    /// The highest generation that the reader of the source has seen. A restore gets a higher one.
+    pub generation_above: u64,
 }
 
 impl Content {
+    /// The state of a store, which was filled from this journal.
+    pub fn of_store(journal: JournalIdentity, store: Store, state: State) -> Content {
+        let source = Some(Source { journal, position: state.applied() });
+        Content { state, store, log_end: None, source, generation_above: journal.generation }
+    }
+
     /// Reads an etcd database. If it comes from a member's data directory, also applies the newer entries of that
     /// member's write-ahead log (`log`). `store` must be empty.
     pub async fn read<F: Read + Seek, R: Read>(
@@ -91,10 +108,18 @@ impl Content {
             }
             yield_now().await;
         }
-        let mut content = Content { state: restore.finish()?, store, log_end: None };
+        let mut content = Content { state: restore.finish()?, store, log_end: None, source: None, generation_above: 0 };
         if let Some(mut log) = log {
             content.follow(&mut log, done, progress).await?;
             content.log_end = Some(log.log_end());
+        }
+        // The stamp is void if etcd's log has changed keys since.
+        if let Some(Stamp { key, lineage, generation, position, revision }) = reader.stamp
+            && revision == content.state.revision()
+        {
+            let journal = JournalIdentity { key, lineage: Lineage(lineage), generation };
+            content.source = Some(Source { journal, position: Position(position) });
+            content.generation_above = generation;
         }
         content.state.forget(Revision::MAX, usize::MAX);
         Ok(content)
@@ -152,7 +177,7 @@ impl Content {
         history: &Description,
     ) -> anyhow::Result<Content> {
         let (store, state) = replay_once(config, env, journal, history).await?;
-        Ok(Content { state, store, log_end: None })
+        Ok(Content::of_store(history.identity(), store, state))
     }
 
     pub fn state(&self) -> &State {
@@ -185,7 +210,14 @@ impl Content {
         }
         buffer.clear();
         let term = self.state.term().max(1);
-        let mut writer = Writer::new(&self.state, term, None, lengths.into_iter(), &mut buffer);
+        let stamp = self.source.map(|Source { journal, position }| Stamp {
+            key: journal.key,
+            lineage: journal.lineage.0,
+            generation: journal.generation,
+            position: position.0,
+            revision: self.state.revision(),
+        });
+        let mut writer = Writer::new(&self.state, term, stamp, lengths.into_iter(), &mut buffer);
         let (mut from, mut done) = (At::default(), Done::default());
         while let Some(rows) = self.rows(&mut from)? {
             writer.rows(&rows, &mut buffer);

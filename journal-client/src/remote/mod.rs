@@ -179,7 +179,8 @@ impl RemoteJournal {
         self.leader.id
     }
 
-    fn cluster(&self) -> Cluster {
+    /// The cluster that holds this journal.
+    pub fn cluster(&self) -> Cluster {
         Cluster { nodes: self.leader.nodes.clone(), settings: self.settings.clone() }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::auth::Credentials;
 use etcd_adapter::config::Config;
-use etcd_archive::copy::{Copier, Open};
+use etcd_archive::copy::{Copier, Found, Open};
 use etcd_archive::journal::ArchivedJournal;
 use etcd_archive::metrics::Metrics;
 use etcd_archive::moment::{Moment, end_in_archive};
@@ -82,12 +82,9 @@ impl World {
         keep: Option<Duration>,
     ) -> JoinHandle<()> {
         let journal = self.journal.clone();
-        let open: Open = Arc::new(move || {
-            let journal: Arc<dyn Journal> = Arc::new(journal.clone());
-            async { Ok(journal) }.boxed()
-        });
-        let (every, metrics) = (Duration::from_millis(20), self.metrics.clone());
-        let copier = Copier { open, archive: archive.clone(), every, checkpoint_every, keep, metrics };
+        let open: Open = Arc::new(move |_| Found::of(journal.clone()).boxed());
+        let (name, every, metrics) = ("archived".parse().unwrap(), Duration::from_millis(20), self.metrics.clone());
+        let copier = Copier { open, name, archive: archive.clone(), every, checkpoint_every, keep, metrics };
         tokio::spawn(async move { copier.run(std::future::pending()).await.unwrap() })
     }
 
@@ -128,7 +125,7 @@ pub async fn restored(archive: &Archive, timeline: Timeline, time_ms: u64) -> an
     let end = end_in_archive(archive, &archive.contents(timeline).await?, Moment::Time(time_ms)).await?;
     let (journal, history) = ArchivedJournal::open(archive, timeline, end.until).await?;
     let work = tempfile::tempdir()?;
-    Ok(restore(Arc::new(journal), &history, work.path()).await?.state().revision())
+    Ok(restore(Arc::new(journal), &history, &env(work.path())).await?.state().revision())
 }
 
 /// Writes and archives entries, then restores moments before, between and after the archived checkpoints. Finally, runs
@@ -155,7 +152,7 @@ pub async fn any_moment_is_restored(archive: &Archive) {
         assert_eq!(restored(archive, timeline, time_ms).await.unwrap(), revision, "at {time_ms}");
     }
     let work = tempfile::tempdir().unwrap();
-    let (base, end) = verify(archive, timeline, work.path()).await.unwrap();
+    let (base, end) = verify(archive, timeline, &env(work.path())).await.unwrap();
     assert!(contents.checkpoints.iter().any(|it| it.position > base && it.position < end), "a checkpoint is compared");
 
     const KEPT: usize = 100;
