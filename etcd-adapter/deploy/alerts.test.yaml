@@ -170,6 +170,17 @@ tests:
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "archiver backup:2384 does not answer: nothing is archived"}}]}
 
+  - name: the journal is created anew at 5m, and replaced by a restore at 10m
+    interval: 1m
+    input_series:
+      - {series: 'archive_refuses_journal{job="etcd-archive",instance="backup:2384"}', values: 0x4 1x4 0x5}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: ArchiveRefusesJournal, exp_alerts: []}
+      - {eval_time: 6m, alertname: ArchiveRefusesJournal, exp_alerts: [
+          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: critical},
+           exp_annotations: {summary: "backup:2384: the journal does not continue the archived cluster"}}]}
+      - {eval_time: 11m, alertname: ArchiveRefusesJournal, exp_alerts: []}
+
   - name: the first trial restore of an archive, a day after the start, fails
     interval: 1h
     input_series:

@@ -99,6 +99,11 @@ groups:
         expr: increase(archive_failures_total[1h]) > 3
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: archiving fails again and again"}
+      - alert: ArchiveRefusesJournal
+        expr: archive_refuses_journal > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: the journal does not continue the archived cluster"}
       - alert: ArchiveTrialFailed
         expr: increase(archive_verify_failures_total[2d]) > 0
         labels: {severity: warning}
