@@ -15,6 +15,7 @@ mod journal_failures;
 mod load;
 mod nearest;
 mod patroni;
+mod procedures;
 mod same_output;
 mod soak;
 #[path = "../support/adapters.rs"]

@@ -10,6 +10,7 @@ mod killed;
 mod last_copy;
 mod lost_for_good;
 mod metrics_page;
+mod restores;
 mod two_writers;
 
 #[expect(dead_code, unused_imports, reason = "the long tests use the rest")]
