@@ -7,6 +7,7 @@
 //! connections keep the certificates they were made with.
 
 mod clients;
+mod handshakes;
 mod refused;
 
 use std::fs::Metadata;
@@ -27,6 +28,7 @@ use x509_parser::certificate::{Validity, X509Certificate};
 use x509_parser::prelude::{FromDer, X509Version};
 
 pub use clients::{Clients, common_name};
+pub use handshakes::Handshakes;
 pub use refused::log_refused;
 
 /// Certificate files of a node or a client.

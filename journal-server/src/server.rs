@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use journal_client::tls::Handshakes;
 use journal_client::transport::{self, ChannelOptions};
 use journal_client::{Cluster, Connector, Settings};
 use proto::journal::{catalogue_server::CatalogueServer, cluster_server::ClusterServer, journal_server::JournalServer};
@@ -18,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-use crate::api::front::Front;
+use crate::api::front::{Front, HANDSHAKES_MAX};
 use crate::api::live_view::LiveView;
 use crate::api::pages::Pages;
 use crate::api::readers::Readers;
@@ -181,7 +182,8 @@ impl Server {
             pages,
             tls,
             clients: Arc::default(),
-            handshakes: Arc::default(),
+            handshakes: Arc::new(Handshakes::new(HANDSHAKES_MAX)),
+            unverified: Arc::default(),
             rules: rules.clone(),
         };
         for listener in listeners {

@@ -5,13 +5,13 @@
 use std::future::ready;
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response, header};
-use journal_client::tls::{FrontTls, Reloading, TlsError, log_refused};
+use journal_client::tls::{FrontTls, Handshakes, Reloading, TlsError, log_refused};
 use journal_client::transport::Io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tonic::Status;
@@ -41,6 +41,10 @@ const PREFACE_MAX: Duration = Duration::from_secs(1);
 /// Calls that are still running this long after the drain began are cut off. The drain itself ends long-lived streams
 /// over the period [`SPREAD`]. This limit is longer than that period, so that the last stream can end normally.
 const LEAVE_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(5));
+
+/// The TLS handshakes under way in this process. They may use half of the connections, so that sockets without a
+/// certificate never reach the connection limit, at which all further clients would wait.
+static HANDSHAKES: LazyLock<Handshakes> = LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 2));
 
 /// An accepted socket.
 pub enum Stream {
@@ -193,8 +197,8 @@ async fn secured(stream: Stream, tls: Arc<Certificates>) -> io::Result<(Box<dyn 
         let config = tokio::task::spawn_blocking(move || tls.current()).await.map_err(io::Error::other)?;
         tokio_rustls::TlsAcceptor::from(config).accept(stream.bare()).await
     };
-    let secured = tokio::time::timeout(HANDSHAKE_MAX, secured).await;
-    let secured = secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let secured = tokio::time::timeout(HANDSHAKE_MAX, HANDSHAKES.run(address, secured)).await;
+    let secured = secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).and_then(|secured| secured);
     let stream = secured.inspect_err(|error| log_refused(address, error))?;
     let common_name = CommonName::of(stream.get_ref().1);
     Ok((Box::new(stream), common_name))

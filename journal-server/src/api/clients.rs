@@ -28,7 +28,7 @@ const CLIENT_BYTES: usize = NODE_BYTES / 4;
 /// for the segments.
 const NODE_CONNECTIONS: usize = 4096;
 /// Connection limit for one client.
-pub(super) const CLIENT_CONNECTIONS: usize = 1024;
+const CLIENT_CONNECTIONS: usize = 1024;
 /// Extra connections beyond [`NODE_CONNECTIONS`]. They are reserved for other nodes, because clients must not be able
 /// to block the heartbeats of those nodes.
 const PEER_CONNECTIONS: usize = 256;
@@ -95,29 +95,32 @@ impl Default for Clients {
 }
 
 impl Clients {
-    /// Counts one more connection of this client, or returns why it is refused. Connections of other nodes are counted
-    /// here, too.
-    pub fn admit(&self, caller: &Caller, address: IpAddr, is_peer: bool) -> Result<ConnectionSlot, String> {
+    /// The client that this caller belongs to. Counts no connection.
+    pub fn client(&self, caller: &Caller, address: IpAddr) -> Arc<Client> {
         let name = match caller {
             Caller::Anonymous => address.to_string(),
             Caller::Certified { names } => names.first().cloned().unwrap_or_default(),
         };
-        let client = {
-            let mut known = self.known.lock();
-            known.retain(|_, client| client.strong_count() > 0);
-            let client = known.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
-                Arc::new(Client {
-                    name: name.clone(),
-                    bytes: Arc::new(Semaphore::new(CLIENT_BYTES)),
-                    node_bytes: self.bytes.clone(),
-                    connections: AtomicUsize::new(0),
-                    turn: tokio::sync::Mutex::new(()),
-                    node_turn: self.turn.clone(),
-                })
-            });
-            known.insert(name, Arc::downgrade(&client));
-            client
-        };
+        let mut known = self.known.lock();
+        known.retain(|_, client| client.strong_count() > 0);
+        let client = known.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
+            Arc::new(Client {
+                name: name.clone(),
+                bytes: Arc::new(Semaphore::new(CLIENT_BYTES)),
+                node_bytes: self.bytes.clone(),
+                connections: AtomicUsize::new(0),
+                turn: tokio::sync::Mutex::new(()),
+                node_turn: self.turn.clone(),
+            })
+        });
+        known.insert(name, Arc::downgrade(&client));
+        client
+    }
+
+    /// Counts one more connection of this client, or returns why it is refused. Connections of other nodes are counted
+    /// here, too.
+    pub fn admit(&self, caller: &Caller, address: IpAddr, is_peer: bool) -> Result<ConnectionSlot, String> {
+        let client = self.client(caller, address);
         let connections = client.connections.fetch_add(1, Ordering::AcqRel) + 1;
         let all = self.connections.fetch_add(1, Ordering::AcqRel) + 1;
         // The more connections a client has, the smaller is the flow control window of each.

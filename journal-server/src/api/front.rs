@@ -19,7 +19,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use journal_client::tls::{Reloading, log_refused};
+use journal_client::tls::{Handshakes, Reloading, log_refused};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_util::sync::CancellationToken;
@@ -43,6 +43,8 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_BYTES_BUFFER: usize = 24;
 /// Longest time for the TLS handshake of a connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit on the TLS handshakes under way. Each uses a file descriptor.
+pub const HANDSHAKES_MAX: usize = 4096;
 /// Limit on concurrent calls (HTTP/2 streams) on one connection of a client.
 const CLIENT_STREAMS: u32 = 256;
 /// The same limit for a connection of another node. It is higher, because a node has a stream for each journal.
@@ -60,9 +62,10 @@ pub struct Front {
     pub pages: Pages,
     pub tls: Option<Arc<Reloading<rustls::ServerConfig>>>,
     pub clients: Arc<Clients>,
-    /// Counts the connections whose TLS handshake is under way. A client has no name before its certificate is
-    /// verified, so these connections are counted by address.
-    pub handshakes: Arc<Clients>,
+    pub handshakes: Arc<Handshakes>,
+    /// The clients whose TLS handshake is under way. A client has no name before its certificate is verified, so these
+    /// clients take turns by address.
+    pub unverified: Arc<Clients>,
     pub rules: Rules,
 }
 
@@ -106,11 +109,9 @@ impl Front {
         let (io, caller) = match &self.tls {
             None => (io, Caller::Anonymous),
             Some(tls) => {
-                let under_way = match self.handshakes.admit(&Caller::Anonymous, address, true) {
-                    Ok(admitted) => admitted,
-                    Err(why) => return refuse(&why),
-                };
-                match under_way.client.clone().run(handshake(tls.clone(), io), || false).await {
+                let client = self.unverified.client(&Caller::Anonymous, address);
+                let secured = self.handshakes.run(Some(address), client.run(handshake(tls.clone(), io), || false));
+                match secured.await.unwrap_or_else(|evicted| Err(evicted.into())) {
                     Ok(secured) => secured,
                     Err(error) => {
                         metrics::journal_tls_failures_total.series([]).increment(1);
@@ -395,14 +396,14 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     use super::*;
-    use crate::api::clients::{CLIENT_CONNECTIONS, one_client};
+    use crate::api::clients::one_client;
     use crate::api::live_view::LiveView;
     use crate::process::health::Health;
 
-    /// Handshakes need a limit, because each uses a file descriptor. The limit is per address, because the client has
-    /// not presented its certificate yet.
+    /// Handshakes need a limit, because each uses a file descriptor. Silent sockets that reach the limit must not keep
+    /// a new connection out.
     #[tokio::test]
-    async fn handshakes_under_way_are_bounded_by_address() {
+    async fn silent_handshakes_make_room_for_a_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let (cert, key) = (dir.path().join("cert"), dir.path().join("key"));
         let signer = rcgen::KeyPair::generate().unwrap();
@@ -423,7 +424,8 @@ mod tests {
             },
             tls: Some(Arc::new(Reloading::new(tls, |tls| tls.server_config(&[b"h2"])).unwrap())),
             clients: Arc::default(),
-            handshakes: Arc::default(),
+            handshakes: Arc::new(Handshakes::new(4)),
+            unverified: Arc::default(),
             rules: Rules::open(Some(Vec::new())),
         };
         let graceful = GracefulShutdown::new();
@@ -433,11 +435,11 @@ mod tests {
             tokio::spawn(front.clone().serve(Box::new(server), address, graceful.watcher()));
             client
         };
-        let mut silent: Vec<_> = (0..CLIENT_CONNECTIONS).map(|_| connect()).collect();
-        let mut surplus = connect();
-        assert_eq!(surplus.read(&mut [0]).await.unwrap(), 0);
-        let mut first = std::pin::pin!(silent[0].read_u8());
-        assert!(futures::poll!(&mut first).is_pending(), "connections within the limit must stay open");
+        let mut silent: Vec<_> = (0..5).map(|_| connect()).collect();
+        assert_eq!(silent[0].read(&mut [0]).await.unwrap(), 0);
+        for newer in &mut silent[1..] {
+            assert!(newer.read_u8().now_or_never().is_none(), "connections within the limit must stay open");
+        }
     }
 
     #[tokio::test(start_paused = true)]
