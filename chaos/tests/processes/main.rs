@@ -10,6 +10,7 @@ mod killed;
 mod last_copy;
 mod lost_for_good;
 mod metrics_page;
+mod private_files;
 mod restores;
 mod two_writers;
 

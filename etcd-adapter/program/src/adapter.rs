@@ -36,6 +36,11 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
         eprintln!("etcd-adapter: {error}");
         return ExitCode::FAILURE;
     }
+    // Call this after the log has begun, so that a log file stays readable for its collector. Do not call it in the
+    // supervisor, which stores no data, because adapter processes must inherit the operator's umask for their sockets.
+    if is_child {
+        etcd_adapter::process::private_files::begin();
+    }
     // Connections and the store's files need many descriptors. The default soft limit is often 1024.
     if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
         tracing::warn!("the limit of open files cannot be raised: {error}");

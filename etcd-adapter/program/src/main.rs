@@ -91,6 +91,7 @@ fn start(command: Command) -> anyhow::Result<()> {
     let is_server = matches!(command, Command::Archive(archive::Command::Run(_) | archive::Command::Serve(_)));
     let level = std::env::var("RUST_LOG").unwrap_or_else(|_| if is_server { "info" } else { COMMAND_LOG }.into());
     Log { level, json: false, outputs: Vec::new() }.begin(drop)?;
+    etcd_adapter::process::private_files::begin();
     // Reading a state blocks this thread for short periods. Worker threads keep the connections running meanwhile.
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     let done = runtime.block_on(async {

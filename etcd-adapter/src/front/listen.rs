@@ -135,6 +135,7 @@ impl ClientListener {
                 remove_stale_socket(path)?;
                 let listener = UnixListener::bind(path)?;
                 let file = SocketFile { path: path.clone(), ours: true };
+                crate::process::private_files::restore_socket_mode(path)?;
                 Ok(vec![ClientListener { socket: Socket::Unix(listener, file), url: url.clone() }])
             }
         }
