@@ -20,3 +20,4 @@ mod same_output;
 mod soak;
 #[path = "../support/adapters.rs"]
 mod support;
+mod terminal;

@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::SubscriberBuilder;
 use tracing_subscriber::fmt::format::{DefaultFields, Format};
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, Tee};
 
-use crate::stderr::Lines;
+use crate::stderr::{IS_JSON, Lines};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Log {
@@ -41,6 +42,7 @@ impl Log {
         // Ignore failed writes to the log, which occur if its reader is gone. The subscriber would report them on
         // stderr, and if that write failed too, the process would end.
         let builder = builder.log_internal_errors(false);
+        IS_JSON.store(self.json, Ordering::Relaxed);
         if self.json {
             begin_json(builder);
         } else {

@@ -9,7 +9,7 @@
 //! Here, the process calls [`flush`] before it exits (`docs/adr/0027-own-log-writer.md`).
 
 use std::io::{self, IsTerminal, Write};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -21,6 +21,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The log queue of this process, if one was created.
 static LINES: OnceLock<Lines> = OnceLock::new();
+/// Whether the log of this process is JSON.
+pub(crate) static IS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// A log writer that expects one whole line per write, and never blocks.
 #[derive(Debug, Clone)]
@@ -81,9 +83,10 @@ impl Write for Lines {
     }
 }
 
-/// The log queue of this process, if stderr is a terminal.
+/// The log queue of this process, if stderr is a terminal and the log is plain text. A JSON log must contain nothing
+/// else, because a program reads it, even from a terminal such as a container's.
 pub fn terminal() -> Option<Lines> {
-    LINES.get().filter(|_| io::stderr().is_terminal()).cloned()
+    LINES.get().filter(|_| !IS_JSON.load(Ordering::Relaxed) && io::stderr().is_terminal()).cloned()
 }
 
 /// Waits until the queued lines are written, at most `FLUSH_TIMEOUT`. Call it when the process ends.
