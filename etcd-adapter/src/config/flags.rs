@@ -87,7 +87,8 @@ pub const FLAGS: &[Flag] = &[
         "prompt-progress",
         "",
         "true",
-        "Send a progress notification at once when a consistent list of Kubernetes waits for its watch cache",
+        "Send a progress notification at once when a consistent list of Kubernetes waits for its watch cache; \
+         off by default with --ephemeral",
     ),
     flag(TLS, "cert-file", "FILE", "", "The certificate that this adapter presents to clients"),
     flag(TLS, "key-file", "FILE", "", "The private key of --cert-file"),

@@ -275,6 +275,9 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
     }
     let slow = g.get("warning-unary-request-duration", values::duration);
     let source = build_source(g);
+    // Off by default with `--ephemeral`, which serves the tests of Kubernetes. Some of them expect etcd's timing.
+    let prompt_progress = g.get("prompt-progress", values::boolean).unwrap_or(true)
+        && (g.is_given("prompt-progress") || !matches!(source, Source::Ephemeral));
     let mut listen_client = g.list("listen-client-urls", values::url);
     listen_client.extend(g.list("listen-client-http-urls", values::url));
     if listen_client.is_empty() && g.problems.is_empty() {
@@ -303,7 +306,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
             })
             .unwrap_or(false),
         accept_replay: g.get("accept-replay", values::number).map(Position),
-        prompt_progress: g.get("prompt-progress", values::boolean).unwrap_or(true),
+        prompt_progress,
         serving_threads: g.get("serving-threads", values::number).unwrap_or_else(threads_by_cores),
         log: Log {
             level: g.get("log-level", log_level).unwrap_or_default(),

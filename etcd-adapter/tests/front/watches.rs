@@ -431,7 +431,7 @@ async fn a_watch_from_the_past_catches_up_without_a_gap() {
 /// sends progress to the watcher of the listed keys.
 #[tokio::test]
 async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
-    let mut world = World::new().await;
+    let mut world = World::with(&["--prompt-progress=true"]).await;
     let mut watching = world.watch().await;
     let pods = "/registry/pods/";
     watching.create(WatchCreateRequest { progress_notify: true, ..from(pods, 0) }).await;
@@ -455,7 +455,8 @@ async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
     world.range(RangeRequest { key: bytes(pods), ..Default::default() }).await.unwrap();
     assert!(watching.is_silent().await, "no list of pods waits");
 
-    let mut quiet = World::with(&["--prompt-progress=false"]).await;
+    // With `--ephemeral`, the default is off.
+    let mut quiet = World::new().await;
     let mut watching = quiet.watch().await;
     watching.create(WatchCreateRequest { progress_notify: true, ..from(pods, 0) }).await;
     quiet.put("elsewhere", "1").await;
