@@ -127,3 +127,20 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
         assert_eq!(states, [written.state.as_bytes()]);
     }
 }
+
+/// A node decides its readiness twice a second. So the test begins one checkpoint after another, and some decisions
+/// meet an election.
+#[tokio::test]
+async fn a_new_checkpoint_makes_no_node_unready() {
+    let flags = FLAGS.map(str::to_owned).to_vec();
+    let cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let journal = cluster.journal("kubernetes").await.unwrap();
+    let (began, mut unfinished) = (std::time::Instant::now(), None);
+    while began.elapsed() < Duration::from_secs(4) {
+        unfinished = Some(journal.begin_checkpoint(unfinished, 1 << 20).await.unwrap());
+        for node in cluster.nodes() {
+            let why = node.ready().await.err().unwrap_or_default();
+            assert!(!why.contains("checkpoint") && !why.contains(": journal "), "{why}");
+        }
+    }
+}

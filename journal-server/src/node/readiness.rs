@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::Trouble;
+use proto::{JournalId, Trouble};
 use tokio::time::Instant;
 
 use crate::journal::{Group, Leadership};
@@ -11,6 +11,7 @@ use crate::node::catalogue::Groups;
 use crate::process::health::{Check, Health};
 use crate::raft::Role;
 use crate::refusal::{self, Reason};
+use crate::state::{Catalogue, JournalRecord};
 
 /// A node counts as starting for at most this long after it becomes unready. While it is starting, its readiness is
 /// checked more often.
@@ -63,7 +64,16 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
     let closed = groups.closed().into_iter().map(|(id, why)| (id, (Trouble::JOURNAL_CLOSED, why)));
     let running = groups.all().into_iter().filter_map(|group| Some((group.id(), trouble_of(&group)?)));
     let name = |id: u64| groups.name_of(id).unwrap_or_else(|| format!("journal {id}"));
-    by_trouble(closed.chain(running).map(|(id, (trouble, why))| (trouble, format!("{}: {why}", name(id)))))
+    let counted = closed.chain(running).filter(|(id, _)| groups.with_catalogue(|catalogue| counts(catalogue, *id)));
+    by_trouble(counted.map(|(id, (trouble, why))| (trouble, format!("{}: {why}", name(id)))))
+}
+
+/// Whether the troubles of this group make the node unready. Those of an unfinished checkpoint do not, because every
+/// checkpoint begins with an election on all nodes at once, and only its writer uses it. Nor do those of a deleted
+/// journal, whose group is about to be closed.
+fn counts(catalogue: &Catalogue, id: u64) -> bool {
+    let is_finished = |record: &JournalRecord| record.checkpoint.as_ref().is_none_or(|it| it.registered.is_some());
+    id == JournalId::SYSTEM.0 || catalogue.journals.get(&id).is_some_and(is_finished)
 }
 
 fn by_trouble(reasons: impl Iterator<Item = (Trouble, String)>) -> BTreeMap<Trouble, String> {
