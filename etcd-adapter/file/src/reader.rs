@@ -6,7 +6,7 @@
 //!   one. The reader treats the scheduled compaction as done, because etcd already refuses reads below the scheduled
 //!   revision. `etcdutl snapshot restore --bump-revision` relies on that behaviour of etcd, too.
 //! - That `etcdutl` command raises the revision by writing an empty row, with neither key nor value, at the new
-//!   revision. The reader treats this row as a revision in which nothing changed.
+//!   revision. The reader returns this row as a version of the empty key, because etcd keeps it and hashes it.
 
 use std::fs::{File, TryLockError};
 use std::io::{Read, Seek, SeekFrom};
@@ -105,9 +105,10 @@ impl<F: Read + Seek> Reader<F> {
                 return Err(Unreadable::Malformed("history (a revision is out of order)"));
             }
             self.last = at;
-            if item.value.is_empty() && at.main <= self.imported.compact_revision {
-                // `etcdutl snapshot restore --bump-revision` wrote this empty row only to raise the revision. It
-                // changes no key.
+            if item.value.is_empty() && !is_tombstone && at.main <= self.imported.compact_revision {
+                // `etcdutl snapshot restore --bump-revision` wrote this empty row to raise the revision.
+                let key = Key::from(&b""[..]);
+                rows.push(Row { at, key, value: Bytes::new(), create: at.main, version: 1, lease: 0 });
                 continue;
             }
             rows.push(row(at, is_tombstone, item.value).ok_or(Unreadable::Malformed("version of a key"))?);
@@ -198,7 +199,7 @@ fn row(at: At, is_tombstone: bool, value: Bytes) -> Option<Row> {
     } else {
         mod_revision == at.main && (1..=at.main).contains(&create) && version > 0
     };
-    is_whole.then(|| Row { at, key: Key::from(&key[..]), value, create, version, lease })
+    (is_whole && !key.is_empty()).then(|| Row { at, key: Key::from(&key[..]), value, create, version, lease })
 }
 
 fn lease(item: Item) -> Option<(i64, i64)> {

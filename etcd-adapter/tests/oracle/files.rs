@@ -353,7 +353,7 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
     let raised = Content::read(&mut Reader::open(&raised.join("member/snap/db")).unwrap());
     let state = &raised.state;
     assert_eq!((state.revision(), state.compact_revision()), (deleted + 1000, deleted + 1000));
-    assert_eq!((state.index().live(), raised.rows.0.len()), (saved.state.index().live(), saved.rows.0.len()));
+    assert_eq!((state.index().live(), raised.rows.0.len()), (saved.state.index().live() + 1, saved.rows.0.len() + 1));
 }
 
 /// etcd's database holds only the changes up to its last commit. A killed member has the later changes only in its

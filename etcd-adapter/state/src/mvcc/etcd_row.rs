@@ -4,6 +4,10 @@
 //! key   = revision:8 '_' sub revision:8 ['t' if it is a tombstone]      (`:8` is 8 bytes, big-endian)
 //! value = the protobuf message `mvccpb.KeyValue`; that of a tombstone has only the key
 //! ```
+//!
+//! The row with which `etcdutl snapshot restore --bump-revision` raises the revision has an empty value. etcd treats it
+//! as a version of the empty key, which no request can name, and includes it in `HashKV`. So it is such a version here,
+//! too, and only its encoding is special.
 
 use super::types::{At, Row, Version};
 use crate::command::wire::{put_bytes, put_uint};
@@ -19,7 +23,7 @@ pub fn put_key(out: &mut Vec<u8>, at: At, is_tombstone: bool) {
 
 pub fn put_value(out: &mut Vec<u8>, row: &Row) {
     put_field_bytes(out, 1, &row.key);
-    if row.is_tombstone() {
+    if row.is_tombstone() || row.key.is_empty() {
         return;
     }
     put_field_int(out, 2, row.create);
@@ -33,7 +37,7 @@ pub fn put_value(out: &mut Vec<u8>, row: &Row) {
 pub fn length(key: &[u8], version: &Version) -> usize {
     let place = 17 + usize::from(version.is_tombstone());
     let numbers = [version.create, version.at.main, version.version, version.lease];
-    let fields = if version.is_tombstone() {
+    let fields = if version.is_tombstone() || key.is_empty() {
         0
     } else {
         field_bytes(version.size as usize) + numbers.map(field_int).iter().sum::<usize>()
