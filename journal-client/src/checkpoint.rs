@@ -18,7 +18,8 @@ use crate::error::Error;
 pub struct Checkpoint {
     /// The journal that holds its pieces.
     pub id: JournalId,
-    /// The size limit that the writer announced when it began the checkpoint.
+    /// The size limit that the writer announced when it began the checkpoint. 0 if the nodes have discarded a
+    /// checkpoint for lack of space, and put this empty one in its place. It has no writer.
     pub bytes_max: u64,
     /// When it was begun, in milliseconds since 1970, by the clock of a node.
     pub begun_ms: u64,

@@ -164,6 +164,21 @@ async fn a_checkpoint_of_entries_that_are_not_there_is_refused() {
     assert!(matches!(&refused, Err(Error::Refused(why)) if why.reason == Reason::NotReady), "{refused:?}");
 }
 
+/// A journal at its quota takes no entries, so a second checkpoint may never become due.
+#[tokio::test]
+async fn one_checkpoint_allows_the_trim_of_a_journal_at_its_quota() {
+    let node = Node::start().await;
+    let journal = node.journal("kubernetes", TrimPolicy::Checkpointed).await;
+    fill_and_checkpoint(&*journal, "a").await;
+    node.client.admin().set_quota(&"kubernetes".parse().unwrap(), 2 << 20).await.unwrap();
+    let trimmed = async {
+        while journal.describe().await.unwrap().start == Position(1) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), trimmed).await.expect("the journal is trimmed");
+}
+
 #[tokio::test]
 async fn a_checkpoint_without_pieces_is_refused() {
     let node = Node::start().await;

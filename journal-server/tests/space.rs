@@ -123,3 +123,23 @@ async fn a_fast_writer_is_stopped_at_the_low_threshold() {
     }
     assert!(written > 1 << 20, "only {written} bytes were admitted");
 }
+
+/// Deletes are urgent entries. If the pieces kept their space, no data could be deleted, and no checkpoint would ever
+/// fit.
+#[tokio::test]
+async fn a_checkpoint_that_does_not_fit_gives_its_space_back() {
+    let nodes = Nodes::start(&["20MiB"]);
+    let journal = nodes.journal().await;
+    let large = || Entry::new(vec![7; 250 << 10]);
+    while journal.append(large()).await.is_ok() {}
+    let id = journal.begin_checkpoint(None, 100 << 20).await.unwrap();
+    let pieces = journal.checkpoint(id);
+    while pieces.append(large()).await.is_ok() {}
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while let Err(error) = journal.append(Entry::urgent("a delete")).await {
+        assert!(Instant::now() < deadline, "{error}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let checkpoints = journal.describe().await.unwrap().checkpoints;
+    assert!(matches!(&checkpoints[..], [empty] if empty.id != id && empty.bytes_max == 0), "{checkpoints:?}");
+}

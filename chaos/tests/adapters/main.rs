@@ -18,6 +18,7 @@ mod patroni;
 mod procedures;
 mod same_output;
 mod soak;
+mod space;
 #[path = "../support/adapters.rs"]
 mod support;
 mod terminal;

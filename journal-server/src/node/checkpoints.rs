@@ -32,6 +32,8 @@ const TRIM_EVERY: Duration = Duration::from_millis(500);
 const STEP_MAX: Duration = Duration::from_secs(5);
 /// Number of journals that are trimmed at the same time.
 const TRIMS: usize = 32;
+/// An unfinished checkpoint with fewer bytes is not discarded, because that would free next to nothing.
+const DISCARD_BYTES_MIN: u64 = 1 << 20;
 
 /// Longest time that a registration waits for this node to learn that the checkpoint's entries are committed. The
 /// client that registers the checkpoint has seen the commit, but this node may learn of it later. Leaders announce a
@@ -193,8 +195,11 @@ pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken)
         }
     };
     while stop.run_until_cancelled(tokio::time::sleep(TRIM_EVERY)).await.is_some() {
-        if node.is_short_of_space() {
-            drop(tokio::time::timeout(STEP_MAX, keep_newest(&groups)).await);
+        if let Leadership::Leading { .. } = groups.system().leadership() {
+            drop(tokio::time::timeout(STEP_MAX, keep_newest(&groups, node.is_short_of_space(false))).await);
+            if node.is_short_of_space(true) {
+                drop(tokio::time::timeout(STEP_MAX, discard_unfinished(&groups)).await);
+            }
         }
         let led = groups.all().into_iter().filter(|group| matches!(group.leadership(), Leadership::Leading { .. }));
         let due = led.filter_map(|journal| match trim_of(&node, &groups, &journal) {
@@ -206,13 +211,40 @@ pub async fn trim(node: Arc<Node>, groups: Arc<Groups>, stop: CancellationToken)
     }
 }
 
-/// Deletes the older checkpoint of each journal, so that the journal can be trimmed up to the newest one. Does nothing
-/// unless this node leads the catalogue. Called while ordinary entries are refused for lack of space. Without this
-/// deletion, no space would be freed until the next checkpoint is registered, and the disk might lack the space to
-/// write that checkpoint.
-async fn keep_newest(groups: &Groups) {
-    let Leadership::Leading { .. } = groups.system().leadership() else { return };
+/// Discards the pieces of unfinished checkpoints. Called on the catalogue's leader while even urgent entries are
+/// refused. Such a checkpoint gets no further pieces, and it holds the space that deletes need, without which no later
+/// checkpoint would be smaller. It is replaced by one with a `bytes_max` of 0, which shows that it has no writer.
+async fn discard_unfinished(groups: &Groups) {
+    for (journal, _) in groups.checkpoint_sizes().into_iter().filter(|(_, sizes)| sizes.next >= DISCARD_BYTES_MIN) {
+        let unfinished = |catalogue: &Catalogue| {
+            catalogue.checkpoints(journal).find(|(_, it)| it.registered.is_none()).map(|(id, _)| id)
+        };
+        let Some(checkpoint) = groups.with_catalogue(unfinished) else { continue };
+        let discarded = groups.begin_checkpoint(journal, checkpoint, 0).await;
+        let journal = groups.name_of(journal);
+        match discarded {
+            Ok(_) => tracing::warn!(trouble = %Trouble::DISK_LOW, journal, "checkpoint discarded: it does not fit"),
+            Err(error) => tracing::debug!(journal, checkpoint, "the checkpoint is not discarded yet: {error}"),
+        }
+    }
+}
+
+/// Whether a journal has used up its quota. A sixteenth less is enough, because the leader of the journal, which
+/// enforces the quota, may hold slightly more bytes than this node.
+fn is_at_quota(groups: &Groups, journal: u64) -> bool {
+    let quota = groups.with_catalogue(|catalogue| catalogue.journals.get(&journal).map_or(0, |it| it.quota_bytes));
+    quota > 0 && groups.get(journal).is_ok_and(|group| group.replica().log().written_bytes() >= quota - quota / 16)
+}
+
+/// Deletes the older checkpoint of each journal that refuses ordinary entries, so that the journal can be trimmed up to
+/// the newest one. Called on the catalogue's leader. `is_short` means that the disks refuse all journals' entries.
+/// Without this deletion, no space would be freed until the next checkpoint is registered, and the disk might lack the
+/// space to write that checkpoint.
+async fn keep_newest(groups: &Groups, is_short: bool) {
     for journal in groups.with_catalogue(Catalogue::trimmable_further) {
+        if !is_short && !is_at_quota(groups, journal) {
+            continue;
+        }
         match groups.system().command(&Command::KeepNewestCheckpoint { journal }).await {
             Ok(_) => {
                 tracing::warn!(

@@ -185,9 +185,9 @@ impl Node {
             .on_report(from.0, DiskReport { at: Instant::now(), space_level, disk, level, checkpoints_held });
     }
 
-    /// Whether ordinary entries are refused, because too few of the nodes that answer have space for them.
-    fn is_short_of_space(&self) -> bool {
-        !self.peer_disks.lock().admit(self.disk.space_level(), false)
+    /// Whether entries (`urgent` or ordinary) are refused, because too few of the nodes that answer have space.
+    fn is_short_of_space(&self, urgent: bool) -> bool {
+        !self.peer_disks.lock().admit(self.disk.space_level(), urgent)
     }
 
     /// The voters that must still receive this checkpoint before the entries that it covers are trimmed.

@@ -29,8 +29,8 @@ const REPLAY_MAX: Duration = Duration::from_secs(30);
 pub const ENTRIES_PER_SECOND: f64 = 50_000.0;
 /// Assumed speed of loading a checkpoint, in compressed bytes a second.
 const LOAD_PER_SECOND: f64 = 50e6;
-/// While the journal is full, a checkpoint must free at least this part of the last checkpoint's size. It may also be
-/// larger than the last one by this part, because its size is only an estimate.
+/// While the journal is full, a checkpoint must free at least this part of its own size, because that size is only an
+/// estimate. After an attempt has failed, the state must shrink by this part for the next attempt to begin at once.
 const FULL_PART: u64 = 8;
 /// It must also free this many bytes, so that status reports alone do not make one checkpoint due after another.
 const FREED_BYTES_MIN: u64 = 1 << 20;
@@ -85,14 +85,12 @@ impl SinceCheckpoint {
         self.bytes >= self.checkpoint_bytes.max(bytes_min) || replay > REPLAY_MAX.as_secs_f64().max(load)
     }
 
-    /// Whether the next checkpoint is clearly smaller than the checkpoint and the entries that it would replace. It
-    /// must also fit into the space that the nodes keep free for it, which is the size of the last checkpoint.
-    /// Otherwise its pieces would use up the space in which the nodes still accept deletes.
+    /// Whether the next checkpoint is clearly smaller than the checkpoint and the entries that it would replace. It may
+    /// not fit on the disks. The nodes then discard it.
     fn frees_space(&self) -> bool {
-        let part = self.checkpoint_bytes / FULL_PART;
         self.next_bytes.is_some_and(|next| {
             let freed = self.checkpoint_bytes.saturating_add(self.bytes).saturating_sub(next);
-            freed >= part.max(FREED_BYTES_MIN) && next.saturating_sub(self.checkpoint_bytes) <= part
+            freed >= (next / FULL_PART).max(FREED_BYTES_MIN)
         })
     }
 }
@@ -121,6 +119,8 @@ pub struct Schedule {
     failures: u32,
     /// No attempt begins before this time.
     pause_until: Option<Instant>,
+    /// The size of the state when this adapter began its last attempt.
+    attempt_bytes: u64,
 }
 
 impl Schedule {
@@ -136,6 +136,7 @@ impl Schedule {
             given_up: None,
             failures: 0,
             pause_until: None,
+            attempt_bytes: 0,
         }
     }
 
@@ -169,6 +170,16 @@ impl Schedule {
     /// Whether the pause after this adapter's last failed attempt is over.
     pub fn is_ready(&self, now: Instant) -> bool {
         self.pause_until.is_none_or(|until| until <= now)
+    }
+
+    /// Records that this adapter begins an attempt, with a state of this size.
+    pub fn begins(&mut self, state_bytes: u64) {
+        self.attempt_bytes = state_bytes;
+    }
+
+    /// Whether the state is clearly smaller than at the last attempt. A checkpoint that did not fit then may fit now.
+    pub fn has_shrunk(&self, state_bytes: u64) -> bool {
+        state_bytes < self.attempt_bytes - self.attempt_bytes / FULL_PART
     }
 
     /// Whether an unfinished checkpoint may be replaced. `tail` is the tail of the checkpoint's journal, if known. Call
@@ -226,15 +237,17 @@ mod tests {
     }
 
     #[test]
-    fn a_full_journal_gets_a_checkpoint_that_fits_and_frees_space() {
+    fn a_full_journal_gets_a_checkpoint_that_frees_space() {
         for (checkpoint, tail, next, due) in [
             (100 * MIB, 0, 10 * MIB, true),
             (100 * MIB, 0, 95 * MIB, false),
             // The entries only overwrote keys, or they all added keys.
             (100 * MIB, 40 * MIB, 105 * MIB, true),
             (100 * MIB, 40 * MIB, 140 * MIB, false),
-            // This checkpoint would free space, but does not fit.
-            (100 * MIB, 90 * MIB, 150 * MIB, false),
+            // There is no checkpoint yet, or only a tiny one.
+            (0, 40 * MIB, 10 * MIB, true),
+            (0, 40 * MIB, 39 * MIB, false),
+            (1000, 40 * MIB, 10 * MIB, true),
             (1000, 5000, 100, false),
         ] {
             let (checkpoint_bytes, next_bytes) = (checkpoint, Some(next));

@@ -121,18 +121,22 @@ impl Writer {
         if !schedule.is_due(&since, is_full, Instant::now()) {
             return Ok(None);
         }
-        let unfinished = description.checkpoints.iter().find(|it| it.registered.is_none()).map(|it| it.id);
-        if let Some(id) = unfinished {
+        let unfinished = description.checkpoints.iter().find(|it| it.registered.is_none());
+        // A checkpoint with a `bytes_max` of 0 has no writer, so it may be replaced at once.
+        if let Some(id) = unfinished.filter(|it| it.bytes_max > 0).map(|it| it.id) {
             let tail = self.journal.checkpoint(id).check_tail().await.ok().map(|it| it.tail);
             if !schedule.is_abandoned(id, tail, Instant::now()) {
                 return Ok(None);
             }
         }
         let is_fit = self.proposer.producer().is_some() && (self.has_space)() && (self.agrees)();
-        if !schedule.is_ready(Instant::now()) || !is_fit {
+        let state_bytes = self.view.with_state(plain_bytes);
+        let is_ready = schedule.is_ready(Instant::now()) || (is_full && schedule.has_shrunk(state_bytes));
+        if !is_ready || !is_fit {
             return Ok(None);
         }
-        match self.journal.begin_checkpoint(unfinished, self.view.with_state(bytes_max)).await {
+        schedule.begins(state_bytes);
+        match self.journal.begin_checkpoint(unfinished.map(|it| it.id), self.view.with_state(bytes_max)).await {
             // Another adapter was faster.
             Err(Error::Refused(refusal)) if refusal.reason == Reason::ChangeUnderWay => Ok(None),
             begun => begun.map(Some),
@@ -140,9 +144,11 @@ impl Writer {
     }
 
     /// Estimates the size of a checkpoint of the present state, assuming that it compresses as well as the newest
-    /// checkpoint did. `None` if there is no checkpoint, or if its manifest cannot be read.
+    /// checkpoint did. Without a checkpoint, it assumes no compression. `None` if the manifest cannot be read.
     async fn next_bytes(&self, journal: &Description) -> Option<u64> {
-        let (id, newest) = journal.checkpoints.iter().rev().find_map(|it| Some((it.id, it.registered?)))?;
+        let Some((id, newest)) = journal.checkpoints.iter().rev().find_map(|it| Some((it.id, it.registered?))) else {
+            return Some(self.view.with_state(plain_bytes));
+        };
         let mut runs = self.journal.checkpoint(id).tail(Position(newest.end.0.checked_sub(1)?)).await.ok()?;
         let last_piece = loop {
             if let Some(piece) = runs.next().await?.ok()?.entries.into_iter().next() {

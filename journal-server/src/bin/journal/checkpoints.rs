@@ -24,6 +24,7 @@ fn lines_at(journals: &[Journal], now_ms: u64) -> Vec<String> {
             checkpoint.tail_bytes.map_or_else(|| "-".into(), bytes),
             match checkpoint.position {
                 Some(_) => "registered".into(),
+                None if checkpoint.bytes_max == 0 => "discarded: it did not fit".into(),
                 None => format!("being written, {} at most", bytes(checkpoint.bytes_max)),
             },
         ]);

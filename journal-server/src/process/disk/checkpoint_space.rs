@@ -4,8 +4,8 @@
 //! space for the next checkpoint, nothing can be trimmed, and the disk stays full for ever. Therefore ordinary entries
 //! are refused early enough to leave that space. For each journal, the space kept free is the size of its newest
 //! checkpoint, minus the part of the next checkpoint that is already written. The next checkpoint may still run out of
-//! space, if it is much larger. In that case the older of the journal's two registered checkpoints is deleted, so that
-//! the next attempt has more space.
+//! space, if it is much larger. In that case it is discarded, and the older of the journal's two registered checkpoints
+//! is deleted, so that the next attempt has more space.
 //!
 //! Two rules limit the harm on a disk that is too small for the checkpoints:
 //!
