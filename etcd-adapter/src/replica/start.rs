@@ -264,6 +264,7 @@ impl Background {
             },
             drive: env.drive,
             random: env.random.clone(),
+            wall_clock: env.wall_clock.clone(),
             piece_bytes_max: usize::try_from(replayed.description.entry_bytes_max).unwrap_or(usize::MAX),
             every: config.checkpoint_every,
         };

@@ -197,6 +197,23 @@ async fn an_uploader_may_die_at_any_step() {
     }
 }
 
+/// None of these adapter processes lives long enough to see the abandoned checkpoint idle for a minute.
+#[tokio::test(start_paused = true)]
+async fn adapters_that_keep_restarting_replace_an_abandoned_checkpoint() {
+    let journal = MemoryJournal::new("checkpoints");
+    // The nodes' clock stands in 1970, so the checkpoint is old.
+    journal.set_clock(|| 0);
+    journal.begin_checkpoint(None, 1 << 20).await.unwrap();
+    let kept = Arc::<InMemory>::default();
+    for _ in 0..2 {
+        let one = Simulated::start(&journal, "one", kept.clone()).await;
+        one.put("k", 30_000).await;
+        sleep(Duration::from_secs(50)).await;
+        one.adapter.shutdown().await;
+    }
+    assert!(!registered(&journal).await.is_empty());
+}
+
 /// One adapter's store loses an old version of a key. State hashes do not cover old versions, so they still match. Only
 /// the content hashes, which adapters compare for each checkpoint, can reveal the loss before the journal is trimmed.
 #[tokio::test(start_paused = true)]

@@ -14,6 +14,10 @@
 //! the entries after it trimmed. The pause avoids having to track which adapters are loading. There is no pause while
 //! the journal's disks are full.
 //!
+//! Waiting times are measured by this adapter, because clocks may be wrong. Only at its first check does an adapter use
+//! the nodes' timestamps, to count the time before its start. Otherwise adapters that restart every minute would never
+//! finish a wait. A wrong clock thus costs at most one checkpoint for each start.
+//!
 //! This module does no I/O and reads no clock: the checkpoint task passes in the journal's description and the time.
 
 use std::time::Duration;
@@ -39,6 +43,9 @@ const PAUSE_FACTOR: u32 = 3;
 /// Upper limit on the upload duration from which the pause is computed. The duration needs a limit because it comes
 /// from the clocks of two nodes, which may be wrong.
 const UPLOAD_MAX: Duration = Duration::from_secs(3600);
+/// An old unfinished checkpoint that an adapter finds at its start needs to be idle for only this part of the usual
+/// time. That is still longer than a writer's rest between two pieces.
+const OLD_IDLE_PART: u32 = 3;
 /// Shortest and longest pause after an attempt that failed. The pause doubles with each failure in a row.
 const RETRY_MIN: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_secs(600);
@@ -52,6 +59,10 @@ pub struct SinceCheckpoint {
     checkpoint_bytes: u64,
     /// How long the checkpoint took to write, by the clocks of the nodes.
     upload: Duration,
+    /// The time since the newest checkpoint was registered, and since the unfinished one was begun. Each compares a
+    /// node's clock with this adapter's.
+    newest_age: Duration,
+    unfinished_age: Duration,
     bytes: u64,
     entries: u64,
     /// The estimated size of a checkpoint of the present state. Known only while the journal is full.
@@ -59,18 +70,29 @@ pub struct SinceCheckpoint {
 }
 
 impl SinceCheckpoint {
-    pub fn of(journal: &Description) -> SinceCheckpoint {
+    pub fn of(journal: &Description, now_ms: u64) -> SinceCheckpoint {
         let newest = journal.checkpoints.iter().rev().find_map(|it| Some((it, it.registered?)));
-        let unfinished = journal.checkpoints.iter().find(|it| it.registered.is_none()).map(|it| it.id);
+        let age = |time_ms: u64| Duration::from_millis(now_ms.saturating_sub(time_ms));
+        let unfinished = journal.checkpoints.iter().find(|it| it.registered.is_none());
+        let unfinished_age = unfinished.map_or(Duration::ZERO, |it| age(it.begun_ms));
+        let unfinished = unfinished.map(|it| it.id);
         let Some((Checkpoint { id, begun_ms, .. }, registered)) = newest else {
             let entries = journal.tail.0.saturating_sub(journal.start.0);
-            return SinceCheckpoint { unfinished, bytes: journal.disk_bytes, entries, ..SinceCheckpoint::default() };
+            return SinceCheckpoint {
+                unfinished,
+                unfinished_age,
+                bytes: journal.disk_bytes,
+                entries,
+                ..SinceCheckpoint::default()
+            };
         };
         SinceCheckpoint {
             newest: Some(*id),
             unfinished,
             checkpoint_bytes: registered.bytes,
             upload: Duration::from_millis(registered.registered_ms.saturating_sub(*begun_ms)).min(UPLOAD_MAX),
+            newest_age: age(registered.registered_ms),
+            unfinished_age,
             bytes: registered.tail_bytes,
             entries: journal.tail.0.saturating_sub(registered.position.0 + 1),
             next_bytes: None,
@@ -114,6 +136,8 @@ pub struct Schedule {
     /// The progress of the unfinished checkpoint: its id, the tail of the journal that stores its pieces, and when that
     /// tail last changed.
     unfinished: Option<(JournalId, Position, Instant)>,
+    /// The unfinished checkpoint that was older than `idle_max` already at the first check.
+    old: Option<JournalId>,
     /// The unfinished checkpoint that this adapter gave up. It may be replaced at once.
     given_up: Option<JournalId>,
     failures: u32,
@@ -133,6 +157,7 @@ impl Schedule {
             begun: None,
             newest: None,
             unfinished: None,
+            old: None,
             given_up: None,
             failures: 0,
             pause_until: None,
@@ -155,7 +180,11 @@ impl Schedule {
             // the journal would fill the disks. So cap the duration at the time since `before`, this adapter's last
             // check before the upload began.
             let upload = before.map_or(since.upload, |before| since.upload.min(now - before));
-            self.newest = Some((newest, now + PAUSE_FACTOR * upload));
+            let passed = if self.last_check.is_none() { since.newest_age } else { Duration::ZERO };
+            self.newest = Some((newest, now + (PAUSE_FACTOR * upload).saturating_sub(passed)));
+        }
+        if self.last_check.is_none() && since.unfinished_age >= self.idle_max {
+            self.old = since.unfinished;
         }
         if let Some(unfinished) = since.unfinished
             && self.begun.is_none_or(|(known, _)| known != unfinished)
@@ -192,7 +221,8 @@ impl Schedule {
         let tail = tail.unwrap_or(last_tail);
         let since = if tail == last_tail { since } else { now };
         self.unfinished = Some((unfinished, tail, since));
-        self.given_up == Some(unfinished) || now - since >= self.idle_max
+        let idle_max = if self.old == Some(unfinished) { self.idle_max / OLD_IDLE_PART } else { self.idle_max };
+        self.given_up == Some(unfinished) || now - since >= idle_max
     }
 
     /// An attempt of this adapter has registered its checkpoint.
@@ -325,5 +355,13 @@ mod tests {
         assert_eq!(pauses, [10, 20, 300]);
         schedule.succeeded();
         assert!(schedule.is_ready(now) && !schedule.is_abandoned(JournalId(4), Some(Position(1)), now));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_before_a_start_counts_towards_the_pause() {
+        let (upload, newest_age) = (Duration::from_secs(100), Duration::from_secs(290));
+        let since = SinceCheckpoint { newest: Some(JournalId(1)), upload, newest_age, bytes: 9, ..Default::default() };
+        let (mut schedule, now) = (Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60)), Instant::now());
+        assert!(!schedule.is_due(&since, false, now) && schedule.is_due(&since, false, now + Duration::from_secs(10)));
     }
 }

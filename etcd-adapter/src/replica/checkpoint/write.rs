@@ -18,7 +18,7 @@ use super::note::Note;
 use super::upload::{SnapshotPieces, Upload};
 use super::votes::{Verdict, Votes};
 use super::{GivenUp, Progress};
-use crate::replica::env::{Drive, Random};
+use crate::replica::env::{Drive, Random, WallClock};
 use crate::replica::proposal::Proposer;
 use crate::replica::snapshot::{Closed, Snapshots};
 use crate::replica::store::StoreError;
@@ -71,6 +71,7 @@ pub struct Writer {
     pub agrees: Box<dyn Fn() -> bool + Send + Sync>,
     pub drive: Drive,
     pub random: Random,
+    pub wall_clock: WallClock,
     /// Length of the longest entry that the journal takes.
     pub piece_bytes_max: usize,
     /// Mean time between two checks whether a checkpoint is due.
@@ -114,7 +115,8 @@ impl Writer {
     /// Begins a checkpoint if one is due and no other adapter is writing one. Returns its id.
     async fn begin(&self, schedule: &mut Schedule) -> Result<Option<JournalId>, Error> {
         let description = self.journal.describe().await?;
-        let (mut since, is_full) = (SinceCheckpoint::of(&description), self.proposer.is_out_of_space());
+        let mut since = SinceCheckpoint::of(&description, self.wall_clock.now_ms());
+        let is_full = self.proposer.is_out_of_space();
         if is_full {
             since.next_bytes = timeout(MANIFEST_MAX, self.next_bytes(&description)).await.ok().flatten();
         }
