@@ -78,7 +78,7 @@ fn key(key: &str) -> RangeRequest {
     RangeRequest { key: format!("/{key}").into(), ..Default::default() }
 }
 
-async fn put(channel: &Channel, key: String, value: Vec<u8>, lease: i64) -> i64 {
+pub async fn put(channel: &Channel, key: String, value: Vec<u8>, lease: i64) -> i64 {
     let request = PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
     KvClient::new(channel.clone()).put(request).await.unwrap().into_inner().header.unwrap().revision
 }
@@ -88,7 +88,7 @@ async fn delete(channel: &Channel, from: &str, end: &str) -> i64 {
     KvClient::new(channel.clone()).delete_range(request).await.unwrap().into_inner().header.unwrap().revision
 }
 
-async fn compact(channel: &Channel, revision: i64) {
+pub async fn compact(channel: &Channel, revision: i64) {
     let request = CompactionRequest { revision, physical: true };
     KvClient::new(channel.clone()).compact(request).await.unwrap();
 }
@@ -135,7 +135,7 @@ async fn add_users(channel: &Channel) {
 /// Returns `HashKV` at each revision from the last compaction on, and all leases with their granted TTLs. The hash at
 /// the compact revision itself may be left out, because until etcd restarts, it answers for that revision with an
 /// outdated hash that it cached before the compaction.
-async fn hashes_and_leases(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeMap<i64, i64>) {
+pub async fn hashes_and_leases(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeMap<i64, i64>) {
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let latest = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
     let mut hashes = BTreeMap::new();
@@ -154,7 +154,7 @@ async fn hashes_and_leases(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeMap<i
     (hashes, leases)
 }
 
-fn run(program: &Path, args: &[&str]) -> String {
+pub fn run(program: &Path, args: &[&str]) -> String {
     let output = Command::new(program).args(args).stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "{} {args:?}", program.display());
     String::from_utf8(output.stdout).unwrap()
@@ -170,7 +170,7 @@ fn programs() -> Option<(PathBuf, PathBuf)> {
 }
 
 /// Writes the history of [`write`], compacts it, and adds users. Returns the last revision.
-async fn write_all(channel: &Channel) -> i64 {
+pub async fn write_all(channel: &Channel) -> i64 {
     write(channel).await;
     let deleted = delete(channel, "/k/3", "/k/4").await;
     compact(channel, deleted).await;
@@ -179,7 +179,7 @@ async fn write_all(channel: &Channel) -> i64 {
 }
 
 /// Reads back the data of [`write_all`]: all keys, the roles of a user, and the permissions of the role.
-async fn content(channel: &Channel) -> (Vec<KeyValue>, Vec<String>, Vec<Permission>) {
+pub async fn content(channel: &Channel) -> (Vec<KeyValue>, Vec<String>, Vec<Permission>) {
     let everything = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let kvs = KvClient::new(channel.clone()).range(everything).await.unwrap().into_inner().kvs;
     let mut auth = AuthClient::new(channel.clone());

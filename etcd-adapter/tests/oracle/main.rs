@@ -5,12 +5,14 @@
 //! prints how to reproduce a failure.
 //!
 //! `files.rs` tests etcd's file formats, with etcd's own programs. `h2spec.rs` runs the conformance suite of HTTP/2.
+//! `releases.rs` moves clusters from etcd 3.5, 3.6 and 3.7 to adapters, and back.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
 mod files;
 mod h2spec;
+mod releases;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
