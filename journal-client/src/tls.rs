@@ -9,6 +9,8 @@
 mod clients;
 mod handshakes;
 mod refused;
+mod signatures;
+mod trust;
 
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
@@ -18,18 +20,19 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use proto::Trouble;
 use rustls::crypto::CryptoProvider;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion,
-    WantsVerifier,
+    ClientConfig, ConfigBuilder, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion, WantsVerifier,
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use x509_parser::certificate::{Validity, X509Certificate};
 use x509_parser::prelude::{FromDer, X509Version};
 
-pub use clients::{Clients, common_name};
+pub use clients::{Clients, common_name, is_valid_for};
 pub use handshakes::Handshakes;
 pub use refused::log_refused;
+use trust::{ServerVerifier, Trust};
 
 /// Certificate files of a node or a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,8 +60,8 @@ pub enum TlsError {
     Unreadable { path: PathBuf, why: String },
     #[error("{path} contains no {what}")]
     Empty { path: PathBuf, what: &'static str },
-    #[error("{cert} and {key} do not belong together: {why}")]
-    Mismatch { cert: PathBuf, key: PathBuf, why: String },
+    #[error("{cert} and {key} do not belong together")]
+    Mismatch { cert: PathBuf, key: PathBuf },
     #[error("{ca} cannot be used to verify certificates: {why}")]
     Authority { ca: PathBuf, why: String },
     #[error(
@@ -86,24 +89,17 @@ impl Tls {
 
     /// The client side's configuration.
     pub fn client_config(&self) -> Result<ClientConfig, TlsError> {
-        let builder = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .expect("the provider supports the default versions")
-            .with_root_certificates(roots(&self.ca)?);
-        let mut config = match &self.identity {
-            None => builder.with_no_client_auth(),
-            Some(identity) => {
-                let (chain, key) = identity.read()?;
-                builder.with_client_auth_cert(chain, key).map_err(|why| identity.mismatch(why))?
-            }
-        };
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(config)
+        client_config(Some(Trust::read(&self.ca, None)?), self.identity.as_ref())
     }
 
     /// The server side's configuration: every client must present a certificate issued by `ca`.
     pub fn server_config(&self, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
         let identity = self.identity.clone().ok_or(TlsError::NoIdentity)?;
+        // Clients always check the name of this server, so they would all refuse such a certificate.
+        let chain = read_certificates(&identity.cert)?;
+        if chain.first().and_then(|first| parse(first)).is_some_and(|first| first.version() == X509Version::V1) {
+            return Err(TlsError::Version1 { cert: identity.cert });
+        }
         let front = FrontTls { identity, clients: Some(Clients::of(self.ca.clone())), options: TlsOptions::default() };
         front.server_config(alpn)
     }
@@ -135,13 +131,13 @@ pub struct FrontTls {
 
 impl FrontTls {
     pub fn server_config(&self, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
-        let (chain, key) = self.identity.read()?;
+        let identity = self.identity.read()?;
         let builder = self.options.server()?;
         let builder = match &self.clients {
             Some(clients) => builder.with_client_cert_verifier(clients.verifier()?),
             None => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_single_cert(chain, key).map_err(|why| self.identity.mismatch(why))?;
+        let mut config = builder.with_cert_resolver(identity);
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
         if self.clients.is_some() {
             // Disable session resumption, because a resumed session does not present its certificate again, and the
@@ -152,6 +148,26 @@ impl FrontTls {
         }
         Ok(config)
     }
+
+    /// The configuration for connecting to another server with the same settings. That server's certificate is checked
+    /// against the authorities and revocation lists of `clients`. Without `clients`, it is not checked at all.
+    pub fn client_config(&self) -> Result<ClientConfig, TlsError> {
+        client_config(self.clients.as_ref().map(Clients::trust).transpose()?, Some(&self.identity))
+    }
+}
+
+fn client_config(trust: Option<Trust>, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier(trust)));
+    let mut config = match identity {
+        None => builder.with_no_client_auth(),
+        Some(identity) => builder.with_client_cert_resolver(identity.read()?),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(config)
 }
 
 /// TLS versions and cipher suites of a server. The default is everything that rustls supports, because rustls supports
@@ -311,18 +327,18 @@ impl<T, P: CertificateSource> Reloading<T, P> {
 }
 
 impl Identity {
-    fn read(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
+    fn read(&self) -> Result<Arc<SingleCertAndKey>, TlsError> {
+        let unreadable = |path: &Path, why: &str| TlsError::Unreadable { path: path.to_owned(), why: why.to_owned() };
         let chain = read_certificates(&self.cert)?;
-        if chain.first().and_then(|first| parse(first)).is_some_and(|first| first.version() == X509Version::V1) {
-            return Err(TlsError::Version1 { cert: self.cert.clone() });
+        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|why| unreadable(&self.key, &why.to_string()))?;
+        let key = signatures::signing_key(&key)
+            .ok_or_else(|| unreadable(&self.key, "the key is not RSA, P-256, P-384, P-521 or Ed25519"))?;
+        let certified = chain.first().and_then(|first| Some(parse(first)?.public_key().raw.to_vec()));
+        let certified = certified.ok_or_else(|| unreadable(&self.cert, "the certificate is malformed"))?;
+        if key.public_key().is_none_or(|public| public[..] != certified[..]) {
+            return Err(TlsError::Mismatch { cert: self.cert.clone(), key: self.key.clone() });
         }
-        let key = PrivateKeyDer::from_pem_file(&self.key)
-            .map_err(|why| TlsError::Unreadable { path: self.key.clone(), why: why.to_string() })?;
-        Ok((chain, key))
-    }
-
-    fn mismatch(&self, why: rustls::Error) -> TlsError {
-        TlsError::Mismatch { cert: self.cert.clone(), key: self.key.clone(), why: why.to_string() }
+        Ok(Arc::new(CertifiedKey::new(chain, key).into()))
     }
 }
 
@@ -339,8 +355,7 @@ fn not_valid_now(tls: &impl CertificateSource, validity: Option<&Validity>) -> O
     Some(TlsError::NotValidNow { cert, from: not_before.to_string(), until: not_after.to_string() })
 }
 
-/// Returns `None` for a malformed certificate. The error is dropped here, because rustls also parses the certificate
-/// and reports what is wrong with it.
+/// Returns `None` for a malformed certificate.
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
 }
@@ -362,14 +377,6 @@ fn inode(file: &Metadata) -> u64 {
 #[cfg(not(unix))]
 fn inode(_: &Metadata) -> u64 {
     0
-}
-
-fn roots(ca: &Path) -> Result<RootCertStore, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in read_certificates(ca)? {
-        roots.add(certificate).map_err(|why| TlsError::Authority { ca: ca.to_owned(), why: why.to_string() })?;
-    }
-    Ok(roots)
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -9,7 +9,15 @@ use std::time::{Duration, Instant, SystemTime};
 use journal_client::tls::{Identity, Reloading};
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{Connector, TcpConnector, Tls};
+use openssl::asn1::Asn1Time;
+use openssl::hash::MessageDigest;
+use openssl::pkey::PKey;
+use openssl::x509::extension::SubjectAlternativeName;
+use openssl::x509::{X509, X509Name};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -244,24 +252,69 @@ fn a_refused_certificate_is_used_once_it_is_valid() {
     }
 }
 
-/// A version 1 certificate, as `openssl x509 -req` creates without `-extfile`.
-const VERSION_1: &str = "\
------BEGIN CERTIFICATE-----
-MIIBAzCBqQIBATAKBggqhkjOPQQDAjANMQswCQYDVQQDDAJjYTAgFw0yNjEyMjQw
-NTA0MDRaGA8yMTI2MTEzMDA1MDQwNFowDDEKMAgGA1UEAwwBYTBZMBMGByqGSM49
-AgEGCCqGSM49AwEHA0IABMgALOd21I0lx3T/KYX1KjweURfAHRVmqDUoK9rTI2/6
-YQzeaURKRHnYoNVmwn1oro8D3bipdJXF+iQIz3OVdxswCgYIKoZIzj0EAwIDSQAw
-RgIhAOL5BRpM7/IFfwzTl3FLdcgWdU/HASee0fv+NuW11whsAiEAphRDmhP1syxH
-R88cUX0v9EXWIyLIGQW00S4gMR9eiA0=
------END CERTIFICATE-----
-";
+/// Writes a self-signed certificate with a P-521 key, which is its own authority. With a host, it is of version 3.
+/// Without one, it is of version 1, as `openssl x509 -req` creates without `-extfile`.
+fn self_signed_p521(dir: &Path, name: &str, host: Option<&str>) -> Tls {
+    let key = PKey::ec_gen("secp521r1").unwrap();
+    let mut subject = X509Name::builder().unwrap();
+    subject.append_entry_by_text("CN", name).unwrap();
+    let subject = subject.build();
+    let mut builder = X509::builder().unwrap();
+    builder.set_subject_name(&subject).unwrap();
+    builder.set_issuer_name(&subject).unwrap();
+    builder.set_pubkey(&key).unwrap();
+    builder.set_not_before(&Asn1Time::from_unix(1000).unwrap()).unwrap();
+    builder.set_not_after(&Asn1Time::days_from_now(1).unwrap()).unwrap();
+    if let Some(host) = host {
+        builder.set_version(2).unwrap();
+        let names = SubjectAlternativeName::new().ip(host).build(&builder.x509v3_context(None, None)).unwrap();
+        builder.append_extension(names).unwrap();
+    }
+    builder.sign(&key, MessageDigest::sha512()).unwrap();
+    let files = Identity { cert: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) };
+    std::fs::write(&files.cert, builder.build().to_pem().unwrap()).unwrap();
+    std::fs::write(&files.key, key.ec_key().unwrap().private_key_to_pem().unwrap()).unwrap();
+    Tls { ca: files.cert.clone(), identity: Some(files), server_name: None }
+}
+
+#[tokio::test]
+async fn both_sides_may_have_p521_keys_and_a_client_version_1() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = self_signed_p521(dir.path(), "server", Some("127.0.0.1"));
+    let client = self_signed_p521(dir.path(), "client", None);
+    let address = echo(Tls { ca: client.ca.clone(), ..server.clone() }).await;
+    assert!(connects(&connector(&client), &address).await.is_err(), "the client accepted a foreign server");
+    let client = Tls { ca: server.ca, ..client };
+    connects(&connector(&client), &address).await.unwrap();
+    let other_name = Tls { server_name: Some("server".into()), ..client };
+    assert!(connects(&connector(&other_name), &address).await.is_err(), "the common name counted as a host");
+}
+
+/// Certificates are public, so a client must prove that it has the key.
+#[tokio::test]
+async fn a_certificate_without_its_key_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = self_signed_p521(dir.path(), "server", Some("127.0.0.1"));
+    let [client, thief] = ["client", "thief"].map(|name| self_signed_p521(dir.path(), name, None));
+    let address = echo(Tls { ca: client.ca.clone(), ..server.clone() }).await;
+    let connects_with_key_of = async |holder: &Tls| {
+        let mut config = Tls { ca: server.ca.clone(), ..holder.clone() }.client_config().unwrap();
+        let key = config.client_auth_cert_resolver.resolve(&[], &[]).unwrap().key.clone();
+        let chain = vec![CertificateDer::from_pem_file(&client.ca).unwrap()];
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));
+        let stream = tokio::net::TcpStream::connect(&address).await?;
+        let name = "127.0.0.1".try_into().unwrap();
+        let mut stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        stream.write_u8(42).await?;
+        stream.read_u8().await
+    };
+    assert!(connects_with_key_of(&client).await.is_ok());
+    assert!(connects_with_key_of(&thief).await.is_err());
+}
 
 #[test]
-fn a_version_1_certificate_is_refused_with_advice() {
+fn a_nodes_certificate_of_version_1_is_refused_with_advice() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = authority();
-    let tls = identity(dir.path(), "old", &["a"], &ours, &ours);
-    std::fs::write(&tls.identity.as_ref().unwrap().cert, VERSION_1).unwrap();
-    let error = TcpConnector::new(Some(tls), false).err().expect("it was accepted").to_string();
+    let error = self_signed_p521(dir.path(), "old", None).server_config(&[b"h2"]).unwrap_err().to_string();
     assert!(error.contains("version 1") && error.contains("-extfile"), "{error}");
 }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::verify_server_name;
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{TlsError, provider, roots};
+use super::trust::Trust;
+use super::{TlsError, signatures};
 
 /// What a server requires of a client's certificate.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,24 +41,19 @@ impl Clients {
         [Some(&self.ca), self.revoked.as_ref()].into_iter().flatten().map(PathBuf::as_path)
     }
 
-    pub(super) fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-        let revoked = self.revoked.as_deref().map(read_revoked).transpose()?.unwrap_or_default();
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots(&self.ca)?.into(), provider())
-            .with_crls(revoked)
-            // Admit a certificate whose authority has no revocation list. An authority that has revoked nothing yet may
-            // have no list, even if the other authorities do.
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(|why| {
-                let ca = self.revoked.as_ref().unwrap_or(&self.ca).clone();
-                TlsError::Authority { ca, why: why.to_string() }
-            })?;
-        if self.names.is_empty() && self.common_names.is_empty() && !self.servers_only {
-            return Ok(verifier);
-        }
-        let (names, common_names) = (self.names.clone(), self.common_names.clone());
-        Ok(Arc::new(NameVerifier { verifier, names, common_names, servers_only: self.servers_only }))
+    pub(super) fn trust(&self) -> Result<Trust, TlsError> {
+        Trust::read(&self.ca, self.revoked.as_deref())
     }
+
+    pub(super) fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+        Ok(Arc::new(ClientVerifier { trust: self.trust()?, clients: self.clone() }))
+    }
+}
+
+/// Whether a certificate's subject alternative names cover one of these host names or IP addresses.
+pub fn is_valid_for(certificate: &CertificateDer<'_>, hosts: &[ServerName<'_>]) -> bool {
+    let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return false };
+    hosts.iter().any(|host| verify_server_name(&certificate, host).is_ok())
 }
 
 /// The common name of a certificate's subject. If there are several, the last one counts, as in Go.
@@ -74,29 +69,16 @@ fn is_for_servers(der: &[u8]) -> bool {
     certificate.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
 }
 
-fn read_revoked(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let unreadable = |why: &dyn std::fmt::Display| TlsError::Unreadable { path: path.to_owned(), why: why.to_string() };
-    let bytes = std::fs::read(path).map_err(|why| unreadable(&why))?;
-    let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
-        .collect::<Result<_, _>>()
-        .map_err(|why| unreadable(&why))?;
-    Ok(if lists.is_empty() { vec![bytes.into()] } else { lists })
-}
-
-/// Wraps a verifier and adds up to three checks. The certificate must have one of `names`, unless that list is empty.
-/// The same holds for `common_names`. With `servers_only`, the certificate must also be valid for server
-/// authentication.
+/// Checks a client's certificate against everything that [`Clients`] requires.
 #[derive(Debug)]
-struct NameVerifier {
-    verifier: Arc<dyn ClientCertVerifier>,
-    names: Vec<ServerName<'static>>,
-    common_names: Vec<String>,
-    servers_only: bool,
+struct ClientVerifier {
+    trust: Trust,
+    clients: Clients,
 }
 
-impl ClientCertVerifier for NameVerifier {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.verifier.root_hint_subjects()
+        &self.trust.subjects
     }
 
     fn verify_client_cert(
@@ -105,15 +87,14 @@ impl ClientCertVerifier for NameVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self.verifier.verify_client_cert(end_entity, intermediates, now)?;
-        let certificate = ParsedCertificate::try_from(end_entity)?;
-        let is_named = self.names.iter().any(|name| verify_server_name(&certificate, name).is_ok());
-        let has_common_name = || common_name(end_entity).is_some_and(|name| self.common_names.contains(&name));
-        if (self.names.is_empty() || is_named)
-            && (self.common_names.is_empty() || has_common_name())
-            && (!self.servers_only || is_for_servers(end_entity))
+        self.trust.verify_client(end_entity, intermediates, now)?;
+        let Clients { names, common_names, servers_only, .. } = &self.clients;
+        let has_common_name = || common_name(end_entity).is_some_and(|name| common_names.contains(&name));
+        if (names.is_empty() || is_valid_for(end_entity, names))
+            && (common_names.is_empty() || has_common_name())
+            && (!servers_only || is_for_servers(end_entity))
         {
-            Ok(verified)
+            Ok(ClientCertVerified::assertion())
         } else {
             Err(CertificateError::ApplicationVerificationFailure.into())
         }
@@ -125,7 +106,7 @@ impl ClientCertVerifier for NameVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verifier.verify_tls12_signature(message, cert, dss)
+        signatures::verify(message, cert, dss, false)
     }
 
     fn verify_tls13_signature(
@@ -134,11 +115,11 @@ impl ClientCertVerifier for NameVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verifier.verify_tls13_signature(message, cert, dss)
+        signatures::verify(message, cert, dss, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.verifier.supported_verify_schemes()
+        signatures::schemes()
     }
 }
 
