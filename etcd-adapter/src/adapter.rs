@@ -13,13 +13,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Services, Shared};
-use crate::config::{Config, Source};
+use crate::config::{Config, Reach, Source};
 use crate::front::connection::{Front, certificates};
 use crate::front::health::Health;
 use crate::front::listen::OpenListeners;
 use crate::front::listen::{ClientListener, Threads};
 use crate::front::offline::Offline;
 use crate::front::pages::Pages;
+use crate::front::self_signed;
 use crate::front::standby_service::{StandbyService, TunnelPages};
 use crate::memory::Budget;
 use crate::metrics::Metrics;
@@ -120,6 +121,8 @@ impl Adapter {
         let (closing, stop) = (CancellationToken::new(), CancellationToken::new());
         let mut tasks = Tasks::new(stop.clone());
         let threads = Arc::new(Threads::start(config.serving_threads, GRACE, &env.liveness)?);
+        warn_of_peers(&config);
+        self_signed::ensure(&config)?;
         let tls = certificates(config.tls.as_ref())?;
         let peer_tls = certificates(config.peers.tls.as_ref())?;
         // The listeners open before anything that takes long, so that early clients wait in the accept queue instead
@@ -152,6 +155,7 @@ impl Adapter {
         let http = Arc::new(config.http.clone());
         let front = |services: Option<Services>, listener: &ClientListener| Front {
             pages: if services.is_some() { pages.clone() } else { pages.clone().alone() },
+            also_plain: false,
             services,
             metrics: health.metrics.clone(),
             tls: tls.clone().filter(|_| listener.url.tls),
@@ -161,12 +165,14 @@ impl Adapter {
             standby_service: None,
         };
         for listener in metrics_listeners {
-            let front = front(None, &listener);
+            let front =
+                Front { also_plain: listener.url.is_shared_in(&config.listen_metrics), ..front(None, &listener) };
             serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
         }
 
         let with_front = |listener: ClientListener| {
-            let front = Front { pages: pages.clone(), ..front(None, &listener) };
+            let also_plain = listener.url.is_shared_in(&config.listen_client);
+            let front = Front { pages: pages.clone(), also_plain, ..front(None, &listener) };
             (Arc::new(listener), front)
         };
         let mut listeners: Vec<_> = client_listeners.into_iter().map(with_front).collect();
@@ -324,6 +330,16 @@ pub fn is_for_good(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(EndReason::Replaced))
         || matches!(error.downcast_ref(), Some(Fatal::Removed))
         || error.is::<name::InUse>()
+}
+
+fn warn_of_peers(config: &Config) {
+    let peers = &config.peers;
+    for (url, why) in &peers.closed {
+        tracing::warn!(url = url.text.as_str(), "not listening for peers, so there is no failover: {why}");
+    }
+    for url in peers.listen.iter().filter(|url| !peers.authenticates(url) && url.reach() == Reach::Network) {
+        tracing::warn!(url = url.text.as_str(), "the peer port is not authenticated, and serves any client");
+    }
 }
 
 fn serve(tasks: &mut Tasks, threads: &Arc<Threads>, listener: Arc<ClientListener>, front: Front, drain: Drain) {

@@ -90,6 +90,7 @@ impl Status {
                 keys: progress.keys,
                 seconds: progress.since.elapsed().as_secs(),
             }),
+            has_users: adapter.as_ref().and_then(|adapter| adapter.has_users()),
             others: adapter.and_then(|adapter| adapter.others()),
         }
     }

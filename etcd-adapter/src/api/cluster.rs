@@ -31,14 +31,22 @@ pub const NOT_PROMOTED: [&str; 4] =
 pub struct ClusterService(pub Arc<Shared>);
 
 impl Shared {
-    /// Peer URLs of the other running adapters of this journal. The URLs go into a report to the supervisor, which must
-    /// not be delayed. So if apply has locked the state, this returns `None` instead of waiting.
+    /// Peer URLs of the other running adapters of this journal that have a peer port. Any program could listen at the
+    /// URLs of the others. The URLs go into a report to the supervisor, which must not be delayed. So if apply has
+    /// locked the state, this returns `None` instead of waiting.
     pub fn others(&self) -> Option<Vec<String>> {
         let own = self.replica.member_id.get().copied();
         self.replica.view.try_with_state(|state| {
-            let others = state.members().filter(|member| Some(member.id) != own && member.producer.is_some());
+            let report = |member: &StateMember| state.producer(member.producer?)?.status_report;
+            let listens = |member: &StateMember| report(member).is_some_and(|report| report.listens);
+            let others = state.members().filter(|member| Some(member.id) != own && listens(member));
             others.flat_map(|member| member.peer_urls.iter().cloned()).collect()
         })
+    }
+
+    /// Whether authentication is enabled. Like [`Shared::others`], this does not wait.
+    pub fn has_users(&self) -> Option<bool> {
+        self.replica.view.try_with_state(|state| state.auth().is_enabled())
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 use journal_client::tls::common_name;
-use rustls::ServerConnection;
+use rustls::pki_types::CertificateDer;
 
 /// The headers that may contain a token, in order of precedence.
 const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
@@ -21,9 +21,8 @@ const GATEWAY_HEADER: &str = "grpcgateway-accept";
 pub struct CommonName(pub Option<Arc<str>>);
 
 impl CommonName {
-    /// Reads the common name from a connection. The TLS handshake, which verifies the certificate, must be complete.
-    pub fn of(connection: &ServerConnection) -> CommonName {
-        let certificate = connection.peer_certificates().and_then(|chain| chain.first());
+    /// Reads the common name from the certificate that a connection's TLS handshake has verified.
+    pub fn of(certificate: Option<&CertificateDer<'_>>) -> CommonName {
         CommonName(certificate.map(|der| common_name(der).unwrap_or_default().into()))
     }
 }

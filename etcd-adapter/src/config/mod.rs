@@ -8,6 +8,7 @@ mod auth;
 mod file;
 mod flags;
 mod memory;
+mod peers;
 mod tls;
 mod values;
 
@@ -24,8 +25,10 @@ use journal_client::tls::{FrontTls, Identity};
 use journal_service::log::{Log, Output};
 pub use journal_service::settings::LoadError;
 use journal_service::settings::{GivenValues, environment};
+pub use peers::{Peers, Unsafe};
 use proto::{JournalName, Position};
-pub use values::{Place, Url, url};
+pub use tls::SelfSigned;
+pub use values::{Place, Reach, Url, url};
 
 /// The etcd version that this adapter reports to clients.
 pub const VERSION: &str = "3.7.3";
@@ -66,6 +69,8 @@ pub struct Config {
     pub peer_urls: Vec<String>,
     /// TLS of client connections.
     pub tls: Option<FrontTls>,
+    /// The certificate of `--auto-tls`.
+    pub self_signed: Option<SelfSigned>,
     /// How clients log in, once authentication is enabled.
     pub auth: Auth,
     pub peers: Peers,
@@ -111,17 +116,6 @@ pub struct Config {
     pub ignored: Vec<String>,
     /// The text of the configuration file, if there is one.
     pub file: Option<String>,
-}
-
-/// The adapters on other machines. Each is a standby adapter for the clients of the others.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Peers {
-    /// Where this adapter accepts forwarded clients.
-    pub listen: Vec<Url>,
-    /// TLS between adapters, in both directions.
-    pub tls: Option<FrontTls>,
-    /// Peer URLs from `--initial-cluster`. They are used to find the other adapters until the journal has been read.
-    pub known: Vec<Url>,
 }
 
 /// Where the entries come from.
@@ -284,8 +278,13 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         g.problems.push("listen-client-urls: name at least one".into());
     }
     let listen_metrics = g.list("listen-metrics-urls", values::url);
-    let tls = tls::build(g, listen_client.iter().chain(&listen_metrics).any(|url| url.tls));
-    let peers = build_peers(g, &name, &source, tls.as_ref(), &listen_client);
+    let listeners = [&listen_client[..], &listen_metrics[..]].concat();
+    let self_signed = tls::self_signed(g, "", &data_dir.join("fixtures/client"), &listeners);
+    let tls = tls::build(g, listeners.iter().any(|url| url.tls), self_signed.as_ref());
+    let options = tls.as_ref().map(|tls| tls.options.clone()).unwrap_or_default();
+    let context =
+        peers::Context { name: &name, data_dir: &data_dir, source: &source, clients: &listen_client, options };
+    let peers = peers::build(g, context);
     if g.is_given("listen-client-urls") && !g.is_given("advertise-client-urls") {
         g.problems.push("advertise-client-urls: it is required when listen-client-urls is set".into());
     }
@@ -330,6 +329,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         listen_client,
         listen_metrics,
         tls,
+        self_signed,
         peers,
         transport,
         http,
@@ -340,33 +340,6 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
     };
     g.list("feature-gates", feature_gate);
     given.finish(config)
-}
-
-fn build_peers(g: &mut GivenValues, name: &str, source: &Source, front: Option<&FrontTls>, clients: &[Url]) -> Peers {
-    let mut listen = g.list("listen-peer-urls", values::url);
-    if matches!(source, Source::Ephemeral) && !listen.is_empty() {
-        listen.clear();
-        g.ignored.push("listen-peer-urls (an ephemeral journal has no other adapters)".into());
-    }
-    let options = front.map(|front| front.options.clone()).unwrap_or_default();
-    let tls = tls::build_peers(g, listen.iter().any(|url| url.tls), options);
-    // Any connection to the peer listener is served as a client. So the peer listener must be at least as strict as
-    // the client listeners: a peer URL without TLS is allowed only if some client URL already admits anyone over TCP.
-    // If the peer URL is reachable from other machines, that client URL must be too.
-    let admits_all = |url: &Url| {
-        let asks_nothing = !url.tls || front.is_some_and(|front| front.clients.is_none());
-        asks_nothing && matches!(url.place, Place::Tcp(_))
-    };
-    let is_open = |peer: &Url| clients.iter().any(|url| admits_all(url) && (peer.is_local() || !url.is_local()));
-    if let Some(url) = listen.iter().find(|url| !url.tls && !is_open(url)) {
-        let text = &url.text;
-        g.problems.push(format!(
-            "listen-peer-urls: {text} would admit clients that listen-client-urls does not admit: write https"
-        ));
-    }
-    let members = g.list("initial-cluster", values::member);
-    let known = members.into_iter().filter(|(whose, _)| whose != name).map(|(_, url)| url).collect();
-    Peers { listen, tls, known }
 }
 
 fn build_transport(g: &mut GivenValues) -> Transport {

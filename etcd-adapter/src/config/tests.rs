@@ -10,20 +10,28 @@ fn problems(args: &[&str]) -> String {
 
 #[test]
 fn srv_5_the_peer_port_is_as_strict_as_the_client_port() {
-    let (journal, near) = ("--journal-endpoints=h:1", "--listen-peer-urls=http://127.0.0.1:2380");
-    let url = "https://127.0.0.1:2379";
-    let front = [journal, "--cert-file=c", "--key-file=k", "--listen-client-urls", url, "--advertise-client-urls", url];
-    assert!(load(&[&front[..], &[near]].concat()).is_ok(), "clients need no certificate");
-    let with_ca = |flag: &str| problems(&[&front[..], &["--trusted-ca-file=ca", flag]].concat());
-    assert!(with_ca(near).contains("write https"));
-    assert!(with_ca("--listen-peer-urls=https://127.0.0.1:2380").contains("peer-trusted-ca-file"));
-    let here = |flags: &[&str]| load(&[&[journal, "--advertise-client-urls=http://a:2379"], flags].concat());
-    assert!(here(&[near]).is_ok());
-    let socket = "--listen-client-urls=unix:///run/a.sock";
-    assert!(here(&[near, socket]).unwrap_err().to_string().contains("write https"), "a socket file limits access");
-    let beyond = "--listen-peer-urls=http://10.0.0.1:2380";
-    assert!(here(&[beyond]).unwrap_err().to_string().contains("write https"), "clients come from this machine only");
-    assert!(here(&[beyond, "--listen-client-urls=http://0.0.0.0:2379"]).is_ok());
+    let closed = |clients: &str, peer: &str, more: &str| {
+        let flags = format!(
+            "--journal-endpoints=h:1 --cert-file=c --key-file=k --listen-client-urls={clients} \
+             --advertise-client-urls={clients} --listen-peer-urls={peer} {more}"
+        );
+        let peers = load(&flags.split_whitespace().collect::<Vec<_>>()).unwrap().peers;
+        assert_eq!(peers.listen.len() + peers.closed.len(), 1);
+        peers.closed.first().map(|(_, why)| *why)
+    };
+    let (socket, near, far, secured) = ("unix:///a", "http://127.0.0.1:1", "http://10.0.0.1:1", "https://127.0.0.1:1");
+    for (clients, peer) in [(socket, socket), (near, socket), (near, near), (far, near), (far, far)] {
+        assert_eq!(closed(clients, peer, ""), None, "{clients} {peer}");
+    }
+    assert_eq!([closed(socket, near, ""), closed(near, far, "")], [Some(Unsafe::Farther); 2]);
+    assert_eq!(closed(&format!("{far},{secured}"), near, ""), Some(Unsafe::ClientsUseTls));
+    for unchecked in ["--peer-cert-file=c --peer-key-file=k", "--peer-auto-tls"] {
+        assert_eq!(closed(near, secured, unchecked), None);
+        assert_eq!(closed(near, secured, &format!("{unchecked} --peer-client-cert-auth")), Some(Unsafe::Demanded));
+        assert_eq!(closed(secured, secured, unchecked), Some(Unsafe::ClientsUseTls));
+    }
+    assert_eq!(closed(secured, secured, "--peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=ca"), None);
+    assert!(problems(&["--journal-endpoints=h:1", "--listen-peer-urls", secured]).contains("peer-auto-tls"));
 }
 
 #[test]
@@ -161,9 +169,8 @@ fn an_unknown_flag_is_an_error() {
 #[test]
 fn srv_5_flags_that_are_unsafe_to_ignore_are_refused_with_advice() {
     assert!(problems(&["--journal-endpoints=h:1", "--unsafe-no-fsync"]).contains("the journal decides"));
-    assert!(problems(&["--ephemeral", "--auto-tls"]).contains("--cert-file"));
     assert!(problems(&["--ephemeral", "--discovery-token=t"]).contains("--journal-endpoints"));
-    assert!(load(&["--ephemeral", "--auto-tls=false", "--discovery-srv=", "--peer-auto-tls"]).is_ok());
+    assert!(load(&["--ephemeral", "--force-new-cluster=false", "--discovery-srv="]).is_ok());
 }
 
 #[test]

@@ -1,14 +1,14 @@
 //! TLS of client connections and between adapters: certificates, versions and cipher suites.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use journal_client::tls::{Clients, FrontTls, Identity, TlsOptions};
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ALL_VERSIONS, SupportedCipherSuite, SupportedProtocolVersion};
 
-use super::GivenValues;
 use super::values;
+use super::{GivenValues, Url};
 
 /// Cipher suites that etcd supports but that are too weak. Naming one is not an error: it is skipped, so that a
 /// configuration that lists both weak and strong suites still works.
@@ -31,17 +31,44 @@ const WEAK: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-pub fn build(g: &mut GivenValues, needed: bool) -> Option<FrontTls> {
+/// A certificate that the adapter makes itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SelfSigned {
+    pub identity: Identity,
+    pub hosts: Vec<ServerName<'static>>,
+    pub years: u16,
+}
+
+/// Reads `auto-tls` after this prefix. As with etcd, the flag has no effect if a certificate is given. The certificate
+/// is for the hosts of `urls`, and its files are in `dir`.
+pub fn self_signed(g: &mut GivenValues, prefix: &str, dir: &Path, urls: &[Url]) -> Option<SelfSigned> {
+    let flag = format!("{prefix}auto-tls");
+    if !g.get(&flag, values::boolean).unwrap_or(false) || !urls.iter().any(|url| url.tls) {
+        return None;
+    }
+    if ["cert-file", "key-file"].iter().any(|file| g.text(&format!("{prefix}{file}")).is_some()) {
+        g.ignored.push(format!("{flag} (a certificate is given)"));
+        return None;
+    }
+    let years = g.get("self-signed-cert-validity", |text| {
+        text.parse::<u16>().ok().filter(|years| (1..=1000).contains(years)).ok_or("write 1 to 1000 years".to_owned())
+    });
+    let identity = Identity { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
+    Some(SelfSigned { identity, hosts: urls.iter().filter_map(Url::host).collect(), years: years.unwrap_or(1) })
+}
+
+pub fn build(g: &mut GivenValues, needed: bool, self_signed: Option<&SelfSigned>) -> Option<FrontTls> {
     let [cert, key] = ["cert-file", "key-file"].map(|name| g.text(name).map(PathBuf::from));
     let clients = build_clients(g);
     let options = build_tls_options(g);
     match (cert, key) {
         (Some(cert), Some(key)) => Some(FrontTls { identity: Identity { cert, key }, clients, options }),
         (None, None) => {
-            if needed {
-                g.problems.push("cert-file: an https or unixs address needs cert-file and key-file".into());
+            if needed && self_signed.is_none() {
+                g.problems
+                    .push("cert-file: an https or unixs address needs cert-file and key-file, or auto-tls".into());
             }
-            None
+            self_signed.map(|made| FrontTls { identity: made.identity.clone(), clients, options })
         }
         _ => {
             g.problems.push("cert-file: it must be set together with key-file".into());
@@ -50,26 +77,29 @@ pub fn build(g: &mut GivenValues, needed: bool) -> Option<FrontTls> {
     }
 }
 
-/// TLS between adapters. Both sides always present a certificate, because the peer listener serves client requests on
-/// its connections.
-pub fn build_peers(g: &mut GivenValues, needed: bool, options: TlsOptions) -> Option<FrontTls> {
+/// TLS between adapters. With a CA, both sides must present a certificate. Without one, neither side is checked.
+pub fn build_peers(
+    g: &mut GivenValues,
+    needed: bool,
+    self_signed: Option<&SelfSigned>,
+    options: TlsOptions,
+) -> Option<FrontTls> {
     let (names, common_names) = build_names(g, "peer-cert-allowed-hostname", "peer-cert-allowed-cn");
-    g.get("peer-client-cert-auth", values::boolean);
     let files = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-crl-file"];
     let [cert, key, ca, revoked] = files.map(|name| g.text(name).map(PathBuf::from));
-    let (Some(cert), Some(key), Some(ca)) = (cert, key, ca) else {
-        if needed {
+    let (Some(cert), Some(key)) = (cert, key) else {
+        if needed && self_signed.is_none() {
             g.problems.push(
-                "listen-peer-urls: an https address needs peer-cert-file, peer-key-file and peer-trusted-ca-file"
-                    .into(),
+                "listen-peer-urls: an https address needs peer-cert-file and peer-key-file, or peer-auto-tls".into(),
             );
         }
-        return None;
+        // No authority has issued a self-signed certificate, so peers with such certificates cannot check each other.
+        return self_signed.map(|made| FrontTls { identity: made.identity.clone(), clients: None, options });
     };
-    // `servers_only` refuses certificates that are valid only for client authentication. That keeps ordinary clients
-    // out, even if their certificates come from the same CA as those of peers. They must stay out, because a peer is
-    // trusted to name the user of each client that it forwards.
-    let clients = Some(Clients { ca, revoked, names, common_names, servers_only: true });
+    // `servers_only` refuses certificates that are valid only for client authentication. Clients must stay out, even
+    // if their certificates come from the same CA as those of peers, because a peer is trusted to name the user of each
+    // client that it forwards. Clients may have other usages, too, so `StandbyService` also checks the peer's host.
+    let clients = ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: true });
     Some(FrontTls { identity: Identity { cert, key }, clients, options })
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use journal_service::values::{boolean, duration, size};
+use rustls::pki_types::ServerName;
 
 /// An address to listen at or to connect to, in etcd's notation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,12 +23,38 @@ pub enum Place {
     Unix(PathBuf),
 }
 
+/// Which programs can connect to an address, from the fewest to the most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    /// Those that may use the socket's file.
+    File,
+    Machine,
+    Network,
+}
+
 impl Url {
-    /// Whether the address is reachable only from this machine. Looks only at the text, and resolves no names.
-    pub fn is_local(&self) -> bool {
-        let Place::Tcp(address) = &self.place else { return true };
-        let host = address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
-        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+    /// Which programs can connect. Looks only at the text, and resolves no names.
+    pub fn reach(&self) -> Reach {
+        let is_loopback = |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        match &self.place {
+            Place::Unix(_) => Reach::File,
+            Place::Tcp(address) if is_loopback(host_of(address)) => Reach::Machine,
+            Place::Tcp(_) => Reach::Network,
+        }
+    }
+
+    /// The host, as a certificate names it. As in etcd, a socket's file name counts as `host:port`.
+    pub fn host(&self) -> Option<ServerName<'static>> {
+        let address = match &self.place {
+            Place::Tcp(address) => address.as_str(),
+            Place::Unix(path) => path.file_name()?.to_str()?,
+        };
+        ServerName::try_from(host_of(address).to_owned()).ok()
+    }
+
+    /// Whether `urls` name this address both with TLS and without. One listener then serves both.
+    pub fn is_shared_in(&self, urls: &[Url]) -> bool {
+        urls.iter().any(|other| other.place == self.place && other.tls != self.tls)
     }
 
     /// Resolves the URL to TCP socket addresses. Empty for a Unix socket.
@@ -42,6 +69,10 @@ impl Url {
             Place::Unix(_) => Ok(Vec::new()),
         }
     }
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 /// `http://host:port`, `https://host:port`, `unix://path` or `unixs://path`.

@@ -6,10 +6,10 @@
 //!
 //! 1. The supervisor names the journal, and the standby adapter answers whether it serves clients of that journal
 //!    now.
-//! 2. Once a client has connected, the supervisor sends the served position of its own adapter, and the name in the
-//!    client's verified certificate. The standby adapter sends no response until it has applied the journal up to that
-//!    position, so that the client never reads an older state than it has already seen. The standby adapter trusts the
-//!    name only if the supervisor has proved its identity.
+//! 2. Once a client has connected, the supervisor sends the served position of its own adapter, whether the client
+//!    uses TLS, and the name in the client's verified certificate. The standby adapter sends no response until it has
+//!    applied the journal up to that position, so that the client never reads an older state than it has already seen.
+//!    The standby adapter trusts these claims only if the supervisor has proved its identity.
 //! 3. From then on, the client's bytes are sent in length-prefixed pieces. When its own adapter can serve again, the
 //!    supervisor recalls the client by sending a piece of length zero. The standby adapter then lets the client's calls
 //!    finish and closes the connection, so that the client reconnects. Responses come back in pieces, too, each with
@@ -40,6 +40,8 @@ const PIECE_BYTES: usize = 32 << 10;
 const ANSWER_HEAD_BYTES: usize = 12;
 /// The longest name of a client, in bytes. X.509 allows 64 characters.
 const NAME_BYTES_MAX: usize = 1024;
+/// The bit in the length of a client's name that says that the client uses TLS.
+const HAS_TLS: u16 = 1 << 15;
 /// How long each side waits for the other's part of the handshake.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How long one direction may stay open after the other has closed.
@@ -79,11 +81,19 @@ pub enum Answer {
     OtherJournal = 3,
     #[error("the peer URL leads back to this adapter")]
     Itself = 4,
+    #[error("the peer has users, and so accepts only peers with a certificate")]
+    NotAuthenticated = 5,
+    #[error(
+        "this adapter's peer certificate is not valid for the host of a member's peer URL: add the host to the \
+         certificate, or set --peer-cert-allowed-cn"
+    )]
+    NotMember = 6,
 }
 
 impl Answer {
     fn of(byte: u8) -> Option<Answer> {
-        [Answer::Ready, Answer::NotReady, Answer::OtherJournal, Answer::Itself].into_iter().find(|it| *it as u8 == byte)
+        use Answer::*;
+        [Ready, NotReady, OtherJournal, Itself, NotAuthenticated, NotMember].into_iter().find(|it| *it as u8 == byte)
     }
 }
 
@@ -128,7 +138,7 @@ impl Tunnel {
         let (from_standby, mut to_standby) = split(self.0);
         let mut requests = pin!(async {
             let name = client.name.as_deref().filter(|name| name.len() <= NAME_BYTES_MAX).unwrap_or_default();
-            let length = name.len() as u16;
+            let length = name.len() as u16 | if client.has_tls { HAS_TLS } else { 0 };
             let head = [&served.0.to_be_bytes()[..], &length.to_be_bytes(), name.as_bytes()].concat();
             to_standby.write_all(&head).await?;
             let mut piece = vec![0; 4 + PIECE_BYTES];
@@ -182,6 +192,7 @@ pub struct Client {
     pub io: Box<dyn Io>,
     /// The common name of its certificate.
     pub name: Option<Arc<str>>,
+    pub has_tls: bool,
 }
 
 /// The adapter that serves forwarded clients.
@@ -222,22 +233,35 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
         position = io.read_u64() => Position(position?),
     };
     let named = async {
-        let length = usize::from(io.read_u16().await?);
+        let head = io.read_u16().await?;
+        let length = usize::from(head & !HAS_TLS);
         if length > NAME_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the client's name is too long"));
         }
         let mut name = vec![0; length];
         io.read_exact(&mut name).await?;
-        Ok::<_, io::Error>(String::from_utf8(name).ok().filter(|name| !name.is_empty()))
+        Ok::<_, io::Error>((String::from_utf8(name).ok().filter(|name| !name.is_empty()), head & HAS_TLS != 0))
     };
-    let name = timeout(ANSWER_MAX, named).await.map_err(|_| io::ErrorKind::TimedOut)??.map(Arc::from);
+    let (name, has_tls) = timeout(ANSWER_MAX, named).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let name = name.map(Arc::from);
     let follow = async {
         while host.applied() < served_position {
             sleep(FOLLOW_EVERY).await;
         }
     };
     timeout(FOLLOW_MAX, follow).await.map_err(|_| io::ErrorKind::TimedOut)?;
-    Ok(ForwardedConnection { io, host, drain, name, length: [0; 4], known: 0, left: 0, unsent: Vec::new(), sent: 0 })
+    Ok(ForwardedConnection {
+        io,
+        host,
+        drain,
+        name,
+        has_tls,
+        length: [0; 4],
+        known: 0,
+        left: 0,
+        unsent: Vec::new(),
+        sent: 0,
+    })
 }
 
 /// The connection of a forwarded client.
@@ -247,6 +271,8 @@ pub struct ForwardedConnection<I, H> {
     drain: Drain,
     /// The name that the client proved with its certificate, according to the supervisor.
     pub name: Option<Arc<str>>,
+    /// Whether the client uses TLS, according to the supervisor.
+    pub has_tls: bool,
     /// The length prefix of the next piece.
     length: [u8; 4],
     /// Bytes of `length` that have arrived.
@@ -355,7 +381,7 @@ mod tests {
     }
 
     fn client(io: tokio::io::DuplexStream) -> Client {
-        Client { io: Box::new(io), name: Some("one".into()) }
+        Client { io: Box::new(io), name: Some("one".into()), has_tls: true }
     }
 
     fn ignore(_: Position) -> io::Result<()> {
@@ -388,7 +414,7 @@ mod tests {
             tunnel.forward(client(ours), Position(5), ignore, &recalled).await
         });
         let mut served = receive(far, At::new(5), drain.clone()).await.unwrap();
-        assert_eq!(served.name.as_deref(), Some("one"));
+        assert_eq!((served.name.as_deref(), served.has_tls), (Some("one"), true));
         let (mut receiver, mut sender) = split(user);
         let sent: Vec<u8> = (0..100_000u32).map(|n| n as u8).collect();
         let sending = sent.clone();

@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response, header};
 use journal_client::tls::{FrontTls, Handshakes, Reloading, TlsError, log_refused};
 use journal_client::transport::Io;
+use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tonic::Status;
 use tonic::body::Body;
@@ -45,6 +46,8 @@ const LEAVE_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(5));
 /// The TLS handshakes under way in this process. They may use half of the connections, so that sockets without a
 /// certificate never reach the connection limit, at which all further clients would wait.
 static HANDSHAKES: LazyLock<Handshakes> = LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 2));
+/// The first byte of a TLS handshake. No HTTP request begins with it.
+const TLS_FIRST_BYTE: u8 = 22;
 
 /// An accepted socket.
 pub enum Stream {
@@ -52,6 +55,14 @@ pub enum Stream {
     Unix(tokio::net::UnixStream),
     /// A connection that was accepted elsewhere.
     Given(Box<dyn Io>),
+}
+
+/// What the start of a connection has shown about its other end.
+#[derive(Debug, Default)]
+pub struct Security {
+    pub has_tls: bool,
+    /// The certificate of the other end, if the listener has verified one.
+    pub certificate: Option<CertificateDer<'static>>,
 }
 
 pub type Certificates = Reloading<rustls::ServerConfig, FrontTls>;
@@ -71,6 +82,8 @@ pub struct Front {
     pub pages: Pages,
     pub metrics: Arc<Metrics>,
     pub tls: Option<Arc<Certificates>>,
+    /// A listener with `tls` serves clients without TLS, too, because its address was configured both ways.
+    pub also_plain: bool,
     pub transport: Transport,
     pub http: Arc<Http>,
     pub memory: Budget,
@@ -84,6 +97,8 @@ struct ConnectionHandler {
     front: Front,
     /// The credentials that come from the connection itself, and not from a call.
     client: Credentials,
+    /// Whether the client uses TLS, to this adapter or to the supervisor that forwards it.
+    has_tls: bool,
     drain: Drain,
 }
 
@@ -92,15 +107,14 @@ impl Front {
     pub async fn serve(self, stream: Stream, drain: Drain) {
         let address = stream.address().map(|address| address.to_string().into());
         let client = Credentials { address, ..Credentials::default() };
-        let Some(tls) = self.tls.clone() else {
-            return match stream {
-                Stream::Tcp(stream) => self.serve_stream(stream, client, drain).await,
-                other => self.serve_stream(other.bare(), client, drain).await,
-            };
-        };
-        match secured(stream, tls).await {
-            Ok((stream, common_name)) => self.serve_stream(stream, Credentials { common_name, ..client }, drain).await,
-            Err(_) => self.metrics.tls_failures.add(1),
+        match stream {
+            Stream::Tcp(stream) if self.tls.is_none() => {
+                self.serve_stream(stream, client, Security::default(), drain).await
+            }
+            stream => match admitted(stream, self.tls.clone(), self.also_plain).await {
+                Ok((io, security)) => self.serve_stream(io, client, security, drain).await,
+                Err(_) => self.metrics.tls_failures.add(1),
+            },
         }
     }
 
@@ -108,25 +122,29 @@ impl Front {
         self,
         io: I,
         client: Credentials,
+        security: Security,
         drain: Drain,
     ) {
-        let Some(standby_service) = &self.standby_service else { return self.serve_http(io, client, drain).await };
-        let drain = standby_service.drain();
-        match tunnel::receive(io, standby_service.clone(), drain.clone()).await {
+        let Security { has_tls, certificate } = security;
+        let Some(standby_service) = &self.standby_service else {
+            let client = Credentials { common_name: CommonName::of(certificate.as_ref()), ..client };
+            return self.serve_http(io, client, has_tls, drain).await;
+        };
+        let (drain, is_proven) = (standby_service.drain(), certificate.is_some());
+        match tunnel::receive(io, standby_service.for_peer(certificate), drain.clone()).await {
             Ok(io) => {
-                // `io.name` is the common name of the forwarded client, as claimed by the other end of the tunnel.
-                // Trust it only if that end has presented a certificate, because otherwise any program could connect to
-                // the peer listener and claim any name.
-                let is_proven = self.tls.as_ref().is_some_and(|tls| tls.tls().clients.is_some());
+                // `io.name` and `io.has_tls` describe the forwarded client, as claimed by the other end of the tunnel.
+                // Trust them only if that end has presented a certificate, because otherwise any program could connect
+                // to the peer listener and claim any name.
                 let common_name = CommonName(io.name.clone().filter(|_| is_proven));
-                let client = Credentials { common_name, ..client };
-                self.serve_http(Box::new(io) as Box<dyn Io>, client, drain).await;
+                let (client, has_tls) = (Credentials { common_name, ..client }, io.has_tls && is_proven);
+                self.serve_http(Box::new(io) as Box<dyn Io>, client, has_tls, drain).await;
             }
             Err(error) => tracing::debug!("a tunnel closed before a client was forwarded: {error}"),
         }
     }
 
-    async fn serve_http<I>(self, io: I, client: Credentials, drain: Drain)
+    async fn serve_http<I>(self, io: I, client: Credentials, has_tls: bool, drain: Drain)
     where
         I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
@@ -148,7 +166,7 @@ impl Front {
                 () = drain.left_for(PREFACE_MAX) => return Ok(()),
             };
             let leaving = drain.leaving().clone();
-            let handler = Arc::new(ConnectionHandler { front: self, client, drain });
+            let handler = Arc::new(ConnectionHandler { front: self, client, has_tls, drain });
             match begun {
                 None => {
                     let connection = http2::connection::Connection::new(io, handler, transport, memory, leaving);
@@ -190,26 +208,31 @@ impl Stream {
     }
 }
 
-/// Completes the TLS handshake within [`HANDSHAKE_MAX`], or logs why it failed.
-async fn secured(stream: Stream, tls: Arc<Certificates>) -> io::Result<(Box<dyn Io>, CommonName)> {
-    let address = stream.address();
+/// Prepares an accepted connection. If the listener has `tls`, completes the handshake within [`HANDSHAKE_MAX`], or
+/// logs why it failed. With `also_plain`, the client's first byte decides whether there is a handshake.
+pub async fn admitted(
+    stream: Stream,
+    tls: Option<Arc<Certificates>>,
+    also_plain: bool,
+) -> io::Result<(Box<dyn Io>, Security)> {
+    let (address, mut stream) = (stream.address(), stream.bare());
+    let Some(tls) = tls else { return Ok((stream, Security::default())) };
+    if also_plain {
+        let first = tokio::time::timeout(BEGIN_MAX, stream.read_u8()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        stream = Box::new(Replaying::new(vec![first], stream));
+        if first != TLS_FIRST_BYTE {
+            return Ok((stream, Security::default()));
+        }
+    }
     let secured = async {
         let config = tokio::task::spawn_blocking(move || tls.current()).await.map_err(io::Error::other)?;
-        tokio_rustls::TlsAcceptor::from(config).accept(stream.bare()).await
+        tokio_rustls::TlsAcceptor::from(config).accept(stream).await
     };
     let secured = tokio::time::timeout(HANDSHAKE_MAX, HANDSHAKES.run(address, secured)).await;
     let secured = secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).and_then(|secured| secured);
     let stream = secured.inspect_err(|error| log_refused(address, error))?;
-    let common_name = CommonName::of(stream.get_ref().1);
-    Ok((Box::new(stream), common_name))
-}
-
-/// Prepares an accepted connection: completes the TLS handshake if the listener requires TLS.
-pub async fn admitted(stream: Stream, tls: Option<Arc<Certificates>>) -> io::Result<(Box<dyn Io>, CommonName)> {
-    match tls {
-        Some(tls) => secured(stream, tls).await,
-        None => Ok((stream.bare(), CommonName::default())),
-    }
+    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).cloned();
+    Ok((Box::new(stream), Security { has_tls: true, certificate }))
 }
 
 impl ConnectionHandler {
@@ -218,16 +241,14 @@ impl ConnectionHandler {
         B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        let Front { services, pages, tls, http, standby_service, .. } = &self.front;
+        let Front { services, pages, http, .. } = &self.front;
         let Some(services) = services else { return pages.answer(&request).await };
         request.extensions_mut().insert(self.drain.clone());
         request.extensions_mut().insert(self.client.clone());
         if is_grpc(&request) {
             return services.call(request).await;
         }
-        // Requests over TLS skip the check of the `Host` header. So do the requests of a forwarded client, because this
-        // adapter cannot tell whether that client connected to its own machine with TLS.
-        if let Some(response) = access::answer(http, &request, tls.is_some() || standby_service.is_some()) {
+        if let Some(response) = access::answer(http, &request, self.has_tls) {
             return response;
         }
         let origin = request.headers().get(header::ORIGIN).cloned();

@@ -85,10 +85,11 @@ impl Drop for SocketFile {
 }
 
 impl ClientListener {
-    /// Binds all addresses of these URLs.
+    /// Binds all addresses of these URLs. An address that is named with TLS and without gets one listener, which has
+    /// the URL with TLS.
     pub async fn open_all(urls: &[Url]) -> anyhow::Result<Vec<ClientListener>> {
         let mut listeners = Vec::new();
-        for url in urls {
+        for url in urls.iter().filter(|url| url.tls || !url.is_shared_in(urls)) {
             let mut tries = 0;
             listeners.extend(loop {
                 match ClientListener::open(url).await {

@@ -9,4 +9,5 @@ pub mod metrics;
 pub(crate) mod offline;
 pub mod pages;
 mod replaying;
+pub mod self_signed;
 pub mod standby_service;

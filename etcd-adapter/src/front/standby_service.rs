@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use journal_client::tls::is_valid_for;
 use journal_service::metrics::Page;
 use parking_lot::Mutex;
 use proto::{Position, Trouble};
+use rustls::pki_types::CertificateDer;
 
 use super::pages::{Check, HealthSource};
 use crate::api::Shared;
+use crate::config::{Url, url};
 use crate::failover::tunnel::{Answer, Host, TunnelRequest};
 use crate::process::drain::Drain;
 
@@ -19,11 +22,42 @@ pub struct StandbyService {
     shared: Arc<Shared>,
     /// The drain of this adapter's own clients. When it begins, the forwarded clients are drained, too.
     own: Arc<Mutex<Drain>>,
+    /// The verified certificate of the peer that this value serves.
+    peer: Option<CertificateDer<'static>>,
 }
 
 impl StandbyService {
     pub fn new(journal: u64, shared: Arc<Shared>, own: Arc<Mutex<Drain>>) -> StandbyService {
-        StandbyService { ourselves: TunnelRequest::by(&shared.config.name, journal), shared, own }
+        StandbyService { ourselves: TunnelRequest::by(&shared.config.name, journal), shared, own, peer: None }
+    }
+
+    /// The service for one connection, whose other end has proved this certificate.
+    pub fn for_peer(&self, peer: Option<CertificateDer<'static>>) -> StandbyService {
+        StandbyService { peer, ..self.clone() }
+    }
+
+    /// Why the peer may not forward clients. `None` if it may.
+    ///
+    /// A peer with a certificate can act as any user. Clients may have certificates of the same authority and with the
+    /// same usages, so the authority alone does not identify a peer. Unless the operator has listed the peers, the
+    /// certificate must be valid for the host of a member's `https` peer URL. That gives its holder nothing new,
+    /// because supervisors forward their clients to a server with such a certificate. Once there are users, only `root`
+    /// can change a member's URLs.
+    fn refusal(&self) -> Option<Answer> {
+        let (peers, view) = (&self.shared.config.peers, &self.shared.replica.view);
+        let Some(certificate) = &self.peer else {
+            return view.with_state(|state| state.auth().is_enabled()).then_some(Answer::NotAuthenticated);
+        };
+        let rules = peers.tls.as_ref().and_then(|tls| tls.clients.as_ref());
+        // The handshake has checked the lists.
+        if rules.is_some_and(|rules| !rules.names.is_empty() || !rules.common_names.is_empty()) {
+            return None;
+        }
+        let members: Vec<Url> = view.with_state(|state| {
+            state.members().flat_map(|member| &member.peer_urls).filter_map(|text| url(text).ok()).collect()
+        });
+        let hosts: Vec<_> = members.iter().chain(&peers.known).filter(|url| url.tls).filter_map(Url::host).collect();
+        (!is_valid_for(certificate, &hosts)).then_some(Answer::NotMember)
     }
 
     /// The drain state for the next forwarded client.
@@ -41,6 +75,8 @@ impl Host for StandbyService {
             Answer::OtherJournal
         } else if request == self.ourselves {
             Answer::Itself
+        } else if let Some(refusal) = self.refusal() {
+            refusal
         } else if serves {
             Answer::Ready
         } else {

@@ -114,8 +114,16 @@ mod tests {
     async fn report(journal: MemoryJournal, producer: Position, is_live: bool) {
         for seq in 1.. {
             let applied = if is_live { journal.check_tail().await.unwrap().tail } else { Position(1) };
-            let status_report =
-                StatusReport { applied, hash: 0, revision: 1, time_ms: 0, flushed: applied, level: 1, ready: true };
+            let status_report = StatusReport {
+                applied,
+                hash: 0,
+                revision: 1,
+                time_ms: 0,
+                flushed: applied,
+                level: 1,
+                ready: true,
+                listens: false,
+            };
             let body = EntryBody {
                 producer,
                 seq,

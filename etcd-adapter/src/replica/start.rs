@@ -165,10 +165,11 @@ impl Replica {
         let status_report = {
             let (level, apply_status, ready) = (config.level, apply_status.clone(), reports_ready.clone());
             let (view, clock) = (view.clone(), env.wall_clock.clone());
+            let listens = !config.peers.listen.is_empty();
             move || {
                 let ApplyStatus { applied, hash, flushed, .. } = *apply_status.lock();
                 let (revision, time_ms, ready) = (view.revision(), clock.now_ms(), ready.load(Ordering::Acquire));
-                StatusReport { applied, hash, revision, time_ms, flushed, level, ready }
+                StatusReport { applied, hash, revision, time_ms, flushed, level, ready, listens }
             }
         };
         let random = env.random.clone();

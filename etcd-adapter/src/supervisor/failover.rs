@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::peers::StandbyAdapters;
 use crate::auth::CommonName;
-use crate::config::Config;
+use crate::config::{Config, Url};
 use crate::failover::served::{self, ServedPosition, Writer};
 use crate::failover::tunnel::{Client, Tunnel};
 use crate::front::connection::{Certificates, Stream, admitted, certificates};
@@ -32,6 +32,8 @@ pub struct Failover {
     pub standby_adapters: Arc<StandbyAdapters>,
     /// The supervisor terminates the clients' TLS, so that they see the certificate that they expect.
     tls: Option<Arc<Certificates>>,
+    /// The configured URLs of `listeners`.
+    urls: Vec<Url>,
     data_dir: PathBuf,
     /// The position up to which standby adapters have served the forwarded clients.
     served_position: Mutex<Option<ServedPosition>>,
@@ -66,6 +68,7 @@ impl Failover {
             listeners,
             standby_adapters,
             tls: certificates(config.tls.as_ref())?,
+            urls: config.listen_client.clone(),
             data_dir: config.data_dir.clone(),
             served_position: Mutex::default(),
             forwarded: AtomicU64::new(0),
@@ -102,11 +105,11 @@ impl Failover {
                 () = sleep(TUNNEL_IDLE_MAX) => continue,
                 stream = listener.next() => stream,
             };
-            let (failover, recall, with_tls) = (self.clone(), recall.clone(), listener.url.tls);
+            let (failover, recall, url) = (self.clone(), recall.clone(), listener.url.clone());
             tokio::spawn(async move {
                 failover.forwarded_total.fetch_add(1, Ordering::Relaxed);
                 failover.forwarded.fetch_add(1, Ordering::Relaxed);
-                if let Err(error) = failover.forward(stream, with_tls, tunnel, &recall).await {
+                if let Err(error) = failover.forward(stream, &url, tunnel, &recall).await {
                     tracing::debug!("the connection of a forwarded client failed: {error}");
                 }
                 failover.forwarded.fetch_sub(1, Ordering::Relaxed);
@@ -115,15 +118,10 @@ impl Failover {
         }
     }
 
-    async fn forward(
-        &self,
-        stream: Stream,
-        with_tls: bool,
-        tunnel: Tunnel,
-        recall: &CancellationToken,
-    ) -> io::Result<()> {
-        let (io, CommonName(name)) = admitted(stream, self.tls.clone().filter(|_| with_tls)).await?;
-        let client = Client { io, name };
+    async fn forward(&self, stream: Stream, url: &Url, tunnel: Tunnel, recall: &CancellationToken) -> io::Result<()> {
+        let tls = self.tls.clone().filter(|_| url.tls);
+        let (io, security) = admitted(stream, tls, url.is_shared_in(&self.urls)).await?;
+        let client = Client { io, name: CommonName::of(security.certificate.as_ref()).0, has_tls: security.has_tls };
         let (journal, served_position) = served::read(&self.data_dir).ok_or(io::ErrorKind::NotFound)?;
         tunnel.forward(client, served_position, |position| self.record_served(journal, position), recall).await
     }

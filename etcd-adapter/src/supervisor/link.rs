@@ -62,6 +62,8 @@ pub struct Report {
     pub inside: Option<Inside>,
     /// URLs of the other adapters of this journal, once they are known.
     pub others: Option<Vec<String>>,
+    /// Whether authentication is enabled, once that is known.
+    pub has_users: Option<bool>,
 }
 
 /// An entry that takes long to apply.
@@ -190,7 +192,7 @@ mod tests {
                 address => Box::new(tokio::net::TcpStream::connect(address).await.unwrap()),
             };
             client.write_all(b"hello").await.unwrap();
-            let (mut accepted, _) = crate::front::connection::admitted(child.next().await, None).await.unwrap();
+            let (mut accepted, _) = crate::front::connection::admitted(child.next().await, None, false).await.unwrap();
             let mut received = [0; 5];
             accepted.read_exact(&mut received).await.unwrap();
             assert_eq!(&received, b"hello");

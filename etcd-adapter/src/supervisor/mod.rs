@@ -38,6 +38,7 @@ use crate::config::Config;
 use crate::failover::served;
 use crate::failover::supervisor_stats::SupervisorStats;
 use crate::front::listen::ClientListener;
+use crate::front::self_signed;
 use crate::supervisor::failover::{Failover, Forwarding};
 use crate::supervisor::peers::StandbyAdapters;
 use crate::supervisor::process::AdapterProcess;
@@ -67,6 +68,7 @@ pub struct AdapterExited(pub ExitStatus);
 /// Runs adapter processes until a signal stops the supervisor, or until a restart would be useless.
 pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
     let listeners: Vec<_> = ClientListener::open_all(&config.listen_client).await?.into_iter().map(Arc::new).collect();
+    self_signed::ensure(&config)?;
     let standby_adapters = Arc::new(StandbyAdapters::new(&config)?);
     let _probing = standby_adapters.start_probing();
     let restarts = Restarts::new(reached(&config));
@@ -239,6 +241,9 @@ impl Supervisor {
                     Ok(report) => {
                         if report.accepts {
                             self.accepted();
+                        }
+                        if let Some(has_users) = report.has_users {
+                            self.failover.standby_adapters.set_has_users(has_users);
                         }
                         if let Some(urls) = &report.others {
                             self.failover.standby_adapters.learn(urls.clone());

@@ -5,19 +5,23 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::tls::{FrontTls, TlsError};
-use journal_client::{Connector, TcpConnector, Tls};
+use journal_client::tls::{FrontTls, Reloading, TlsError};
+use journal_client::transport::Io;
+use journal_client::{Connector, TcpConnector};
 use parking_lot::Mutex;
 use proto::Trouble;
+use rustls::ClientConfig;
+use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{Config, Place};
+use crate::config::{Config, Peers, Place, Url};
 use crate::failover::served;
 use crate::failover::tunnel::{Answer, Tunnel, TunnelRequest};
 
@@ -38,8 +42,11 @@ pub struct StandbyAdapters {
     /// This adapter's data directory. It holds the file with the served position, which also tells which journal the
     /// adapter belongs to.
     data_dir: PathBuf,
-    secured: Option<TcpConnector>,
-    plain: TcpConnector,
+    peers: Peers,
+    /// Whether authentication was enabled when the adapter process last reported it.
+    has_users: AtomicBool,
+    tls: Option<Arc<Reloading<ClientConfig, FrontTls>>>,
+    tcp: TcpConnector,
     known: Mutex<BTreeMap<String, StandbyState>>,
     needed: watch::Sender<bool>,
 }
@@ -52,20 +59,15 @@ struct StandbyState {
 }
 
 impl StandbyAdapters {
-    /// A tunnel uses TLS if the standby adapter's URL requires it. If any listener for clients uses TLS, plain tunnels
-    /// to other machines are refused, so that the clients' traffic stays encrypted.
     pub fn new(config: &Config) -> Result<StandbyAdapters, TlsError> {
-        let clients_have_tls = config.listen_client.iter().any(|url| url.tls);
-        let client_tls = |tls: &FrontTls| {
-            let ca = tls.clients.as_ref()?.ca.clone();
-            Some(Tls { ca, identity: Some(tls.identity.clone()), server_name: None })
-        };
-        let secured = config.peers.tls.as_ref().and_then(client_tls).map(|tls| TcpConnector::new(Some(tls), false));
+        let tls = config.peers.tls.clone().map(|tls| Reloading::new(tls, FrontTls::client_config)).transpose()?;
         let standby_adapters = StandbyAdapters {
             name: config.name.clone(),
             data_dir: config.data_dir.clone(),
-            secured: secured.transpose()?,
-            plain: TcpConnector::new(None, !clients_have_tls)?,
+            peers: config.peers.clone(),
+            has_users: AtomicBool::new(false),
+            tls: tls.map(Arc::new),
+            tcp: TcpConnector::new(None, true)?,
             known: Mutex::default(),
             needed: watch::Sender::new(false),
         };
@@ -85,6 +87,11 @@ impl StandbyAdapters {
             // Wake the probing task, so that a new standby adapter is probed soon.
             self.needed.send_modify(|_| ());
         }
+    }
+
+    /// Sets whether authentication is enabled. While it is, clients are forwarded only to authenticated peers.
+    pub fn set_has_users(&self, has_users: bool) {
+        self.has_users.store(has_users, Ordering::Relaxed);
     }
 
     /// How many standby adapters were ready when they last answered.
@@ -176,15 +183,25 @@ impl StandbyAdapters {
 
     async fn open(&self, url: &str) -> io::Result<Tunnel> {
         let url = crate::config::url(url).map_err(io::Error::other)?;
-        let Place::Tcp(address) = &url.place else { return Err(io::Error::other("its URL is not a TCP address")) };
-        let connector = match (&self.secured, url.tls) {
-            (Some(secured), true) => secured,
-            (None, true) => return Err(io::Error::other("its URL needs TLS: set --peer-cert-file")),
-            (_, false) => &self.plain,
-        };
+        self.peers.check(&url, self.has_users.load(Ordering::Relaxed)).map_err(io::Error::other)?;
         let (journal, _) =
             served::read(&self.data_dir).ok_or_else(|| io::Error::other("this adapter's journal is not known yet"))?;
-        Tunnel::open(connector.connect(address).await?, TunnelRequest::by(&self.name, journal)).await
+        Tunnel::open(self.connect(&url).await?, TunnelRequest::by(&self.name, journal)).await
+    }
+
+    async fn connect(&self, url: &Url) -> io::Result<Box<dyn Io>> {
+        let stream: Box<dyn Io> = match &url.place {
+            Place::Tcp(address) => self.tcp.connect(address).await?,
+            Place::Unix(path) => Box::new(UnixStream::connect(path).await?),
+        };
+        if !url.tls {
+            return Ok(stream);
+        }
+        let tls = self.tls.clone().ok_or_else(|| io::Error::other("its URL needs TLS: set --peer-cert-file"))?;
+        let host = url.host().ok_or_else(|| io::Error::other("its URL has no valid host name"))?;
+        // Use a blocking thread, because `current` reads certificate files.
+        let config = tokio::task::spawn_blocking(move || tls.current()).await.map_err(io::Error::other)?;
+        Ok(Box::new(tokio_rustls::TlsConnector::from(config).connect(host, stream).await?))
     }
 }
 
@@ -192,7 +209,51 @@ impl StandbyAdapters {
 mod tests {
     use std::collections::BTreeSet;
 
+    use proto::Position;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
+    use crate::failover::served::{ServedPosition, Writer};
+    use crate::front::connection::{admitted, certificates};
+    use crate::front::listen::ClientListener;
+    use crate::front::self_signed;
+
+    /// Whether a supervisor with these flags would forward its clients to a stranger that listens at `url`, and answers
+    /// "ready". With TLS, the stranger has a self-signed certificate. `DIR` stands for a temporary directory.
+    async fn trusts_a_stranger(url: &str, flags: &str, has_users: bool) -> bool {
+        let dir = tempfile::tempdir().unwrap();
+        let in_dir = |text: &str| text.replace("DIR", dir.path().to_str().unwrap());
+        let flags = in_dir(&format!(
+            "etcd-adapter --journal-endpoints=h:1 --data-dir=DIR --advertise-client-urls=http://a:1 --auto-tls \
+             --listen-peer-urls=https://127.0.0.1:1 --peer-auto-tls {flags}"
+        ));
+        let config = Config::load(flags.split_whitespace(), BTreeMap::new()).unwrap();
+        self_signed::ensure(&config).unwrap();
+        ServedPosition::open(dir.path(), 7, Writer::Adapter).unwrap().advance(Position(1)).unwrap();
+        let url = crate::config::url(&in_dir(url)).unwrap();
+        let listener = ClientListener::open_all(std::slice::from_ref(&url)).await.unwrap().remove(0);
+        let bound = url.text.replace("127.0.0.1:0", &listener.address());
+        let tls = certificates(config.peers.tls.as_ref()).unwrap().filter(|_| url.tls);
+        let _stranger = AbortOnDropHandle::new(tokio::spawn(async move {
+            let (mut io, _) = admitted(listener.next().await, tls, false).await.unwrap();
+            io.read_exact(&mut [0; 24]).await.unwrap();
+            io.write_u8(Answer::Ready as u8).await.unwrap();
+            io.flush().await.unwrap();
+            let _ = io.read_u8().await;
+        }));
+        let all = StandbyAdapters::new(&config).unwrap();
+        all.set_has_users(has_users);
+        all.open(&bound).await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn protected_clients_are_never_forwarded_to_a_stranger() {
+        for url in ["http://127.0.0.1:0", "https://127.0.0.1:0", "unix://DIR/peer", "unixs://DIR/peer"] {
+            assert!(trusts_a_stranger(url, "", false).await, "{url}: these clients have no protection");
+            assert!(!trusts_a_stranger(url, "", true).await, "{url}: there are users");
+            assert!(!trusts_a_stranger(url, "--listen-client-urls=https://127.0.0.1:1", false).await, "{url}");
+        }
+    }
 
     #[test]
     fn adapters_of_different_names_choose_different_standbys() {

@@ -218,6 +218,7 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
             flushed: Position(1),
             level: 1,
             ready: true,
+            listens: false,
         };
         let commands = vec![Command::Put(Put { key: bytes("k"), ..Default::default() })];
         let body = EntryBody {

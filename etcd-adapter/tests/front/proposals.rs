@@ -287,8 +287,16 @@ pub async fn report_false_hash(journal: &MemoryJournal, name: &str) {
         level: 1,
     };
     let producer = journal.append(journal_client::Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap();
-    let status_report =
-        StatusReport { applied: producer, hash: 1, revision: 1, time_ms: 0, flushed: producer, level: 1, ready: true };
+    let status_report = StatusReport {
+        applied: producer,
+        hash: 1,
+        revision: 1,
+        time_ms: 0,
+        flushed: producer,
+        level: 1,
+        ready: true,
+        listens: false,
+    };
     let body =
         EntryBody { producer, seq: 1, level: 1, status_report: Some(status_report), commands: vec![], callers: vec![] };
     journal.append(journal_client::Entry::new(encode(&body))).await.unwrap();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_adapter::adapter::Adapter;
+use etcd_adapter::auth::CommonName;
 use etcd_adapter::front::connection::{Stream, admitted, certificates};
 use hyper_util::rt::TokioIo;
 use journal_client::Tls;
@@ -115,10 +116,10 @@ async fn a_connection_has_the_common_name_that_its_client_proved() {
     let client = Tls { ca, identity: Some(authority.identity("client")), server_name: None }.client_config().unwrap();
     let (near, far) = tokio::io::duplex(64 << 10);
     let connecting = tokio_rustls::TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), near);
-    let admitting = admitted(Stream::Given(Box::new(far)), certificates(Some(&server)).unwrap());
+    let admitting = admitted(Stream::Given(Box::new(far)), certificates(Some(&server)).unwrap(), false);
     let (connected, admitted) = tokio::join!(connecting, admitting);
     connected.unwrap();
-    assert_eq!(admitted.unwrap().1.0.as_deref(), Some("client.example"));
+    assert_eq!(CommonName::of(admitted.unwrap().1.certificate.as_ref()).0.as_deref(), Some("client.example"));
 }
 
 /// A CA, and the certificates that it has issued.

@@ -369,7 +369,16 @@ fn apply_reports_the_producers_that_an_entry_ended() {
 // --- members ------------------------------------------------------------------------------------
 
 fn status_report(ready: bool, level: u32) -> StatusReport {
-    StatusReport { applied: Position(1), hash: 0, revision: 1, time_ms: 0, flushed: Position(1), level, ready }
+    StatusReport {
+        applied: Position(1),
+        hash: 0,
+        revision: 1,
+        time_ms: 0,
+        flushed: Position(1),
+        level,
+        ready,
+        listens: false,
+    }
 }
 
 #[test]

@@ -184,7 +184,16 @@ impl Recorder {
         let status_report = (seq % 7 == 1).then(|| {
             let (applied, state) = (self.position.next(), self.replica.state.read());
             let (hash, revision, time_ms) = (state.hash(), state.revision(), 1_700_000_000_000 + 1000 * applied.0);
-            StatusReport { applied, hash, revision, time_ms, flushed: Position(1), level: 1, ready: seq > 1 }
+            StatusReport {
+                applied,
+                hash,
+                revision,
+                time_ms,
+                flushed: Position(1),
+                level: 1,
+                ready: seq > 1,
+                listens: false,
+            }
         });
         self.append(encode(&EntryBody { producer, seq, level: 1, status_report, commands, callers }));
     }

@@ -258,6 +258,7 @@ async fn a_producer_that_left_no_longer_disputes() {
         flushed: Position(1),
         level: 1,
         ready: true,
+        listens: false,
     };
     // The producer declares itself gone here. Any other producer could do so with the same effect.
     let gone = Command::Gone { producer, last_entry: Position(2) };
@@ -295,6 +296,7 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
             flushed: Position(1),
             level: 1,
             ready: true,
+            listens: false,
         };
         let body = EntryBody {
             producer: Position(1),
@@ -329,8 +331,16 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     assert!(applier.replays.begin(1));
     let apply_report_of = |applier: &mut Applier, producer| {
         let (applied, hash) = (applier.view.applied(), applier.apply_status.lock().hash);
-        let status_report =
-            StatusReport { applied, hash, revision: 1, time_ms: 0, flushed: Position(1), level: 1, ready: true };
+        let status_report = StatusReport {
+            applied,
+            hash,
+            revision: 1,
+            time_ms: 0,
+            flushed: Position(1),
+            level: 1,
+            ready: true,
+            listens: false,
+        };
         let body = EntryBody {
             producer,
             seq: 1,
@@ -358,6 +368,7 @@ async fn a_dispute_is_saved_in_the_store() {
         flushed: Position(1),
         level: 1,
         ready: true,
+        listens: false,
     };
     let body = |seq| EntryBody {
         producer: Position(1),

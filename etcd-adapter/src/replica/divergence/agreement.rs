@@ -182,6 +182,7 @@ mod tests {
             flushed: Position(1),
             level: 1,
             ready: true,
+            listens: false,
         }
     }
 

@@ -143,6 +143,7 @@ impl Proposals {
             flushed: Position(1),
             level: 1,
             ready: true,
+            listens: false,
         };
         let mut nonces = 0;
         let nonce = move || {

@@ -73,6 +73,8 @@ pub struct StatusReport {
     pub level: u32,
     /// Whether the adapter is ready to serve clients.
     pub ready: bool,
+    /// Whether the adapter listens for peers, and so can be a standby adapter. It does not affect the state.
+    pub listens: bool,
 }
 
 /// One request of a client or an adapter.

@@ -213,6 +213,7 @@ mod tests {
             flushed: Position(4),
             level: 1,
             ready: false,
+            listens: false,
         };
         assert_eq!(hash(Some(status_report)), hash(None));
         assert_ne!(hash(Some(StatusReport { ready: true, ..status_report })), hash(None));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! entry   = format:1 = 1, level, producer, seq, flags:1 (1 = report), [report], count, command*
-//! report  = applied, hash:16, revision, time_ms, flushed, level, ready:1
+//! report  = applied, hash:16, revision, time_ms, flushed, level, flags:1 (1 = ready, 2 = listens)
 //! command = [caller], tag:1, fields
 //! caller  = 128, user, revision of users and roles
 //! ```
@@ -142,17 +142,21 @@ pub(crate) fn put_status_report(out: &mut Vec<u8>, status_report: &StatusReport)
     put_uint(out, status_report.time_ms);
     put_uint(out, status_report.flushed.0);
     put_uint(out, status_report.level.into());
-    out.push(status_report.ready.into());
+    out.push(u8::from(status_report.ready) | (u8::from(status_report.listens) << 1));
 }
 
 pub(crate) fn status_report(reader: &mut FieldReader) -> Result<StatusReport, Malformed> {
+    let (applied, hash, revision) = (Position(reader.uint()?), reader.u128()?, reader.int()?);
+    let (time_ms, flushed, level) = (reader.uint()?, Position(reader.uint()?), reader.u32()?);
+    let flags @ 0..4 = reader.byte()? else { return Err(Malformed::Unknown("flag")) };
     Ok(StatusReport {
-        applied: Position(reader.uint()?),
-        hash: reader.u128()?,
-        revision: reader.int()?,
-        time_ms: reader.uint()?,
-        flushed: Position(reader.uint()?),
-        level: reader.u32()?,
-        ready: reader.bool()?,
+        applied,
+        hash,
+        revision,
+        time_ms,
+        flushed,
+        level,
+        ready: flags & 1 != 0,
+        listens: flags & 2 != 0,
     })
 }

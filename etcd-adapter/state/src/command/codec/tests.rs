@@ -160,7 +160,7 @@ fn an_auth_command() -> impl Strategy<Value = AuthCommand> {
 
 fn an_entry() -> impl Strategy<Value = EntryBody> {
     let status_report =
-        proptest::option::of(any::<(u64, u128, i64, u64, u64, u32, bool)>().prop_map(|b| StatusReport {
+        proptest::option::of(any::<(u64, u128, i64, u64, u64, u32, bool, bool)>().prop_map(|b| StatusReport {
             applied: Position(b.0),
             hash: b.1,
             revision: b.2,
@@ -168,6 +168,7 @@ fn an_entry() -> impl Strategy<Value = EntryBody> {
             flushed: Position(b.4),
             level: b.5,
             ready: b.6,
+            listens: b.7,
         }));
     let caller = ("[a-z]{0,4}", any::<u64>()).prop_map(|(user, revision)| Caller { user, revision });
     let commands = vec((proptest::option::of(caller), a_command()), 0..6);
@@ -229,6 +230,7 @@ fn the_encoding_of_an_entry_is_stable() {
         flushed: Position(4),
         level: 1,
         ready: true,
+        listens: false,
     };
     let commands = vec![Command::Txn(txn), Command::KeepAlive { id: 64 }];
     let callers = vec![None, Some(Caller { user: "root".into(), revision: 9 })];

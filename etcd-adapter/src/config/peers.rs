@@ -1,0 +1,104 @@
+//! The settings for peers, and the one rule that says through which peer URLs clients may be forwarded.
+
+use std::path::Path;
+
+use journal_client::tls::{FrontTls, TlsOptions};
+
+use super::tls::{self, SelfSigned};
+use super::values::{self, Reach};
+use super::{GivenValues, Source, Url};
+
+/// The adapters on other machines. Each is a standby adapter for the clients of the others.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Peers {
+    /// Where this adapter accepts forwarded clients.
+    pub listen: Vec<Url>,
+    /// The URLs of `--listen-peer-urls` at which this adapter does not listen, each with the reason.
+    pub closed: Vec<(Url, Unsafe)>,
+    /// TLS between adapters, in both directions. Without `clients`, it authenticates neither side.
+    pub tls: Option<FrontTls>,
+    /// The certificate of `--peer-auto-tls`.
+    pub self_signed: Option<SelfSigned>,
+    /// Peer URLs from `--initial-cluster`. They are used to find the other adapters until the journal has been read.
+    pub known: Vec<Url>,
+    /// How far a peer that is not authenticated may be, or why there may be none.
+    open: Result<Reach, Unsafe>,
+}
+
+/// Why a peer that is not authenticated must neither send nor receive clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unsafe {
+    #[error("the peer URL is not authenticated, and clients use TLS: use https with --peer-trusted-ca-file")]
+    ClientsUseTls,
+    #[error("the peer URL is not authenticated, and users must log in: use https with --peer-trusted-ca-file")]
+    HasUsers,
+    #[error("the peer URL is not authenticated, although a flag demands it: use https with --peer-trusted-ca-file")]
+    Demanded,
+    #[error(
+        "the peer URL is not authenticated, and more can reach it than the client URLs: use https with \
+         --peer-trusted-ca-file"
+    )]
+    Farther,
+}
+
+impl Peers {
+    /// Whether both ends of a connection to this peer URL prove their identity.
+    pub fn authenticates(&self, url: &Url) -> bool {
+        url.tls && self.tls.as_ref().is_some_and(|tls| tls.clients.is_some())
+    }
+
+    /// Checks that clients may be forwarded through this peer URL, in either direction. A program that connects to a
+    /// peer port is served as a client, and a program that listens on one sees and answers the forwarded clients. So an
+    /// unauthenticated peer is allowed only if clients have no protection either: no TLS, no users, and a client URL
+    /// that is as easy to reach.
+    pub fn check(&self, url: &Url, has_users: bool) -> Result<(), Unsafe> {
+        match self.open {
+            _ if self.authenticates(url) => Ok(()),
+            Err(why) => Err(why),
+            Ok(_) if has_users => Err(Unsafe::HasUsers),
+            Ok(reach) if url.reach() > reach => Err(Unsafe::Farther),
+            Ok(_) => Ok(()),
+        }
+    }
+}
+
+/// The other settings that those for peers depend on.
+pub struct Context<'a> {
+    pub name: &'a str,
+    pub data_dir: &'a Path,
+    pub source: &'a Source,
+    pub clients: &'a [Url],
+    pub options: TlsOptions,
+}
+
+pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
+    let Context { name, data_dir, source, clients, options } = context;
+    let mut urls = g.list("listen-peer-urls", values::url);
+    if matches!(source, Source::Ephemeral) && !urls.is_empty() {
+        urls.clear();
+        g.ignored.push("listen-peer-urls (an ephemeral journal has no other adapters)".into());
+    }
+    let self_signed = tls::self_signed(g, "peer-", &data_dir.join("fixtures/peer"), &urls);
+    let tls = tls::build_peers(g, urls.iter().any(|url| url.tls), self_signed.as_ref(), options);
+    let demands = ["peer-trusted-ca-file", "peer-crl-file", "peer-cert-allowed-hostname", "peer-cert-allowed-cn"];
+    let is_demanded = g.get("peer-client-cert-auth", values::boolean).unwrap_or(false)
+        || demands.iter().any(|flag| g.text(flag).is_some());
+    let open = if clients.iter().any(|url| url.tls) {
+        Err(Unsafe::ClientsUseTls)
+    } else if is_demanded {
+        Err(Unsafe::Demanded)
+    } else {
+        clients.iter().map(Url::reach).max().ok_or(Unsafe::Farther)
+    };
+    let members = g.list("initial-cluster", values::member);
+    let known = members.into_iter().filter(|(whose, _)| whose != name).map(|(_, url)| url).collect();
+    let mut peers = Peers { listen: Vec::new(), closed: Vec::new(), tls, self_signed, known, open };
+    for url in urls {
+        // Users can be enabled at any time, so the peer port checks for them with each tunnel.
+        match peers.check(&url, false) {
+            Ok(()) => peers.listen.push(url),
+            Err(why) => peers.closed.push((url, why)),
+        }
+    }
+    peers
+}
