@@ -30,8 +30,7 @@ use crate::replica::env::Env;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time limit for finding out whether a journal has entries.
 const READ_MAX: Duration = Duration::from_secs(10);
-/// Maximum size in bytes of an entry of an ephemeral journal: enough for the highest request size limit that can be
-/// configured.
+/// Maximum size in bytes of an entry of an ephemeral journal: the highest `entry-max` of a node.
 const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
 
 /// The command that ends most cases of [`CannotContinue`].

@@ -85,10 +85,8 @@ pub async fn boot(
 ) -> anyhow::Result<Boot> {
     let (bytes, most) = (config.limits.request_bytes, request_bytes_max(description.entry_bytes_max));
     if bytes as u64 > most {
-        bail!(
-            "max-request-bytes: {bytes} is more than an entry of the journal can hold: write at most {most}, or raise \
-             entry-max of the journal's nodes"
-        );
+        // The proposer refuses each command that does not fit into an entry.
+        tracing::warn!(bytes, most, "max-request-bytes is more than an entry of the journal can hold");
     }
     let store_space = match (&config.source, &env.data_directory) {
         (Source::Ephemeral, _) | (_, Some(_)) => None,
