@@ -31,6 +31,7 @@ spec:
     - --listen-peer-urls=https://10.0.0.11:2380
     - --initial-advertise-peer-urls=https://10.0.0.11:2380
     - --initial-cluster=cp1=https://10.0.0.11:2380,cp2=https://10.0.0.12:2380,cp3=https://10.0.0.13:2380
+    # The peer certificate must name the host of this adapter's peer URL, and no client's certificate may.
     - --peer-cert-file=/etc/etcd-adapter/peer.crt
     - --peer-key-file=/etc/etcd-adapter/peer.key
     - --peer-trusted-ca-file=/etc/etcd-adapter/ca.crt
