@@ -8,6 +8,7 @@
 
 use std::any::TypeId;
 use std::marker::PhantomData;
+use std::sync::LazyLock;
 
 use bytes::Buf;
 use prost::Message;
@@ -17,6 +18,7 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::ProstEncoder;
 
 use crate::etcd::TxnRequest;
+use crate::schema::{self, Kind};
 
 /// Maximum number of fields that a message may have at its outermost level. Each entry of an append is one such field.
 /// Our client sends fewer fields: it limits the bytes in a message, and counts each entry as at least
@@ -33,8 +35,15 @@ const UNKNOWN_BYTES_MIN: usize = 8 << 10;
 /// empty operation takes two bytes on the wire and about 150 once it is decoded, so this limits a decoded request to
 /// about 15 MB.
 pub const TXN_OPERATIONS_MAX: usize = 100_000;
-/// Levels of nested Txns that are counted. prost refuses messages that are nested deeper.
-const TXN_DEPTH_MAX: usize = 100;
+/// Bytes of memory that an element of a repeated field takes in a server, apart from its strings. The largest element,
+/// an operation of a Txn, takes about 150 bytes in a growing `Vec`, and is then converted into a command.
+pub const ELEMENT_BYTES: usize = 400;
+/// Levels of nested messages that are counted. prost refuses messages that are nested deeper.
+const DEPTH_MAX: usize = 100;
+/// An etcd message above this many bytes is copied out of its buffer if it consists mostly of unknown fields.
+const PINNED_BYTES_MAX: usize = 1 << 10;
+/// The gRPC path of a Txn.
+pub const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// The codec that the generated journal services use.
 pub struct BoundedCodec<T, U>(PhantomData<(T, U)>);
@@ -124,27 +133,48 @@ pub fn decode_etcd<U: Message + Default + 'static>(buffer: impl Buf) -> Result<U
     // ones.
     if TypeId::of::<U>() == TypeId::of::<TxnRequest>()
         && buffer.remaining() > 2 * TXN_OPERATIONS_MAX
-        && operations(buffer.chunk(), TXN_DEPTH_MAX) > TXN_OPERATIONS_MAX
+        && operations(buffer.chunk()) > TXN_OPERATIONS_MAX
     {
         return Err(Status::invalid_argument("etcdserver: too many operations in txn request"));
     }
-    U::decode(buffer).map_err(|error| Status::internal(error.to_string()))
+    let length = buffer.remaining();
+    let mut message = U::decode(buffer);
+    // A command may outlive its call, and the proposer counts only the command's own bytes. So its slices must not keep
+    // a much larger buffer in memory.
+    if let Ok(known) = &message
+        && length > PINNED_BYTES_MAX
+        && length > 2 * known.encoded_len()
+    {
+        message = U::decode(&known.encode_to_vec()[..]);
+    }
+    message.map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Counts the comparisons and operations of an encoded `TxnRequest`, including nested Txns up to `depth` levels.
-fn operations(txn: &[u8], depth: usize) -> usize {
-    const COMPARE: u32 = 1;
-    const SUCCESS: u32 = 2;
-    const FAILURE: u32 = 3;
-    const REQUEST_TXN: u32 = 4;
-    let Some(depth) = depth.checked_sub(1) else { return 0 };
-    let nested = |op| fields(op).filter(|(number, _)| *number == REQUEST_TXN).map(|(_, txn)| operations(txn, depth));
-    let count = |(number, value)| match number {
-        COMPARE => 1,
-        SUCCESS | FAILURE => 1 + nested(value).sum::<usize>(),
-        _ => 0,
-    };
-    fields(txn).map(count).sum()
+/// Counts the comparisons and operations of an encoded `TxnRequest`, including those of nested Txns.
+pub fn operations(txn: &[u8]) -> usize {
+    static METHOD: LazyLock<Option<&schema::Method>> = LazyLock::new(|| schema::method(TXN));
+    METHOD.map_or(0, |method| elements(method.request, txn))
+}
+
+/// Counts the elements of all repeated fields in an encoded message of this type, at any depth. Each takes up to
+/// [`ELEMENT_BYTES`] once it is decoded, however short it is on the wire.
+pub fn elements(message: &schema::Message, bytes: &[u8]) -> usize {
+    /// This many bytes of packed numbers count as one element, because each byte may become a number of four bytes.
+    const PACKED_BYTES: usize = 64;
+    fn within(message: &schema::Message, bytes: &[u8], depth: usize) -> usize {
+        let Some(depth) = depth.checked_sub(1) else { return 0 };
+        let count = |(number, value): (u32, &[u8])| {
+            let Some(field) = message.field(number) else { return 0 };
+            usize::from(field.repeated)
+                + match field.kind {
+                    Kind::Message(nested) => within(nested, value, depth),
+                    Kind::String | Kind::Bytes => 0,
+                    _ => value.len() / PACKED_BYTES,
+                }
+        };
+        fields(bytes).map(count).sum()
+    }
+    within(message, bytes, DEPTH_MAX)
 }
 
 /// The fields at the outermost level of a message: the number and the bytes of each field (empty for a varint). Stops
@@ -195,6 +225,15 @@ mod tests {
         let refused = decode_etcd::<TxnRequest>(&nested(TXN_OPERATIONS_MAX - 1).encode_to_vec()[..]).map(drop);
         assert!(refused.unwrap_err().message().contains("too many operations"));
         assert!(size_of::<RequestOp>().max(size_of::<Compare>()) <= 160, "update the doc of TXN_OPERATIONS_MAX");
+    }
+
+    #[test]
+    fn a_padded_request_does_not_keep_its_buffer_alive() {
+        let mut bytes = crate::etcd::PutRequest { key: "key".into(), ..Default::default() }.encode_to_vec();
+        prost::encoding::bytes::encode(99, &vec![0; 1 << 20], &mut bytes);
+        let buffer = bytes::Bytes::from(bytes);
+        let put = decode_etcd::<crate::etcd::PutRequest>(buffer.clone()).unwrap();
+        assert!(put.key == "key" && buffer.is_unique());
     }
 
     #[test]

@@ -14,10 +14,15 @@ use tonic::{Request, Response, Status};
 use super::leadership::require_leader;
 use super::lock::Contender;
 use super::session::{contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier};
-use super::{Shared, drain_of, status};
+use super::{BuiltResponse, Shared, drain_of, status};
 use crate::auth::Credentials;
+use crate::memory::{Charge, Hold};
 use crate::replica::view::key_value;
 use crate::replica::watch::{Item, Keys, Session, WatchOptions};
+
+/// An observer is charged this many times the size of its largest response, until its stream ends. One response may be
+/// queued while the next one waits, and tonic keeps the buffer of the largest.
+const OBSERVED_COPIES: usize = 4;
 
 #[derive(Clone)]
 pub struct ElectionService(pub Arc<Shared>);
@@ -35,13 +40,9 @@ fn while_leading(leader: &LeaderKey, then: Op) -> TxnRequest {
 }
 
 impl ElectionService {
-    async fn current(
-        &self,
-        client: &Credentials,
-        prefix: &[u8],
-    ) -> Result<(Option<ResponseHeader>, Option<KeyValue>), Status> {
-        let response = self.0.range(client, first_created(prefix)).await?.message;
-        Ok((response.header, response.kvs.into_iter().next()))
+    async fn current(&self, client: &Credentials, prefix: &[u8]) -> Result<BuiltResponse<LeaderResponse>, Status> {
+        let response = self.0.range(client, first_created(prefix)).await?;
+        Ok(response.map(|mut range| LeaderResponse { header: range.header, kv: range.kvs.pop() }))
     }
 
     async fn propose_while_leading(
@@ -69,23 +70,28 @@ impl ElectionService {
         &self,
         client: &Credentials,
         name: bytes::Bytes,
+        mut hold: Hold,
         responses: &tokio::sync::mpsc::Sender<Result<LeaderResponse, Status>>,
     ) -> Result<(), Status> {
         let prefix = prefix_of(&name);
+        drop(name);
+        let mut charge = |kv: &KeyValue| hold.set(hold.bytes().max(OBSERVED_COPIES * (kv.key.len() + kv.value.len())));
         let mut session = Session::open(&self.0.replica.hub);
         let keys = Keys::of_request(prefix.clone().into(), end_of(&prefix)).expect("a prefix is a valid key range");
         session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
-        let mut leader: Option<KeyValue> = None;
+        // The key of the leader.
+        let mut leader: Option<bytes::Bytes> = None;
         // The revision at which the leader was last read. Events up to it are skipped, because that read already
         // reflects them.
         let mut seen = 0;
         loop {
             // No change after this read can go unnoticed, because the watch was created before the read.
             if leader.is_none() {
-                let (header, now) = self.current(client, &prefix).await?;
+                let LeaderResponse { header, kv: now } = self.current(client, &prefix).await?.message;
                 seen = header.as_ref().map_or(seen, |header| header.revision);
                 if let Some(kv) = now {
-                    leader = Some(kv.clone());
+                    charge(&kv)?;
+                    leader = Some(kv.key.clone());
                     if responses.send(Ok(LeaderResponse { header, kv: Some(kv) })).await.is_err() {
                         return Ok(());
                     }
@@ -100,7 +106,7 @@ impl ElectionService {
                 Item::Events { events, .. } => events,
                 _ => Vec::new(),
             }) {
-                let of_leader = leader.as_ref().is_some_and(|leader| leader.key[..] == event.row.key[..]);
+                let of_leader = leader.as_ref().is_some_and(|leader| leader[..] == event.row.key[..]);
                 if !of_leader || event.row.at.main <= seen {
                     continue;
                 }
@@ -110,7 +116,7 @@ impl ElectionService {
                 }
                 let kv = key_value(&event.row);
                 let header = Some(self.0.header(event.row.at.main));
-                leader = Some(kv.clone());
+                charge(&kv)?;
                 if responses.send(Ok(LeaderResponse { header, kv: Some(kv) })).await.is_err() {
                     return Ok(());
                 }
@@ -123,6 +129,7 @@ impl ElectionService {
 impl Election for ElectionService {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
         let (client, drain) = (Credentials::of(&request), drain_of(&request));
+        let charge = Charge::of(request.extensions());
         let CampaignRequest { name, lease, value } = request.into_inner();
         let shared = &self.0;
         let lease = lease_or_own(shared, &client, lease).await?;
@@ -140,11 +147,14 @@ impl Election for ElectionService {
             }
         }
         let contender = Contender::new(shared.clone(), key);
-        let waited = wait_for_earlier(shared, &client, &drain, &prefix, own.create_revision).await;
+        // Keep no stored values during the wait, because they are not charged.
+        let header = response.header;
+        drop((response, own));
+        let waited = wait_for_earlier(shared, &client, &drain, &charge, &prefix, leader.rev).await;
         // As in etcd, keep the key even if the wait failed, because the client reuses the key when it retries.
         contender.keep();
         waited?;
-        Ok(Response::new(CampaignResponse { header: response.header, leader: Some(leader) }))
+        Ok(Response::new(CampaignResponse { header, leader: Some(leader) }))
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Result<Response<ProclaimResponse>, Status> {
@@ -158,10 +168,11 @@ impl Election for ElectionService {
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let client = Credentials::of(&request);
-        let (header, kv) = self.current(&client, &prefix_of(&request.into_inner().name)).await?;
-        match kv {
-            Some(kv) => Ok(Response::new(LeaderResponse { header, kv: Some(kv) })),
-            None => Err(status::ELECTION_NO_LEADER.into()),
+        let response = self.current(&client, &prefix_of(&request.into_inner().name)).await?;
+        if response.message.kv.is_some() {
+            Ok(response.into_response())
+        } else {
+            Err(status::ELECTION_NO_LEADER.into())
         }
     }
 
@@ -170,8 +181,9 @@ impl Election for ElectionService {
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
         let (leader_required, drain) = (require_leader(&request), drain_of(&request));
         let client = Credentials::of(&request);
+        let hold = Charge::of(request.extensions()).kept();
         let name = request.into_inner().name;
-        let (responses, stream) = tokio::sync::mpsc::channel(16);
+        let (responses, stream) = tokio::sync::mpsc::channel(1);
         let service = self.clone();
         tokio::spawn(async move {
             let observed = tokio::select! {
@@ -179,7 +191,7 @@ impl Election for ElectionService {
                 () = responses.closed() => Ok(()),
                 () = drain.stream_ends() => Err(status::STOPPED.into()),
                 () = service.0.leader_lost(), if leader_required => Err(service.0.no_leader()),
-                observed = service.observe_into(&client, name, &responses) => observed,
+                observed = service.observe_into(&client, name, hold, &responses) => observed,
             };
             if let Err(status) = observed {
                 let _ = responses.send(Err(status)).await;

@@ -91,7 +91,6 @@ impl Shared {
         let serializable = request.serializable;
         let range = convert::range(request);
         command::validate_range(&range).map_err(status_of_invalid)?;
-        let _counted = self.count_request(range.key.len() + range.range_end.len())?;
         self.before_read(serializable).await?;
         let caller = self.may_read(client, &range).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
@@ -187,7 +186,6 @@ impl Shared {
         command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
         let key = slow_requests::key(&command);
         let Command::Txn(txn) = command else { unreachable!("the command was built from a Txn above") };
-        let _counted = self.count_request(bytes + txn.operations() * size_of::<Op>())?;
         let began = tokio::time::Instant::now();
         let answer = self.read_txn(client, &txn, serializable).await;
         self.metrics.request(Kind::ReadonlyTxn, answer.is_ok(), began.elapsed(), &key);

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::leadership::require_leader;
 use super::{BuiltResponse, Shared, answer_of, drain_of, status, status_of_refusal, unexpected};
 use crate::auth::Credentials;
-use crate::memory::Claim;
+use crate::memory::{Charge, Claim, Hold};
 use etcd_state::command::{AlarmKind, Caller, Command};
 use etcd_state::mvcc::{Answer, AuthRefusal, Key, State};
 
@@ -209,6 +209,7 @@ async fn renew(
     shared: Arc<Shared>,
     client: Credentials,
     answers: Answers,
+    mut hold: Hold,
     request: Result<LeaseKeepAliveRequest, Status>,
 ) -> Result<(ResponseSlot, LeaseKeepAliveResponse), Status> {
     let request = request.inspect_err(|error| {
@@ -217,7 +218,9 @@ async fn renew(
         }
     })?;
     let slot = answers.reserve_owned().await.map_err(|_| Status::cancelled("the caller has left"))?;
-    Ok((slot, shared.keep_alive(&client, request.id).await?))
+    let renewal = shared.keep_alive(&client, request.id);
+    hold.set(size_of_val(&renewal))?;
+    Ok((slot, renewal.await?))
 }
 
 #[tonic::async_trait]
@@ -246,11 +249,12 @@ impl Lease for LeaseService {
         let shared = self.0.clone();
         let (leader_required, drain) = (require_leader(&request), drain_of(&request));
         let client = Credentials::of(&request);
+        let charge = Charge::of(request.extensions());
         let requests = request.into_inner();
         let (answers, stream) = mpsc::channel(RENEWALS_MAX);
         tokio::spawn(async move {
             let serve = async {
-                let renew = |request| renew(shared.clone(), client.clone(), answers.clone(), request);
+                let renew = |request| renew(shared.clone(), client.clone(), answers.clone(), charge.buffer(), request);
                 let mut renewed = requests.map(renew).buffered(RENEWALS_MAX);
                 while let Some(renewed) = renewed.next().await {
                     let (slot, answer) = renewed?;

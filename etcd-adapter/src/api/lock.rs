@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 use super::session::{contend, key_of, lease_or_own, prefix_of, wait_for_earlier};
 use super::{Shared, drain_of, status};
 use crate::auth::Credentials;
+use crate::memory::Charge;
 
 #[derive(Clone)]
 pub struct LockService(pub Arc<Shared>);
@@ -52,6 +53,7 @@ impl Drop for Contender {
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let (client, drain) = (Credentials::of(&request), drain_of(&request));
+        let charge = Charge::of(request.extensions());
         let LockRequest { name, lease } = request.into_inner();
         let shared = &self.0;
         let lease = lease_or_own(shared, &client, lease).await?;
@@ -67,8 +69,11 @@ impl Lock for LockService {
             contender.keep();
             return Ok(Response::new(LockResponse { header: response.header, key }));
         }
+        // Keep no values during the wait, because they are not charged.
+        let created = own.create_revision;
+        drop((response, own));
         let acquire = async {
-            wait_for_earlier(shared, &client, &drain, &prefix, own.create_revision).await?;
+            wait_for_earlier(shared, &client, &drain, &charge, &prefix, created).await?;
             shared.range(&client, RangeRequest { key: key.clone(), ..Default::default() }).await
         };
         let again = match acquire.await {

@@ -32,7 +32,7 @@ use tonic::Status;
 
 use crate::auth::Credentials;
 use crate::config::Config;
-use crate::memory::{Budget, Claim, NoMemory, PoolShare};
+use crate::memory::{Budget, Claim, NoMemory};
 use crate::metrics::slow_requests;
 use crate::metrics::{Kind, Metrics};
 use crate::process::drain::Drain;
@@ -53,9 +53,6 @@ pub use unary::Unary;
 
 /// Bytes that a gRPC message may have on top of the largest request.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-/// A read request of up to this many bytes is not charged to the memory budget. Most reads are that short, so few of
-/// them contend for the budget's shared counter.
-const SHORT_REQUEST_BYTES: usize = 1 << 10;
 
 /// The state that all services of an adapter share: the replica, and what belongs to the process.
 pub struct Shared {
@@ -166,18 +163,6 @@ impl Shared {
             Unconfirmed::Stopped => status::STOPPED.into(),
             Unconfirmed::FailedOver => status::elsewhere(),
         })
-    }
-
-    /// Charges the size of a read request to the memory budget, because the request may stay in memory for a long time
-    /// while it waits for the journal or for memory for its response. The charge ends when the returned share is
-    /// dropped. Short requests are not charged.
-    fn count_request(&self, bytes: usize) -> Result<Option<PoolShare>, Status> {
-        let memory = &self.memory.connections;
-        let is_long = bytes > SHORT_REQUEST_BYTES;
-        if is_long && bytes > memory.share() {
-            return Err(status::TOO_MANY_REQUESTS.into());
-        }
-        Ok(is_long.then(|| memory.count(bytes)))
     }
 
     /// Starts building a response. `otherwise` is the error to return if the wait for memory times out.

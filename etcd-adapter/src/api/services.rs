@@ -2,24 +2,41 @@
 
 use std::sync::Arc;
 
+use futures::StreamExt;
 use http::{HeaderMap, HeaderValue, Request, Response};
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
+use proto::codec::{self, ELEMENT_BYTES};
+use proto::etcd::LeaseKeepAliveRequest;
 use proto::etcd::auth_server::AuthServer;
 use proto::etcd::cluster_server::ClusterServer;
 use proto::etcd::kv_server::KvServer;
 use proto::etcd::lease_server::LeaseServer;
 use proto::etcd::maintenance_server::MaintenanceServer;
 use proto::health::health_server::HealthServer;
+use proto::schema::{self, Method};
 use proto::v3electionpb::election_server::ElectionServer;
 use proto::v3lockpb::lock_server::LockServer;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding::Gzip;
 use tower::Service;
 
-use super::request_message::RequestMessage;
+use super::request_message::{RequestMessages, take_encoding};
+use super::unary::write_message;
 use super::{Shared, auth, calls, cluster, election, headers, health, kv, lease, lock, maintenance, status, watch};
-use crate::memory::Budget;
+use crate::http2::frame::GRPC_PREFIX_BYTES;
+use crate::memory::Charge;
+
+/// Bytes of memory that a call which may wait is charged apart from its request: for its task, its channels and tonic's
+/// buffers.
+const WAITING_CALL_BYTES: usize = 16 << 10;
+/// Such a call is also charged this many times the length of its request. A lock's name, for example, is copied into a
+/// key, a prefix and the bounds of a range.
+const WAITING_COPIES: usize = 4;
+/// The unary methods that wait for other clients: for a lock, for an election, or behind other logins.
+const WAITING: [&str; 3] =
+    ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign", "/etcdserverpb.Auth/Authenticate"];
 
 /// All gRPC services of an adapter. Cheap to clone.
 #[derive(Clone)]
@@ -41,25 +58,19 @@ impl Services {
         let max = shared.message_bytes_max();
         Services {
             kv: KvServer::new(kv::KvService(shared.clone()))
-                .accept_compressed(Gzip)
                 .max_decoding_message_size(max)
                 .max_encoding_message_size(usize::MAX),
-            lease: LeaseServer::new(lease::LeaseService(shared.clone())).accept_compressed(Gzip),
-            cluster: ClusterServer::new(cluster::ClusterService(shared.clone())).accept_compressed(Gzip),
+            lease: LeaseServer::new(lease::LeaseService(shared.clone())).max_decoding_message_size(max),
+            cluster: ClusterServer::new(cluster::ClusterService(shared.clone())).max_decoding_message_size(max),
             maintenance: MaintenanceServer::new(maintenance::MaintenanceService(shared.clone()))
-                .accept_compressed(Gzip),
-            auth: AuthServer::new(auth::AuthService(shared.clone())).accept_compressed(Gzip),
-            lock: LockServer::new(lock::LockService(shared.clone())).accept_compressed(Gzip),
-            election: ElectionServer::new(election::ElectionService(shared.clone())).accept_compressed(Gzip),
-            health: HealthServer::new(health::HealthService).accept_compressed(Gzip),
+                .max_decoding_message_size(max),
+            auth: AuthServer::new(auth::AuthService(shared.clone())).max_decoding_message_size(max),
+            lock: LockServer::new(lock::LockService(shared.clone())).max_decoding_message_size(max),
+            election: ElectionServer::new(election::ElectionService(shared.clone())).max_decoding_message_size(max),
+            health: HealthServer::new(health::HealthService).max_decoding_message_size(max),
             watch: watch::WatchService(shared.clone()),
             shared,
         }
-    }
-
-    /// The memory budget of the clients.
-    pub fn memory(&self) -> &Budget {
-        &self.shared.memory
     }
 
     /// Answers one call.
@@ -94,19 +105,52 @@ impl Services {
     }
 
     async fn route(&self, request: Request<Body>) -> Response<Body> {
-        let Some(method) = calls::method(request.uri().path()) else {
+        let Some(method) = schema::method(request.uri().path()) else {
             return unknown(request.uri().path()).into_http();
         };
-        let request = if calls::streams_requests(method) {
-            request
-        } else {
-            request.map(|body| Body::new(RequestMessage::new(body, self.shared.message_bytes_max())))
-        };
+        self.read_and_dispatch(method, request).await.unwrap_or_else(Status::into_http)
+    }
+
+    /// Passes a call to its service. All request messages go through [`RequestMessages`], so that no service needs to
+    /// know the memory budget for requests.
+    async fn read_and_dispatch(
+        &self,
+        method: &'static Method,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let (mut head, body) = request.into_parts();
+        let (charge, is_gzip) = (Charge::of(&head.extensions), take_encoding(&mut head.headers)?);
+        let mut messages = RequestMessages::new(body, method, self.shared.message_bytes_max(), is_gzip, charge.clone());
+        if !method.streams_requests {
+            let message = messages.only().await?;
+            if method.streams_responses || WAITING.contains(&method.path) {
+                let decoded_bytes = codec::elements(method.request, &message[GRPC_PREFIX_BYTES..]) * ELEMENT_BYTES;
+                charge.keep(WAITING_CALL_BYTES + WAITING_COPIES * message.len() + decoded_bytes)?;
+                messages.release()?;
+            }
+            return Ok(self.dispatch(Request::from_parts(head, Body::new(Full::new(message)))).await);
+        }
+        charge.keep(WAITING_CALL_BYTES)?;
+        if method.path == watch::PATH {
+            let requests = messages.each();
+            return self.watch.open(tonic::Request::from_http(Request::from_parts(head, requests)));
+        }
+        // The other method that streams its requests. Encode each request again, without its unknown fields, so that
+        // tonic's buffer stays small.
+        let renewals = messages.each::<LeaseKeepAliveRequest>().map(move |request| {
+            charge.release();
+            let mut message = Vec::new();
+            write_message(&request?, &mut message)?;
+            Ok::<_, Status>(Frame::data(bytes::Bytes::from(message)))
+        });
+        Ok(self.dispatch(Request::from_parts(head, Body::new(StreamBody::new(renewals)))).await)
+    }
+
+    async fn dispatch(&self, request: Request<Body>) -> Response<Body> {
         let service = request.uri().path().trim_start_matches('/').split('/').next().unwrap_or_default();
         let is_lock_or_election = matches!(service, "v3lockpb.Lock" | "v3electionpb.Election");
         let answered = match service {
             "etcdserverpb.KV" => self.kv.clone().call(request).await,
-            "etcdserverpb.Watch" => return self.watch.clone().call(request).await,
             "etcdserverpb.Lease" => self.lease.clone().call(request).await,
             "etcdserverpb.Cluster" => self.cluster.clone().call(request).await,
             "etcdserverpb.Maintenance" => self.maintenance.clone().call(request).await,

@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::Shared;
 use crate::auth::Credentials;
+use crate::memory::Charge;
 use crate::process::drain::Drain;
 use crate::replica::watch::{Keys, Session, WatchOptions};
 
@@ -112,19 +113,21 @@ pub async fn wait_for_earlier(
     shared: &Arc<Shared>,
     client: &Credentials,
     drain: &Drain,
+    charge: &Charge,
     prefix: &[u8],
     revision: i64,
 ) -> Result<(), Status> {
     tokio::select! {
         biased;
         () = drain.stream_ends() => Err(super::status::STOPPED.into()),
-        waited = wait_for_each_earlier(shared, client, prefix, revision) => waited,
+        waited = wait_for_each_earlier(shared, client, charge, prefix, revision) => waited,
     }
 }
 
 async fn wait_for_each_earlier(
     shared: &Arc<Shared>,
     client: &Credentials,
+    charge: &Charge,
     prefix: &[u8],
     revision: i64,
 ) -> Result<(), Status> {
@@ -134,8 +137,12 @@ async fn wait_for_each_earlier(
             max_create_revision: revision - 1,
             ..first_created(prefix)
         };
-        let Some(last) = shared.range(client, earlier).await?.message.kvs.into_iter().next() else { return Ok(()) };
-        wait_for_end(shared, client, last.key, last.create_revision).await?;
+        let last = shared.range(client, earlier).await?.message.kvs.pop().map(|kv| (kv.key, kv.create_revision));
+        let Some((key, created)) = last else { return Ok(()) };
+        // The key is another contender's, so it may be much longer than this call's request.
+        let mut hold = charge.kept();
+        hold.set(2 * key.len())?;
+        wait_for_end(shared, client, key, created).await?;
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tonic::{Code, Status};
 
 use crate::http2::Untouched;
+use crate::memory::Refused;
 use etcd_state::command;
 use etcd_state::mvcc::{Answer, AuthRefusal, Refusal, Reply, Revision};
 
@@ -106,6 +107,19 @@ pub fn elsewhere() -> Status {
 /// This error meets both conditions.
 pub fn too_many_renewals() -> Status {
     Status::unavailable("etcdserver: too many renewals wait")
+}
+
+/// The error for a request that the memory budget refuses. etcd has no such error. With the code `Unavailable` and a
+/// text that it does not know, etcd's client repeats a read, and resumes a watch or a renewal.
+impl From<Refused> for Status {
+    fn from(_: Refused) -> Status {
+        Status::unavailable("etcdserver: not enough memory for the request")
+    }
+}
+
+/// The error for a request message that has not arrived completely by its deadline.
+pub fn request_late() -> Status {
+    Status::unavailable("etcdserver: the request did not arrive in time")
 }
 
 /// The client's deadline for the call has passed.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use futures::future::BoxFuture;
 use prost::Message;
+use proto::codec::{self, ELEMENT_BYTES, TXN_OPERATIONS_MAX};
 use proto::etcd::{LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
@@ -37,6 +38,15 @@ pub struct Unary {
     timeout: Option<Duration>,
     /// The client's token.
     token: Option<Arc<str>>,
+}
+
+impl Unary {
+    /// Bytes of memory that decoding the message takes, in addition to the message itself. Of the fast path's requests,
+    /// only a Txn has repeated fields. A Txn with too many operations is not decoded.
+    pub fn decoded_bytes(&self, message: &[u8]) -> usize {
+        let operations = if matches!(self.method, Method::Txn) { codec::operations(message) } else { 0 };
+        if operations > TXN_OPERATIONS_MAX { 0 } else { operations * ELEMENT_BYTES }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -188,19 +198,26 @@ fn decode<Request: Message + Default + 'static>(
     if call.leader_required && !shared.replica.has_leader() {
         return Err(shared.no_leader());
     }
-    proto::codec::decode_etcd(message)
+    codec::decode_etcd(message)
 }
 
-/// Encodes a message with gRPC's prefix: the compression flag (off), then the length.
+/// Encodes a response, and keeps only the memory that the encoded message needs.
 fn encode(BuiltResponse { message, claim }: BuiltResponse<impl Message>) -> Result<http2::Answer, Status> {
+    let mut bytes = Vec::new();
+    write_message(&message, &mut bytes)?;
+    drop(message);
+    Ok(http2::Answer { held: claim.finish(bytes.len()), message: bytes.into() })
+}
+
+/// Appends a message with gRPC's prefix: the compression flag (off), then the length.
+pub(super) fn write_message(message: &impl Message, out: &mut Vec<u8>) -> Result<(), Status> {
     let length = message.encoded_len();
     let Ok(prefix) = u32::try_from(length) else {
         return Err(status::answer_too_large(length, u32::MAX as usize));
     };
-    let mut bytes = Vec::with_capacity(5 + length);
-    bytes.put_u8(0);
-    bytes.put_u32(prefix);
-    message.encode_raw(&mut bytes);
-    drop(message);
-    Ok(http2::Answer { held: claim.finish(bytes.len()), message: bytes.into() })
+    out.reserve(5 + length);
+    out.put_u8(0);
+    out.put_u32(prefix);
+    message.encode_raw(out);
+    Ok(())
 }

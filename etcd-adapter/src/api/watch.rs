@@ -11,14 +11,15 @@
 //! memory.
 
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::stream::BoxStream;
-use http::{Request, Response};
+use futures::{StreamExt, TryStreamExt};
+use http::{HeaderMap, HeaderValue, Response, header};
+use http_body_util::StreamBody;
 use prost::Message;
 use proto::etcd::watch_create_request::FilterType;
 use proto::etcd::watch_request::RequestUnion;
@@ -27,19 +28,23 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding::Gzip;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::leadership::require_leader;
 use super::status::{self, COMPACTED};
+use super::unary::write_message;
 use super::{Shared, drain_of};
 use crate::auth::Credentials;
-use crate::memory::{Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending};
+use crate::memory::{Charge, Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending};
 use crate::process::drain::Drain;
 use crate::replica::watch::{CreateResult, Event, Frame, Item, Keys, Session, WatchOptions};
 use etcd_state::command::Caller;
 use etcd_state::mvcc::{Revision, State};
 
+/// The gRPC path of the service's only method.
+pub const PATH: &str = "/etcdserverpb.Watch/Watch";
+/// Queued responses are joined into one chunk of the body until it has this many bytes.
+const CHUNK_BYTES: usize = 32 << 10;
 /// Maximum number of queued responses that the client has not read.
 const OUTBOUND_MAX: usize = 16;
 /// Maximum total size of the queued responses, in bytes. A single response above this size is queued only when the
@@ -69,53 +74,66 @@ const NO_ID: i64 = -1;
 #[derive(Clone)]
 pub struct WatchService(pub Arc<Shared>);
 
+type Requests = BoxStream<'static, Result<WatchRequest, Status>>;
+
 impl WatchService {
-    pub async fn call(self, request: Request<Body>) -> Response<Body> {
-        let codec = tonic_prost::ProstCodec::<Frame, WatchRequest>::default();
-        let mut grpc = tonic::server::Grpc::new(codec)
-            .accept_compressed(Gzip)
-            .max_decoding_message_size(self.0.message_bytes_max())
-            .max_encoding_message_size(usize::MAX);
-        grpc.streaming(Open(self.0), request).await
+    pub fn open(&self, request: tonic::Request<Requests>) -> Result<Response<Body>, Status> {
+        let shared = self.0.clone();
+        let (leader_required, drain) = (require_leader(&request), drain_of(&request));
+        let (client, charge) = (Credentials::of(&request), Charge::of(request.extensions()));
+        if leader_required && !shared.replica.has_leader() {
+            return Err(shared.no_leader());
+        }
+        let sending = Arc::<Sending>::default();
+        let (outbound, responses) = Outbound::new(shared.memory.watches.clone(), sending.clone());
+        let stream = Stream {
+            session: Session::open(&shared.replica.hub),
+            watchers_memory: [&shared.memory.watchers, &shared.memory.watches].map(|pool| pool.count(0)),
+            shared,
+            outbound,
+            watchers: BTreeMap::new(),
+            progress_requests: 0,
+            leader_required,
+            drain,
+            client,
+            charge,
+            events_sent: 0,
+            unfinished: false,
+        };
+        tokio::spawn(stream.run(request.into_inner()));
+        let mut response = Response::new(body_of(responses));
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response.extensions_mut().insert(ResponseMemory::uncounted(&sending));
+        Ok(response)
     }
 }
 
-struct Open(Arc<Shared>);
-
-impl tonic::server::StreamingService<WatchRequest> for Open {
-    type Response = Frame;
-    type ResponseStream = BoxStream<'static, Result<Frame, Status>>;
-    type Future = Pin<Box<dyn Future<Output = Result<tonic::Response<Self::ResponseStream>, Status>> + Send>>;
-
-    fn call(&mut self, request: tonic::Request<Streaming<WatchRequest>>) -> Self::Future {
-        let shared = self.0.clone();
-        Box::pin(async move {
-            let (leader_required, drain) = (require_leader(&request), drain_of(&request));
-            let client = Credentials::of(&request);
-            if leader_required && !shared.replica.has_leader() {
-                return Err(shared.no_leader());
+/// Encodes the responses, each chunk into a buffer of its own. tonic's encoder would keep the buffer of the largest
+/// response for the life of the stream.
+fn body_of(mut responses: BoxStream<'static, Result<Frame, Status>>) -> Body {
+    // The status of the call, once it is known, and whether it was sent.
+    let (mut end, mut has_ended) = (None::<Status>, false);
+    let frames = futures::stream::poll_fn(move |context| {
+        let mut chunk = Vec::new();
+        while end.is_none()
+            && chunk.len() < CHUNK_BYTES
+            && let Poll::Ready(response) = responses.poll_next_unpin(context)
+        {
+            let response = response.unwrap_or_else(|| Err(Status::ok("")));
+            end = response.and_then(|frame| write_message(&frame, &mut chunk)).err();
+        }
+        match &end {
+            _ if !chunk.is_empty() => Poll::Ready(Some(Ok(http_body::Frame::data(Bytes::from(chunk))))),
+            None => Poll::Pending,
+            Some(_) if has_ended => Poll::Ready(None),
+            Some(status) => {
+                has_ended = true;
+                let mut trailers = HeaderMap::new();
+                Poll::Ready(Some(status.add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))))
             }
-            let sending = Arc::<Sending>::default();
-            let (outbound, responses) = Outbound::new(shared.memory.watches.clone(), sending.clone());
-            let stream = Stream {
-                session: Session::open(&shared.replica.hub),
-                watchers_memory: [&shared.memory.watchers, &shared.memory.watches].map(|pool| pool.count(0)),
-                shared,
-                outbound,
-                watchers: BTreeMap::new(),
-                progress_requests: 0,
-                leader_required,
-                drain,
-                client,
-                events_sent: 0,
-                unfinished: false,
-            };
-            tokio::spawn(stream.run(request.into_inner()));
-            let mut response = tonic::Response::new(responses);
-            response.extensions_mut().insert(ResponseMemory::uncounted(&sending));
-            Ok(response)
-        })
-    }
+        }
+    });
+    Body::new(StreamBody::new(frames))
 }
 
 /// A queued response, with its share of the queue's byte limit and its share of the memory budget. Both shares are held
@@ -208,6 +226,8 @@ struct Stream {
     leader_required: bool,
     drain: Drain,
     client: Credentials,
+    /// The memory of the request that is being handled.
+    charge: Charge,
     events_sent: usize,
     /// Set while only some fragments of a large revision have been sent. The stream reads no requests until the rest is
     /// sent, because the response to a request must not come between the fragments.
@@ -222,7 +242,7 @@ enum End {
 }
 
 impl Stream {
-    async fn run(mut self, mut requests: Streaming<WatchRequest>) {
+    async fn run(mut self, mut requests: Requests) {
         let outbound = self.outbound.clone();
         let served = async {
             if let End::Failed(status) = self.serve(&mut requests).await {
@@ -237,7 +257,7 @@ impl Stream {
         }
     }
 
-    async fn serve(&mut self, requests: &mut Streaming<WatchRequest>) -> End {
+    async fn serve(&mut self, requests: &mut Requests) -> End {
         let every = self.shared.config.progress_interval;
         let mut ticks = interval_at(Instant::now() + every, every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -260,16 +280,17 @@ impl Stream {
                     self.on_tick();
                     Ok(())
                 }
-                request = requests.message(), if open && !self.unfinished && in_a_row < REQUESTS_MAX => match request {
+                request = requests.try_next(), if open && !self.unfinished && in_a_row < REQUESTS_MAX => match request {
                     Ok(Some(request)) => {
                         in_a_row += 1;
-                        self.on_request(request).await
+                        let handled = self.on_request(request).await;
+                        self.charge.release();
+                        handled
                     }
                     Ok(None) => {
                         open = false;
                         Ok(())
                     }
-                    Err(error) if error.code() == Code::Cancelled => return End::Gone,
                     Err(error) => {
                         self.shared.metrics.watch_receive_failures.add(1);
                         return End::Failed(error);

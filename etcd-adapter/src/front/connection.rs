@@ -28,7 +28,7 @@ use crate::config::{Http, Transport};
 use crate::failover::tunnel;
 use crate::gateway;
 use crate::http2::{self, frame::PREFACE};
-use crate::memory::{Account, Budget};
+use crate::memory::Budget;
 use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingIo;
 use crate::process::drain::{Drain, SPREAD};
@@ -148,7 +148,7 @@ impl Front {
     where
         I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let (transport, memory) = (self.transport, Account::new(self.memory.connections.clone()));
+        let (transport, memory) = (self.transport, self.memory.account(client.address.clone()));
         let leaving = drain.leaving().clone();
         let drain_timeout = async {
             leaving.cancelled().await;
@@ -176,7 +176,7 @@ impl Front {
                 }
                 Some(begun) => {
                     let respond = |request| handler.respond(request);
-                    http1::serve(Replaying::new(begun, io), &leaving, respond).await
+                    http1::serve(Replaying::new(begun, io), &leaving, &memory.charges, respond).await
                 }
             }
         };
@@ -271,6 +271,10 @@ impl http2::Handler for Arc<ConnectionHandler> {
 
     fn message_bytes_max(&self) -> usize {
         self.front.services.as_ref().map_or(0, Services::message_bytes_max)
+    }
+
+    fn decoded_bytes(&self, call: &Unary, message: &[u8]) -> usize {
+        call.decoded_bytes(message)
     }
 
     fn answer(&self, call: Unary, message: Bytes) -> BoxFuture<'static, Result<http2::Answer, Status>> {

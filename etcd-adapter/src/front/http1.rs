@@ -2,7 +2,7 @@
 //!
 //! A large response holds part of the memory budget for responses (answer memory) until the client has read the
 //! response. If the client stops reading while other responses wait for memory, the server closes the connection,
-//! because HTTP/1.1 cannot cancel a single response.
+//! because HTTP/1.1 cannot cancel a single response. It does the same if a request is evicted.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::memory::ResponseMemory;
 use crate::memory::answers::{PAYER, Payer};
+use crate::memory::{Charge, Charges, Hold, ResponseMemory};
 
 /// Timeout for reading the headers of the next request, as in etcd. It is long because it includes the idle time
 /// between requests, and clients keep idle connections for minutes.
@@ -37,22 +37,28 @@ const BUFFER_BYTES: usize = 128 << 10;
 const SKIP_BYTES_MAX: usize = 256 << 10;
 /// The connection is also closed if discarding the rest of a body takes longer than this.
 const SKIP_TIMEOUT: Duration = Duration::from_secs(10);
+/// A piece of a response above this many bytes is charged to the connection, unless answer memory counts it. Pages such
+/// as `/metrics` are smaller, so they are never refused.
+const PIECE_BYTES_FREE: usize = 256 << 10;
 
 /// Serves a connection until the client closes it. Once `leaving` is cancelled, the connection closes after the current
 /// request.
 pub async fn serve<I, F>(
     io: I,
     leaving: &CancellationToken,
+    charges: &Charges,
     respond: impl Fn(Request<RequestBody>) -> F,
 ) -> io::Result<()>
 where
     I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     F: Future<Output = Response<Body>>,
 {
-    let overdue = CancellationToken::new();
-    let service = hyper::service::service_fn(|request: Request<Incoming>| {
+    let (overdue, evicted) = (CancellationToken::new(), CancellationToken::new());
+    let service = hyper::service::service_fn(|mut request: Request<Incoming>| {
+        let charge = charges.begin(Arc::new(Cancelling(evicted.clone())).into());
+        request.extensions_mut().insert(charge.clone());
         let (responding, overdue) = (respond(request.map(|body| RequestBody(Some(body)))), overdue.clone());
-        async { Ok::<_, Infallible>(SentBody::response(responding.await, overdue)) }
+        async { Ok::<_, Infallible>(SentBody::response(responding.await, charge, overdue)) }
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADERS_MAX).max_buf_size(BUFFER_BYTES);
@@ -81,6 +87,7 @@ where
                 );
                 Err(io::ErrorKind::TimedOut.into())
             }
+            () = evicted.cancelled() => Err(io::ErrorKind::TimedOut.into()),
             served = serving => served,
         }
     };
@@ -126,18 +133,31 @@ impl Drop for RequestBody {
 struct SentBody {
     body: Body,
     held: Option<ResponseMemory>,
+    charge: Charge,
     /// Length of the last frame. It counts as sent when hyper polls for the next one.
     frame_bytes: usize,
 }
 
 impl SentBody {
     /// `overdue` is cancelled if the client does not read the response while other responses wait for memory.
-    fn response(mut response: Response<Body>, overdue: CancellationToken) -> Response<SentBody> {
+    fn response(mut response: Response<Body>, charge: Charge, overdue: CancellationToken) -> Response<SentBody> {
         let held: Option<ResponseMemory> = response.extensions_mut().remove();
         if let Some(held) = &held {
             held.sending().on_lost(Arc::new(Cancelling(overdue)).into());
         }
-        response.map(|body| SentBody { body, held, frame_bytes: 0 })
+        response.map(|body| SentBody { body, held, charge, frame_bytes: 0 })
+    }
+}
+
+/// A piece of a response that stays charged until hyper has written and dropped it.
+struct ChargedPiece {
+    piece: Bytes,
+    _hold: Hold,
+}
+
+impl AsRef<[u8]> for ChargedPiece {
+    fn as_ref(&self) -> &[u8] {
+        &self.piece
     }
 }
 
@@ -158,11 +178,14 @@ impl http_body::Body for SentBody {
         if let Some(held) = self.held.as_ref().filter(|_| sent > 0) {
             held.sending().sent(sent);
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        if let Some(Ok(frame)) = &frame {
-            self.frame_bytes = frame.data_ref().map_or(0, Bytes::len);
+        let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)?) else { return Poll::Ready(None) };
+        self.frame_bytes = frame.data_ref().map_or(0, Bytes::len);
+        if self.frame_bytes <= PIECE_BYTES_FREE || self.held.as_ref().is_some_and(ResponseMemory::is_counted) {
+            return Poll::Ready(Some(Ok(frame)));
         }
-        Poll::Ready(frame)
+        let mut hold = self.charge.buffer();
+        hold.set(self.frame_bytes).map_err(Status::from)?;
+        Poll::Ready(Some(Ok(frame.map_data(|piece| Bytes::from_owner(ChargedPiece { piece, _hold: hold })))))
     }
 
     fn is_end_stream(&self) -> bool {

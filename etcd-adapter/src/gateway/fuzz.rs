@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::requests::Requests;
 use super::to_json::Writer;
-use crate::memory::{Account, Pool};
+use crate::memory::Charge;
 
 /// Limit for messages, in bytes. Small, so that the fuzzer also generates bodies that exceed it.
 const MESSAGE_BYTES_MAX: usize = 500;
@@ -39,11 +39,14 @@ pub fn request(input: &[u8]) -> &'static str {
     let method = &METHODS[usize::from(*number) % METHODS.len()];
     let pieces = text.chunks(7).map(|piece| Ok::<_, Status>(http_body::Frame::data(Bytes::copy_from_slice(piece))));
     let body = StreamBody::new(futures::stream::iter(pieces.collect::<Vec<_>>()));
-    let mut messages = pin!(Requests::new(body, method, MESSAGE_BYTES_MAX, Account::new(Pool::new(0))));
+    let mut messages = pin!(Requests::new(body, None, method, MESSAGE_BYTES_MAX, Charge::of(&http::Extensions::new())));
     let mut context = Context::from_waker(Waker::noop());
     let mut end = "nothing";
     while let Poll::Ready(Some(frame)) = messages.as_mut().poll_frame(&mut context) {
         let Ok(message) = frame.map(|frame| frame.into_data().unwrap_or_default()) else { return "refused" };
+        if message.is_empty() {
+            continue;
+        }
         let mut json = Vec::new();
         let mut writer = Writer::new(method.request, message.slice(5..));
         assert!(writer.write(&mut json, usize::MAX).expect("a parsed message is well-formed"), "{json:?}");

@@ -16,13 +16,14 @@ mod routes;
 mod to_json;
 
 use bytes::Bytes;
+use http::header::CONTENT_LENGTH;
 use http::{Method, Request, Response, Uri};
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::api::Services;
 use crate::auth::Credentials;
-use crate::memory::Account;
+use crate::memory::Charge;
 use crate::process::drain::Drain;
 use requests::Requests;
 pub use routes::ROUTES;
@@ -49,8 +50,11 @@ where
     };
     let drain = request.extensions().get::<Drain>().cloned().unwrap_or_default();
     let address = request.extensions().get::<Credentials>().and_then(|connection| connection.address.clone());
-    let memory = Account::new(services.memory().connections.clone());
-    let mut call = Request::new(Requests::new(request.into_body(), method, services.message_bytes_max(), memory));
+    let charge = Charge::of(request.extensions());
+    let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    let requests = Requests::new(request.into_body(), length, method, services.message_bytes_max(), charge.clone());
+    let mut call = Request::new(requests);
+    call.extensions_mut().insert(charge);
     *call.method_mut() = Method::POST;
     *call.uri_mut() = Uri::from_static(method.path);
     *call.headers_mut() = metadata;

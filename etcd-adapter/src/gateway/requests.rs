@@ -4,6 +4,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::{Body, Frame, SizeHint};
 use proto::schema::Method;
@@ -12,8 +14,9 @@ use tonic::{Code, Status};
 use super::from_json;
 use crate::api::calls;
 use crate::api::is_malformed_binary;
-use crate::api::status::{TOO_MANY_REQUESTS, request_too_large};
-use crate::memory::Account;
+use crate::api::status::request_too_large;
+use crate::memory::requests::{COPIES, SMALL_BYTES};
+use crate::memory::{Charge, Hold};
 
 /// Prefix of headers that are metadata of the call.
 const METADATA: &str = "grpc-metadata-";
@@ -67,9 +70,16 @@ pub struct Requests<B> {
     text: BytesMut,
     object: Object,
     bytes_max: usize,
-    /// Charges the bytes of `text` to the memory budget. Over HTTP/2 they are charged twice until the call begins,
-    /// because the connection counts them too.
-    memory: Account,
+    /// Bytes of text for which a large object reserves memory: the length of the body if it is known.
+    expected: usize,
+    /// The charge of the call. The reader of the gRPC messages takes over the reservation of a large object.
+    charge: Charge,
+    /// The wait for that reservation. No input is read meanwhile.
+    admission: Option<BoxFuture<'static, ()>>,
+    /// Charges `text` while no reservation covers it.
+    buffered: Hold,
+    /// Whether the reader knows that the current object has begun.
+    is_announced: bool,
     /// Bytes of an oversized body that were discarded.
     skipped: usize,
     /// No more input will be read.
@@ -81,27 +91,60 @@ pub struct Requests<B> {
 impl<B> Requests<B> {
     /// `message_bytes_max` is the limit for the gRPC message. The JSON text may be twice as long, because base64 makes
     /// values a third longer, and field names and numbers need additional bytes.
-    pub fn new(body: B, method: &'static Method, message_bytes_max: usize, memory: Account) -> Requests<B> {
+    pub fn new(
+        body: B,
+        length: Option<usize>,
+        method: &'static Method,
+        message_bytes_max: usize,
+        charge: Charge,
+    ) -> Requests<B> {
         let bytes_max = message_bytes_max.saturating_mul(2);
-        let (text, object) = (BytesMut::new(), Object::default());
-        Requests { body, method, text, object, bytes_max, memory, skipped: 0, is_read: false, ended: false }
+        Requests {
+            body,
+            method,
+            text: BytesMut::new(),
+            object: Object::default(),
+            bytes_max,
+            expected: length.unwrap_or(bytes_max).min(bytes_max),
+            buffered: charge.buffer(),
+            charge,
+            admission: None,
+            is_announced: false,
+            skipped: 0,
+            is_read: false,
+            ended: false,
+        }
+    }
+
+    /// Waits for a reservation once the object has turned out to be large.
+    fn poll_admission(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.admission.is_none() && self.text.len() > SMALL_BYTES && !self.charge.is_reserved() {
+            let (charge, bytes) = (self.charge.clone(), COPIES * self.expected.max(self.text.len()));
+            self.admission = Some(async move { charge.reserve(bytes).await }.boxed());
+        }
+        if let Some(admission) = &mut self.admission {
+            ready!(admission.poll_unpin(context));
+            self.admission = None;
+            self.text.reserve(self.expected.saturating_sub(self.text.len()));
+        }
+        Poll::Ready(())
     }
 
     fn push(&mut self, data: &[u8]) -> Result<(), Status> {
         if self.skipped > 0 || self.text.len() + data.len() > self.bytes_max {
             self.skipped += std::mem::take(&mut self.text).len() + data.len();
             self.is_read = self.skipped > self.bytes_max.saturating_mul(SKIPPED_TIMES);
+            self.charge.release();
         } else {
             self.text.extend_from_slice(data);
+            self.charge.received(data.len());
         }
-        self.memory.set(self.text.len());
-        // Refuse a body only if it exceeds its fair share of the memory pool and the whole pool is full.
-        if self.memory.is_over() && self.memory.is_pool_full() {
-            self.memory.count_refused();
-            // The client may repeat the request, because nothing was done.
-            return Err(Status::unavailable(TOO_MANY_REQUESTS.1));
+        if !self.charge.is_reserved() {
+            return Ok(self.buffered.set(self.text.len())?);
         }
-        Ok(())
+        self.buffered.set(0)?;
+        // The text may outgrow its reservation, because the HTTP/2 server does not enforce the announced length.
+        Ok(self.charge.grow(COPIES * self.text.len())?)
     }
 
     /// The next message, if its text is complete.
@@ -120,15 +163,19 @@ impl<B> Requests<B> {
             Ok(None) => BytesMut::from(&b"{}"[..]),
             Err(message) => return Some(Err(Status::invalid_argument(message))),
         };
-        self.memory.set(self.text.len());
-        Some(message(self.method, &json))
+        self.is_announced = false;
+        // Copy a short rest, because it would keep the buffer of the whole object in memory.
+        if self.text.len() <= json.len() {
+            self.text = BytesMut::from(&self.text[..]);
+        }
+        Some(self.buffered.set(self.text.len()).map_err(Status::from).and_then(|()| message(self.method, &json)))
     }
 
     /// Ends the request stream and frees the buffer.
     fn end(&mut self) {
         self.ended = true;
         self.text = BytesMut::new();
-        self.memory.set(0);
+        self.buffered = self.charge.buffer();
     }
 }
 
@@ -161,6 +208,12 @@ where
                 }
                 Some(Err(status)) => Some(status),
                 None if this.is_read => None,
+                // An empty chunk starts the reader's deadline for the rest of the message.
+                None if this.object.is_begun() && !this.is_announced => {
+                    this.is_announced = true;
+                    return Poll::Ready(Some(Ok(Frame::data(Bytes::new()))));
+                }
+                None if this.poll_admission(context).is_pending() => return Poll::Pending,
                 None => match ready!(Pin::new(&mut this.body).poll_frame(context)) {
                     None => {
                         this.is_read = true;

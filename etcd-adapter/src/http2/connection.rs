@@ -163,7 +163,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         silent >= self.interval || (silent >= CALLS_INTERVAL && self.session.has_calls())
     }
 
-    /// Keepalive: pings a silent client, and fails if it does not reply in time.
+    /// Keepalive: pings a silent client, and fails if it does not reply in time. The timer fires at least once in
+    /// [`CALLS_INTERVAL`], so it also enforces the deadline of incomplete messages.
     fn poll_timer(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.session.is_finished() && self.purpose != TimerPurpose::End {
             self.purpose = TimerPurpose::End;
@@ -171,6 +172,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         }
         while self.timer.as_mut().poll(context).is_ready() {
             let now = Instant::now();
+            self.session.refuse_late(now);
             let next = match self.purpose {
                 TimerPurpose::End => return Err(io::ErrorKind::TimedOut.into()),
                 TimerPurpose::Silence if self.is_silent(now) => {

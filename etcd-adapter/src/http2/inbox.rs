@@ -14,8 +14,6 @@ use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::frame::{self, GRPC_PREFIX_BYTES};
-
 /// Counts the bytes that a connection's handlers have consumed, until they are added back to the connection's
 /// flow-control window.
 pub struct ConsumedBytes {
@@ -51,46 +49,12 @@ struct State {
     /// window.
     begun: Bytes,
     unread: BytesMut,
-    /// The gRPC message that has not arrived completely. `None` if the body does not consist of gRPC messages.
-    partial: Option<PartialMessage>,
     /// Bytes that the handler has consumed since [`Inbox::collect`] last took this count for a WINDOW_UPDATE.
     consumed: usize,
     end: Option<End>,
     reader: Option<Waker>,
     /// The handler has dropped the body.
     abandoned: bool,
-}
-
-/// A gRPC message of which only a part has arrived.
-#[derive(Default)]
-struct PartialMessage {
-    prefix: [u8; GRPC_PREFIX_BYTES],
-    /// Bytes that have arrived, including the prefix.
-    bytes: usize,
-}
-
-impl PartialMessage {
-    /// Processes the next bytes of the body. They may complete this message, and begin others.
-    fn receive(&mut self, mut chunk: &[u8]) {
-        while !chunk.is_empty() {
-            let end = self.length().unwrap_or(GRPC_PREFIX_BYTES);
-            let (part, rest) = chunk.split_at(chunk.len().min(end - self.bytes));
-            if let Some(prefix) = self.prefix.get_mut(self.bytes..self.bytes + part.len()) {
-                prefix.copy_from_slice(part);
-            }
-            self.bytes += part.len();
-            if self.length() == Some(self.bytes) {
-                self.bytes = 0;
-            }
-            chunk = rest;
-        }
-    }
-
-    /// Length of the message with its prefix, once the prefix has arrived.
-    fn length(&self) -> Option<usize> {
-        let length = frame::number(&self.prefix[1..])? as usize;
-        (self.bytes >= GRPC_PREFIX_BYTES).then_some(GRPC_PREFIX_BYTES + length)
-    }
 }
 
 #[derive(Clone, Copy)]
@@ -114,20 +78,14 @@ pub struct Inbox(Arc<Shared>);
 pub struct RequestBody(Arc<Shared>);
 
 /// Creates both ends of the buffer. `begun` is the part of the body that has already arrived, and is read first.
-/// `is_grpc` means that the body consists of gRPC messages. `stream` is woken once `stream_threshold` bytes were
-/// consumed.
+/// `stream` is woken once `stream_threshold` bytes were consumed.
 pub fn inbox(
     begun: Bytes,
-    is_grpc: bool,
     stream: Waker,
     stream_threshold: usize,
     connection: Arc<ConsumedBytes>,
 ) -> (Inbox, RequestBody) {
-    let mut partial = is_grpc.then(PartialMessage::default);
-    if let Some(partial) = &mut partial {
-        partial.receive(&begun);
-    }
-    let state = Mutex::new(State { begun, partial, ..State::default() });
+    let state = Mutex::new(State { begun, ..State::default() });
     let shared = Arc::new(Shared { state, stream, stream_threshold, connection });
     (Inbox(shared.clone()), RequestBody(shared))
 }
@@ -138,9 +96,6 @@ impl Inbox {
         let mut state = self.0.state.lock();
         let is_open = !state.abandoned;
         if is_open && !chunk.is_empty() {
-            if let Some(partial) = &mut state.partial {
-                partial.receive(chunk);
-            }
             state.unread.extend_from_slice(chunk);
             wake(state);
         }
@@ -153,15 +108,9 @@ impl Inbox {
         !self.0.state.lock().abandoned
     }
 
-    /// Memory of the body in bytes: the unread bytes, or the received part of an incomplete message if that is larger.
-    /// The received part counts even after the handler has read it, because the handler buffers that part until the
-    /// rest of the message arrives.
+    /// Bytes that the handler has not read yet.
     pub fn held(&self) -> usize {
-        let state = self.0.state.lock();
-        if state.abandoned {
-            return 0;
-        }
-        state.unread.len().max(state.partial.as_ref().map_or(0, |partial| partial.bytes))
+        self.0.state.lock().unread.len()
     }
 
     pub fn end(&self) {
@@ -262,32 +211,11 @@ mod tests {
     async fn many_small_frames_take_no_more_memory_than_a_large_one() {
         const WINDOW: usize = 65_535;
         let consumed = Arc::new(ConsumedBytes::new(usize::MAX, Waker::noop().clone()));
-        let (inbox, mut body) = inbox(Bytes::new(), false, Waker::noop().clone(), usize::MAX, consumed);
+        let (inbox, mut body) = inbox(Bytes::new(), Waker::noop().clone(), usize::MAX, consumed);
         assert!((0..WINDOW).all(|_| inbox.push(b"x")));
         let held = body.0.state.lock().unread.capacity();
         assert!(held <= 2 * WINDOW, "{held} bytes");
         let read = body.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!(read.len(), WINDOW, "all frames must be read as one chunk");
-    }
-
-    #[tokio::test]
-    async fn half_a_message_is_held_until_the_rest_arrives() {
-        let message = |length: u8| [&[0, 0, 0, 0, length][..], &[7].repeat(length.into())[..]].concat();
-        let messages = [message(0), message(100), message(3)].concat();
-        let (waker, consumed) = (Waker::noop(), Arc::new(ConsumedBytes::new(usize::MAX, Waker::noop().clone())));
-        for step in 1..=messages.len() {
-            let (inbox, mut body) = inbox(Bytes::new(), true, waker.clone(), usize::MAX, consumed.clone());
-            let mut arrived = 0;
-            for chunk in messages.chunks(step) {
-                assert!(inbox.push(chunk));
-                arrived += chunk.len();
-                body.frame().await.unwrap().unwrap();
-                // The messages end after 5, 110 and 118 bytes.
-                let begun = [0, 5, 110, 118].into_iter().rfind(|end| *end <= arrived).unwrap();
-                assert_eq!(inbox.held(), arrived - begun, "{arrived} in steps of {step}");
-            }
-            drop(body);
-            assert_eq!(inbox.held(), 0);
-        }
     }
 }

@@ -68,10 +68,16 @@ pub trait Handler: Send + Unpin + 'static {
     /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`], which refuses them.
     fn message_bytes_max(&self) -> usize;
 
+    /// Bytes of memory that decoding the message takes, in addition to the message itself.
+    fn decoded_bytes(&self, _call: &Self::Call, _message: &[u8]) -> usize {
+        0
+    }
+
     /// Answers a request message. `message` comes without gRPC's length prefix, whereas the response must include the
     /// prefix.
     fn answer(&self, call: Self::Call, message: Bytes) -> BoxFuture<'static, Result<Answer, Status>>;
 
-    /// Answers all other requests. The response carries its [`ResponseMemory`] as an HTTP extension.
+    /// Answers all other requests. The request carries its [`Charge`](crate::memory::Charge) as an HTTP extension, and
+    /// the handler must charge what it keeps of the body. The response carries its [`ResponseMemory`] in the same way.
     fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>>;
 }

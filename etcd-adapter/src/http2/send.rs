@@ -18,8 +18,8 @@ use super::session::Session;
 use super::streams::{Last, Stream, Work};
 use super::wakes::Flag;
 use super::{Answer, Handler, hpack, is_untouched};
-use crate::memory::ResponseMemory;
 use crate::memory::answers::PAYER;
+use crate::memory::{Charge, ResponseMemory};
 
 /// `:status: 200`, `content-type: application/grpc`: the headers of a gRPC response.
 const GRPC_HEAD: &[u8] = b"\x88\x0f\x10\x10application/grpc";
@@ -115,15 +115,18 @@ impl<A: Handler> Session<A> {
                 self.paused.insert(slot);
                 return;
             }
-            if matches!(stream.work, Work::Answering(_)) {
-                self.request_bytes -= std::mem::take(&mut stream.request_bytes);
-                self.admitted_bytes -= std::mem::take(&mut stream.admitted_bytes);
-            }
             let mut context = Context::from_waker(waker);
             // Catch panics, so that a call that panics does not end the other calls of its connection.
             let polled = || PAYER.sync_scope(self.memory.payer.clone(), || poll(&mut stream.work, &mut context));
             let step = catch_unwind(AssertUnwindSafe(polled)).unwrap_or(Step::Broken);
             self.round.count_step();
+            if matches!(step, Step::Message(_)) {
+                self.request_bytes -= std::mem::take(&mut stream.request_bytes);
+                self.admitted_bytes -= std::mem::take(&mut stream.admitted_bytes);
+                stream.charge = None;
+            } else if matches!(stream.work, Work::Serving(_)) {
+                stream.count_body(&mut self.bodies);
+            }
             match step {
                 Step::Waits => return,
                 Step::Broken => return self.reset(id, Reason::Internal),
@@ -308,11 +311,21 @@ impl<A: Handler> Session<A> {
         }
     }
 
-    /// Resets the streams whose responses were dropped for lack of memory. This is separate from polling the calls,
-    /// because responses get dropped while the client does not read, and no call is polled then.
+    /// Resets the streams whose responses or requests were dropped for lack of memory. This is separate from polling
+    /// the calls, because they get dropped while the client does not read, and no call is polled then.
     pub(super) fn reset_evicted(&mut self) {
         if !self.eviction.take() {
             return;
+        }
+        let evicted = self.streams.iter().filter(|stream| stream.charge.as_ref().is_some_and(Charge::is_evicted));
+        // Only a call whose message is still being gathered is certain to have had no effect.
+        let reason = |work: &Work<_>| match work {
+            Work::Gathering { .. } => Reason::RefusedStream,
+            _ => Reason::Internal,
+        };
+        let evicted: Vec<_> = evicted.map(|stream| (stream.id, reason(&stream.work))).collect();
+        for (id, reason) in evicted {
+            self.reset(id, reason);
         }
         let lost = |stream: &Stream<_>| stream.held.as_ref().is_some_and(|held| held.sending().is_lost());
         let lost = self.streams.iter_mut().filter(|(_, stream)| lost(stream));

@@ -18,7 +18,7 @@ use super::head::Head;
 use super::inbox::Inbox;
 use super::outgoing::Place;
 use super::wakes::{SlotWake, Wakes};
-use crate::memory::ResponseMemory;
+use crate::memory::{Charge, ResponseMemory};
 
 /// When the last stream ends, the table of slots is freed if it has more slots than this, because no memory budget
 /// counts the table. This many slots are enough for busy clients.
@@ -37,15 +37,17 @@ pub struct Stream<C> {
     pub receive_window: i64,
     /// Consumed bytes that no WINDOW_UPDATE has reported yet.
     pub unreported: usize,
-    /// Bytes of the request that count against the connection's memory. A unary request counts until its call begins.
-    /// Any other request counts until its handler ends.
+    /// Bytes of the request that count against the connection's memory, apart from those in `charge`. A unary request
+    /// counts until it is answered. The headers of any other request count until its stream ends.
     pub request_bytes: usize,
-    /// Bytes of request body that a streaming call held when [`Stream::count_body`] last ran.
+    /// Bytes in the inbox when [`Stream::count_body`] last ran.
     pub body: usize,
-    /// A request message that is longer than the initial window must be admitted, that is, granted a window for its
-    /// whole length. This is that length once the message is admitted, and otherwise 0. Reset to 0 together with
-    /// `request_bytes`.
+    /// A request message that is longer than the initial window must be admitted, that is, granted memory and a window
+    /// for its whole length. This is that memory once the message is admitted, and otherwise 0. Reset to 0 together
+    /// with `request_bytes`.
     pub admitted_bytes: usize,
+    /// The memory of an admitted message, or of a request that a handler reads piece by piece.
+    pub charge: Option<Charge>,
     /// The bytes that the client's WINDOW_UPDATEs granted to this stream, minus the bytes sent. The stream's send
     /// window is this plus the client's initial window.
     pub credit: i64,

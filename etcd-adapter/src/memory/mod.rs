@@ -1,11 +1,11 @@
 //! Memory budget for everything that clients can make this process hold: one [`Budget`] for all connections, in three
 //! fixed parts, so that no kind of use starves another. When a part is full, clients get backpressure.
 //!
-//! - **Connections** (a quarter): data that a connection buffers. A request counts until its call begins, except that a
-//!   large read request counts until it is answered. In a call that streams its requests, each message counts until it
-//!   has arrived completely. Small responses and non-gRPC responses count until they are sent. Each connection has an
-//!   [`Account`] with a fair share, see [`Pool::share`]. While a connection exceeds its share, its new requests are
-//!   refused; the other connections are not affected.
+//! - **Connections** (a quarter): requests, open calls, and data that a connection buffers. A request counts at its
+//!   inflated and decoded size until its call ends, or until its stream has handled it. Large messages wait for a
+//!   reservation in half of this part, see [`requests`]. Small responses and non-gRPC responses count until they are
+//!   sent. Each connection has an [`Account`] with a fair share, see [`Pool::share`]. While a connection exceeds its
+//!   share, its new requests are refused; the other connections are not affected.
 //! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`Claim`] before it is built,
 //!   and waits if none is free. A [`ResponseMemory`] then holds the reservation until the client has read the response,
 //!   or until the unread response is dropped to free memory for waiting responses. See [`answers`].
@@ -19,6 +19,7 @@
 pub mod answers;
 mod claim;
 mod pool;
+pub mod requests;
 mod sending;
 
 use std::sync::Arc;
@@ -26,12 +27,15 @@ use std::sync::Arc;
 use answers::AnswerMemory;
 pub use claim::{Claim, NoMemory, TINY_BYTES};
 pub use pool::{Account, Pool, PoolShare};
+use requests::{Address, RequestMemory};
+pub use requests::{Charge, Charges, Hold, Refused};
 pub use sending::{READ_TIMEOUT, ResponseMemory, Sending};
 
 /// The memory budget of all clients together. Cheap to clone.
 #[derive(Clone)]
 pub struct Budget {
     pub connections: Arc<Pool>,
+    requests: RequestMemory,
     pub answers: AnswerMemory,
     pub watches: Arc<Pool>,
     /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted by this one alone.
@@ -42,11 +46,18 @@ pub struct Budget {
 impl Budget {
     pub fn new(bytes_max: usize) -> Budget {
         let quarter = bytes_max / 4;
+        let connections = Pool::new(quarter);
         Budget {
-            connections: Pool::new(quarter),
+            requests: RequestMemory::new(connections.clone()),
+            connections,
             answers: AnswerMemory::new(bytes_max - 2 * quarter),
             watches: Pool::new(quarter),
             watchers: Pool::new(quarter / 2),
         }
+    }
+
+    /// The account of a new connection from this address.
+    pub fn account(&self, address: Address) -> Account {
+        Account::with(self.connections.clone(), self.requests.charges(address))
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::answers::Payer;
+use super::requests::{Charges, RequestMemory};
 use crate::metrics::Count;
 
 /// An account updates its pool only when its usage has changed by this many bytes, so that connections do not contend
@@ -42,6 +43,12 @@ impl Pool {
     /// together leave a tenth free.
     pub fn share(&self) -> usize {
         self.bytes_max.saturating_sub(self.held()) / 4
+    }
+
+    /// Counts `bytes` in place of the `counted` bytes that the caller has counted so far.
+    pub(super) fn replace(&self, counted: usize, bytes: usize) {
+        // One step, so that no other thread sees both amounts at once. The difference wraps if it is negative.
+        self.held.fetch_add(bytes.wrapping_sub(counted), Ordering::Relaxed);
     }
 
     /// Counts these bytes in the pool until the returned [`PoolShare`] is dropped.
@@ -87,19 +94,25 @@ pub struct Account {
     counted: usize,
     /// Identifies this connection in the accounting of large responses.
     pub payer: Payer,
+    pub charges: Charges,
 }
 
 impl Account {
+    /// An account whose large messages share their memory with no other connection. For tests; an adapter uses
+    /// [`Budget::account`](super::Budget::account).
     pub fn new(pool: Arc<Pool>) -> Account {
-        Account { pool, held: 0, counted: 0, payer: Payer::default() }
+        Account::with(pool.clone(), RequestMemory::new(pool).charges(None))
+    }
+
+    pub(super) fn with(pool: Arc<Pool>, charges: Charges) -> Account {
+        Account { pool, held: 0, counted: 0, payer: Payer::default(), charges }
     }
 
     /// Sets the bytes that the connection holds now.
     pub fn set(&mut self, bytes: usize) {
         self.held = bytes;
         if bytes.abs_diff(self.counted) >= STEP_BYTES || (bytes == 0 && self.counted > 0) {
-            self.pool.held.fetch_add(bytes, Ordering::Relaxed);
-            self.pool.held.fetch_sub(self.counted, Ordering::Relaxed);
+            self.pool.replace(self.counted, bytes);
             self.counted = bytes;
         }
     }
@@ -116,11 +129,6 @@ impl Account {
 
     pub fn count_refused(&self) {
         self.pool.refused.add(1);
-    }
-
-    /// Whether all connections together have reached the limit of the pool.
-    pub fn is_pool_full(&self) -> bool {
-        self.pool.is_full()
     }
 }
 

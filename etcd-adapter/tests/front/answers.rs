@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use etcd_adapter::auth::Credentials;
 use etcd_adapter::config::Config;
-use futures::FutureExt;
 use h2::client::SendRequest;
 use prost::Message;
 use proto::etcd::kv_client::KvClient;
@@ -243,21 +242,4 @@ async fn an_answer_above_the_budget_is_refused_or_streamed() {
     }
     assert!(stream(world.kv.clone()).await.unwrap() > BIG);
     assert_eq!(gauge(&world, ANSWERS).await, 0);
-}
-
-/// A linearizable read keeps its request in memory while it waits for the journal, and very many reads may wait at
-/// once. So their requests may use only a share of the memory budget, and further reads are refused.
-#[tokio::test]
-async fn reads_with_long_keys_have_a_share_of_the_memory() {
-    const BYTES: usize = MIB / 2;
-    const READS: usize = 100;
-    let world = World::of(Config { memory_bytes: 32 * MIB, ..config(&[], "http://127.0.0.1:0") }).await;
-    let client = Credentials::default();
-    let request = RangeRequest { key: vec![b'x'; BYTES].into(), ..Default::default() };
-    let mut reads: Vec<_> =
-        (0..READS).map(|_| Box::pin(world.adapter.shared.range(&client, request.clone()))).collect();
-    let refused: Vec<Status> = reads.iter_mut().filter_map(|read| read.now_or_never()?.err()).collect();
-    let waiting = READS - refused.len();
-    assert!((1..=8 * MIB / BYTES).contains(&waiting), "{waiting}");
-    assert!(refused.iter().all(|status| status.message() == "etcdserver: too many requests"), "{refused:?}");
 }

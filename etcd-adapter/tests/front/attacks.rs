@@ -19,9 +19,9 @@ const BYTES: usize = 10_000_000;
 const PIECE_BYTES: usize = 64 << 10;
 /// The memory budget of the adapter.
 const MEMORY_BYTES: usize = 128 << 20;
-/// The most memory that one connection may use. All connections together may use a quarter of the budget, and a single
-/// connection may use a quarter of what is still free in that share.
-const CONNECTION_BYTES_MAX: usize = MEMORY_BYTES / 4 / 4;
+/// The most memory that one connection may use. All connections together may use a quarter of the budget. A single
+/// connection may use a quarter of what is still free in that share, and another quarter of it for large messages.
+const CONNECTION_BYTES_MAX: usize = MEMORY_BYTES / 4 / 2;
 const HELD: &str = "adapter_memory_bytes{part=\"connections\"}";
 
 /// Appends frames of one kind to `out`. `stream` is a stream id that has not been used yet.

@@ -13,6 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::frame::{self, Header, Reason, flag, kind, setting};
@@ -22,7 +23,7 @@ use super::outgoing::Outgoing;
 use super::streams::{Stream, Streams, Work};
 use super::wakes::{Flag, SlotWake, Wakes};
 use super::{Handler, hpack};
-use crate::memory::Account;
+use crate::memory::{Account, Charge};
 use pace::{Pings, Rate, Round};
 use requests::Block;
 use windows::{CONNECTION_WINDOW, STREAM_WINDOW};
@@ -124,10 +125,12 @@ pub struct Session<A: Handler> {
     /// Ids of the streams whose request message is longer than the stream's window, oldest first. Each waits for
     /// admission, which grants a window for the whole message.
     waiting: BTreeSet<u32>,
+    /// The wait for the memory of the first stream in `waiting`, with that stream's id.
+    admission: Option<(u32, BoxFuture<'static, Charge>)>,
     consumed: Arc<ConsumedBytes>,
-    /// Wakes the connection when handlers have consumed enough bytes for a WINDOW_UPDATE.
+    /// Wakes the connection when handlers have consumed enough bytes for a WINDOW_UPDATE, or `admission` is ready.
     window_wake: Arc<SlotWake>,
-    /// Raised when a response must be dropped because other responses need its memory.
+    /// Raised when a response or a request must be dropped because others need its memory.
     pub(super) eviction: Arc<Flag>,
     receive_window: i64,
     /// Consumed bytes that no WINDOW_UPDATE has reported yet.
@@ -203,6 +206,7 @@ impl<A: Handler> Session<A> {
             paused: BTreeSet::new(),
             resume_at: 0,
             waiting: BTreeSet::new(),
+            admission: None,
             consumed: Arc::new(ConsumedBytes::new(CONNECTION_WINDOW as usize / 4, window_wake.clone().into())),
             window_wake,
             receive_window: i64::from(CONNECTION_WINDOW),
@@ -361,6 +365,7 @@ impl<A: Handler> Session<A> {
         self.ready.clear();
         self.streams.clear();
         self.waiting.clear();
+        self.admission = None;
         self.paused.clear();
         (self.polls_before_read, self.request_bytes, self.admitted_bytes) = (0, 0, 0);
         (self.bodies, self.unsent, self.parked) = (0, 0, 0);

@@ -15,6 +15,8 @@ use crate::http2::head::{Head, LIST_BYTES_MAX};
 use crate::http2::inbox::{Inbox, inbox};
 use crate::http2::outgoing::Place;
 use crate::http2::streams::{Stream, Work};
+use crate::memory::Charge;
+use crate::memory::requests::SMALL_BYTES;
 
 /// Limit on the bytes of one header block. A larger block is treated as an attack.
 const BLOCK_BYTES_MAX: usize = 2 * LIST_BYTES_MAX;
@@ -23,6 +25,9 @@ const CONTINUATIONS_MAX: usize = 16;
 /// Bytes of request body that a streaming call may always hold, however little memory is left. Most watch and lease
 /// requests are smaller.
 const BODY_BYTES_FREE: usize = 1 << 10;
+/// Bytes that decoding a small unary message may take. A message that needs more goes to `Handler::serve`, which waits
+/// for a reservation first. Enough for a Txn with 128 operations in each of its two branches.
+const DECODED_BYTES_FREE: usize = 128 << 10;
 
 /// A header block whose CONTINUATION frames are still to come.
 pub(super) struct Block {
@@ -104,6 +109,7 @@ impl<A: Handler> Session<A> {
             request_bytes: 0,
             body: 0,
             admitted_bytes: 0,
+            charge: None,
             credit: 0,
             pending: Bytes::new(),
             last: None,
@@ -146,12 +152,12 @@ impl<A: Handler> Session<A> {
         let waker = self.streams.waker(slot);
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         let Head::Request { fields, .. } = head else { return Ok(()) };
-        let request = fields.request().ok_or(FrameError::Stream(stream.id, Reason::Protocol))?;
+        let mut request = fields.request().ok_or(FrameError::Stream(stream.id, Reason::Protocol))?;
         stream.request_bytes += fields.map_size();
         self.request_bytes += fields.map_size();
-        let kind = request.headers().get(http::header::CONTENT_TYPE);
-        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        let (inbox, body) = inbox(begun, is_grpc, waker, WINDOW_STEP, self.consumed.clone());
+        let charge = stream.charge.get_or_insert_with(|| self.memory.charges.begin(self.eviction.clone().into()));
+        request.extensions_mut().insert(charge.clone());
+        let (inbox, body) = inbox(begun, waker, WINDOW_STEP, self.consumed.clone());
         stream.inbox = Some(inbox);
         stream.is_head_request = request.method() == http::Method::HEAD;
         stream.work = Work::Serving(self.handler.serve(request.map(|()| body)));
@@ -189,30 +195,39 @@ impl<A: Handler> Session<A> {
             Work::Serving(_) => stream.inbox.as_ref().is_some_and(Inbox::has_reader),
             _ => false,
         };
-        if is_over_share && stream.admitted_bytes == 0 && may_refuse {
+        // A large message that has its reservation, or is next to get one, does not depend on the connection's share.
+        let is_reserved =
+            || stream.charge.as_ref().is_some_and(Charge::is_reserved) || self.waiting.first() == Some(&id);
+        if is_over_share && may_refuse && !is_reserved() {
             return Err(FrameError::Stream(id, Reason::RefusedStream));
         }
         let end = header.has(flag::END_STREAM);
         match &mut stream.work {
             Work::Gathering { call, message, .. } => {
                 if end && message.is_empty() && is_message(content, self.handler.message_bytes_max()) {
-                    let call = call.clone();
-                    stream.receiving = false;
-                    self.answer(slot, call, Bytes::copy_from_slice(&content[5..]));
-                    return Ok(());
+                    let decoded_bytes = self.handler.decoded_bytes(call, &content[5..]);
+                    if decoded_bytes <= DECODED_BYTES_FREE {
+                        let call = call.clone();
+                        stream.receiving = false;
+                        self.answer(slot, call, Bytes::copy_from_slice(&content[5..]), content.len() + decoded_bytes);
+                        return Ok(());
+                    }
                 }
                 message.extend_from_slice(content);
-                if stream.admitted_bytes == 0 {
+                if let Some(charge) = &stream.charge {
+                    charge.received(content.len());
+                } else {
                     stream.request_bytes += content.len();
                     self.request_bytes += content.len();
                 }
                 let begins = begins_message(message, self.handler.message_bytes_max());
+                let is_large = message.len() >= SMALL_BYTES;
                 // The content stays in memory as part of `message`, so only the padding is added back to the stream's
                 // window.
                 stream.grow_window(length - content.len(), &mut self.out);
                 if !begins {
                     self.serve_gathered(slot)?;
-                } else if !end && stream.lacks_window().is_some() {
+                } else if !end && is_large && stream.lacks_window().is_some() {
                     self.waiting.insert(id);
                     self.admit_waiting();
                 }
@@ -225,10 +240,6 @@ impl<A: Handler> Session<A> {
                     // The handler will consume the content, so only the padding counts as consumed now.
                     consumed -= content.len();
                     self.unreported -= content.len();
-                    if matches!(stream.work, Work::Serving(_)) {
-                        stream.request_bytes += content.len();
-                        self.request_bytes += content.len();
-                    }
                 }
                 stream.grow_window(consumed, &mut self.out);
                 stream.count_body(&mut self.bodies);
@@ -252,9 +263,23 @@ impl<A: Handler> Session<A> {
         self.parked += stream.parked();
         if let Work::Gathering { call, message, .. } = &mut stream.work {
             if is_message(message, self.handler.message_bytes_max()) {
-                let (call, message) = (call.clone(), message.split_off(5).freeze());
-                self.answer(slot, call, message);
-                return Ok(());
+                let decoded_bytes = self.handler.decoded_bytes(call, &message[5..]);
+                // The bytes that are still to be counted against the connection's share, if the call can begin.
+                let uncounted = match &stream.charge {
+                    Some(charge) if charge.grow(stream.admitted_bytes + decoded_bytes).is_err() => {
+                        return Err(FrameError::Stream(stream.id, Reason::RefusedStream));
+                    }
+                    Some(charge) => {
+                        charge.arrived();
+                        Some(0)
+                    }
+                    None => (decoded_bytes <= DECODED_BYTES_FREE).then_some(decoded_bytes),
+                };
+                if let Some(uncounted) = uncounted {
+                    let (call, message) = (call.clone(), message.split_off(5).freeze());
+                    self.answer(slot, call, message, uncounted);
+                    return Ok(());
+                }
             }
             self.serve_gathered(slot)?;
         }
@@ -264,8 +289,8 @@ impl<A: Handler> Session<A> {
         Ok(())
     }
 
-    /// Called when the gathered bytes are not a valid unary message. Passes them to the handler, which returns the
-    /// proper error.
+    /// Called when the gathered bytes are not a valid unary message, or take much memory to decode. Passes them to the
+    /// handler, which returns the proper error, or waits for that memory.
     fn serve_gathered(&mut self, slot: usize) -> Result<(), FrameError> {
         let Some(stream) = self.streams.get(slot) else { return Ok(()) };
         let Work::Gathering { head, message, .. } = std::mem::replace(&mut stream.work, Work::Sending) else {
@@ -279,33 +304,29 @@ impl<A: Handler> Session<A> {
         Ok(())
     }
 
-    /// Begins the unary call of a complete message.
-    fn answer(&mut self, slot: usize, call: A::Call, message: Bytes) {
-        let length = message.len();
+    /// Begins the unary call of a complete message. `uncounted` is the bytes of the request that are not counted yet.
+    fn answer(&mut self, slot: usize, call: A::Call, message: Bytes, uncounted: usize) {
         let answering = self.handler.answer(call, message);
         let waits = self.polls_before_read > 0 || self.is_blocked() || self.is_time_up();
         let Some(stream) = self.streams.get(slot) else { return };
+        let more = uncounted + size_of_val(&*answering);
+        stream.request_bytes += more;
+        self.request_bytes += more;
         stream.work = Work::Answering(answering);
         // Poll the call at once, because most calls finish immediately. Queue it instead if earlier calls wait, the
         // client does not read, or the time slice is used up.
         if !waits {
             return self.poll_slot(slot);
         }
-        let more = length.saturating_sub(stream.request_bytes);
-        stream.request_bytes += more;
-        self.request_bytes += more;
         self.ready.push_back(slot);
     }
 }
 
 impl<C> Stream<C> {
-    /// Updates `body`, the request bytes that a streaming call holds. A streaming call, such as a watch, still reads
-    /// request messages while it responds. Also updates `all`, the sum of `body` over all streams.
+    /// Updates `body`, the request bytes that the handler has not read yet. Also updates `all`, the sum of `body` over
+    /// all streams.
     pub(in crate::http2) fn count_body(&mut self, all: &mut usize) {
-        let held = match (&self.work, &self.inbox) {
-            (Work::Streaming(_), Some(inbox)) => inbox.held(),
-            _ => 0,
-        };
+        let held = self.inbox.as_ref().map_or(0, Inbox::held);
         *all = *all - self.body + held;
         self.body = held;
     }

@@ -4,11 +4,17 @@
 //! clients. A request message that is longer than the window of its stream waits until there is memory for the whole
 //! message. Then it is "admitted": one WINDOW_UPDATE lets the client send all of it.
 
+use std::task::{Context, Poll, Waker};
+
+use futures::FutureExt;
+use tokio::time::Instant;
+
 use super::{FrameError, Session};
 use crate::http2::Handler;
 use crate::http2::frame::{self, Reason};
 use crate::http2::outgoing::Place;
 use crate::http2::streams::{Stream, Work};
+use crate::memory::requests::{ARRIVAL_TIMEOUT, COPIES};
 
 /// Receive window of a stream, in bytes. It stays at the protocol's small default, because a client may open very many
 /// streams and fill all their windows, and a granted window cannot be revoked.
@@ -55,35 +61,55 @@ impl<A: Handler> Session<A> {
     /// whole message. Only a few are admitted at a time, so that each has enough memory to arrive completely. The other
     /// streams wait, and keep the part of their message that has arrived.
     pub(super) fn admit_waiting(&mut self) {
-        while !self.is_output_full()
-            && let Some(id) = self.waiting.first().copied()
-        {
+        while let Some(id) = self.waiting.first().copied() {
+            self.admission.take_if(|(admitted, _)| *admitted != id);
             let slot = self.streams.find(id);
             if let Some(stream) = slot.and_then(|slot| self.streams.get(slot))
                 && let Some(length) = stream.lacks_window()
             {
-                let rest = length - stream.message_bytes();
-                // If no other message is admitted, this one may have any length, and only a full memory pool (checked
-                // next) refuses it. Further messages are admitted only while all requests fit into half of the
-                // connection's share of the memory, so that the other half is left for small requests.
-                if self.admitted_bytes > 0 && !self.memory.allows(2 * (self.request_bytes + rest)) {
+                // If no other message is admitted, this one may have any length. Further messages are admitted only
+                // while the connection has at most half of the memory for large messages.
+                let bytes = COPIES * length;
+                if self.admitted_bytes > 0 && self.admitted_bytes + bytes > self.memory.charges.bytes_max() / 2 {
                     return;
                 }
-                if self.memory.is_pool_full() {
-                    self.memory.count_refused();
-                    self.reset(id, Reason::RefusedStream);
-                    continue;
-                }
+                let (_, admission) = self.admission.get_or_insert_with(|| {
+                    let charge = self.memory.charges.begin(self.eviction.clone().into());
+                    let admission = async move {
+                        charge.reserve(bytes).await;
+                        charge
+                    };
+                    (id, admission.boxed())
+                });
+                let waker = Waker::from(self.window_wake.clone());
+                let Poll::Ready(charge) = admission.as_mut().poll(&mut Context::from_waker(&waker)) else { return };
                 frame::write_window_update(id, length as u32, &mut self.out);
                 stream.receive_window += length as i64;
-                // Count the whole message as memory in use from now on, because the client may send all of it.
-                stream.request_bytes += rest;
-                self.request_bytes += rest;
-                stream.admitted_bytes += length;
-                self.admitted_bytes += length;
+                if let Work::Gathering { message, .. } = &mut stream.work {
+                    // From now on, the charge counts the part that has already arrived.
+                    stream.request_bytes -= message.len();
+                    self.request_bytes -= message.len();
+                    message.reserve(length - message.len());
+                }
+                stream.charge = Some(charge);
+                stream.admitted_bytes = bytes;
+                self.admitted_bytes += bytes;
             }
             self.waiting.pop_first();
         }
+        self.admission = None;
+    }
+
+    /// Refuses the unary calls whose message has not arrived within [`ARRIVAL_TIMEOUT`]. This walks over all streams,
+    /// so it is for rare checks only.
+    pub fn refuse_late(&mut self, now: Instant) {
+        let gathering = self.streams.iter().filter(|stream| matches!(stream.work, Work::Gathering { .. }));
+        let late = gathering.filter(|stream| stream.begun + ARRIVAL_TIMEOUT <= now);
+        let late: Vec<_> = late.map(|stream| stream.id).collect();
+        for id in late {
+            self.reset(id, Reason::RefusedStream);
+        }
+        self.admit_waiting();
     }
 
     /// Admits waiting messages, and grows the connection's window in large steps.
@@ -99,10 +125,6 @@ impl<A: Handler> Session<A> {
 }
 
 impl<C> Stream<C> {
-    fn message_bytes(&self) -> usize {
-        if let Work::Gathering { message, .. } = &self.work { message.len() } else { 0 }
-    }
-
     /// The length of the stream's message, if the client needs a larger window to send the rest.
     pub(super) fn lacks_window(&self) -> Option<usize> {
         let Work::Gathering { message, .. } = &self.work else { return None };

@@ -13,6 +13,7 @@ use tonic::body::Body;
 use super::*;
 use crate::http2::session::{PARKED_BYTES_MAX, Session};
 use crate::http2::{Answer, Fields, RequestBody, hpack};
+use crate::memory::requests::ARRIVAL_TIMEOUT;
 use crate::memory::{Account, Pool, ResponseMemory};
 
 /// A service that counts its calls. Each call takes longer than the time slice of a round.
@@ -335,47 +336,36 @@ fn headers_of_open_requests_stay_within_the_memory_share() {
     assert_eq!((answered(&session.out), resets(&session.out)), (vec![1], vec![(3, refused)]));
 }
 
-/// A watch reads its request while it answers, and keeps the beginning of a message until the rest has arrived. The
-/// server does not limit that wait, so a client could leave half a message on each of very many streams.
+/// A write keeps its request while it waits for the journal, and very many writes may wait at once.
 #[test]
-fn partial_messages_stay_within_the_memory_share() {
+fn running_calls_stay_within_the_memory_share() {
     const MEMORY_BYTES: usize = 8 << 20;
-    const PIECE_BYTES: usize = 10_000;
-    let mut session = begun_within(Echo::default(), &[(4, 1 << 30)], MEMORY_BYTES);
-    let streams = || (1..100).step_by(2);
-    receive(&mut session, |out| {
-        frame::write_window_update(0, 1 << 30, out);
-        streams().for_each(|id| fuzz::write(kind::HEADERS, flag::END_HEADERS, id, &fuzz::request("/Stream"), out));
-    });
-    // Runs until everything is read and answered. Returns the streams that were reset.
-    let settle = |session: &mut Session<Echo>| {
-        let mut ended = Vec::new();
-        loop {
-            while run(session) {}
-            if session.out.is_empty() {
-                return ended;
-            }
-            ended.extend(resets(&session.out));
-            session.out.clear();
-        }
-    };
-    let send = |session: &mut Session<Echo>, piece: &[u8]| {
-        receive(session, |out| streams().for_each(|id| fuzz::write(kind::DATA, 0, id, piece, out)));
-    };
-    send(&mut session, &enveloped(&[7; PIECE_BYTES]));
-    assert_eq!((settle(&mut session), session.bodies), (Vec::new(), 0), "whole messages are not held");
-
-    // Each stream sends the first 200,000 bytes of a mebibyte.
-    send(&mut session, &[0, 0, 0x10, 0, 0]);
-    let mut ended = settle(&mut session);
-    for _ in 0..20 {
-        send(&mut session, &[7; PIECE_BYTES]);
-        ended.extend(settle(&mut session));
-        assert!(session.bodies <= MEMORY_BYTES / 4, "{} bytes", session.bodies);
+    let echo = Echo::default();
+    let mut session = begun_within(echo.clone(), &[], MEMORY_BYTES);
+    for call in 0..1000 {
+        receive(&mut session, |out| fuzz::write_call(2 * call + 1, "/Hold", &[7; 10_000], out));
+        while run(&mut session) {}
     }
-    assert!(session.bodies > MEMORY_BYTES / 16, "{} bytes", session.bodies);
-    let internal = Some(Reason::Internal as u32);
-    assert!(!ended.is_empty() && ended.iter().all(|(_, reason)| *reason == internal), "{ended:?}");
+    assert!((MEMORY_BYTES / 8..MEMORY_BYTES / 4).contains(&(echo.in_flight() * 10_000)), "{}", echo.in_flight());
+    assert_eq!(resets(&session.out).len(), 1000 - echo.in_flight());
+}
+
+#[tokio::test(start_paused = true)]
+async fn half_a_message_is_refused_at_its_deadline() {
+    let rare_pings = Transport { keepalive_interval: Duration::from_secs(7200), ..transport(100) };
+    let (mut pipe, _served) = serve(Echo::default(), rare_pings, CancellationToken::new());
+    let mut out = Vec::new();
+    frame::write_settings(&[], &mut out);
+    fuzz::write(kind::HEADERS, flag::END_HEADERS, 1, &fuzz::request("/Echo"), &mut out);
+    fuzz::write(kind::DATA, 0, 1, &[0, 0, 0x10, 0, 0], &mut out);
+    pipe.write_all(&out).await.unwrap();
+    let (began, mut output) = (tokio::time::Instant::now(), Vec::new());
+    while resets(&output).is_empty() {
+        let read = tokio::time::timeout(2 * ARRIVAL_TIMEOUT, pipe.read_buf(&mut output));
+        assert!(read.await.expect("the message has no deadline").unwrap() > 0);
+    }
+    assert_eq!(resets(&output), [(1, Some(Reason::RefusedStream as u32))]);
+    assert!(began.elapsed() >= ARRIVAL_TIMEOUT);
 }
 
 /// A service whose calls need no request body and never finish, like a write that was sent to the journal.
