@@ -1,4 +1,4 @@
-//! Metrics of gRPC calls: started and handled calls by method, under the names that etcd's dashboards use.
+//! Metrics of gRPC calls: started and handled calls and their messages by method, under etcd's names.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,6 +14,7 @@ use journal_service::metrics::Page;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
 
+use crate::http2::frame::{GRPC_PREFIX_BYTES, number};
 use crate::metrics::declared::*;
 use crate::metrics::{self, Histogram};
 
@@ -40,6 +41,7 @@ const CODES: [&str; 17] = [
     "DataLoss",
     "Unauthenticated",
 ];
+const OK: usize = 0;
 const CANCELED: usize = 1;
 const UNKNOWN: usize = 2;
 const DEADLINE_EXCEEDED: usize = 4;
@@ -103,6 +105,10 @@ const METHODS: [(&str, &str); 51] = [
 struct Counts {
     started: AtomicU64,
     handled: [AtomicU64; CODES.len()],
+    /// Messages of streams. The single request or response of other calls is derived from the counters above, so that
+    /// unary calls pay nothing for it.
+    received: AtomicU64,
+    sent: AtomicU64,
 }
 
 /// The counters of all methods.
@@ -202,6 +208,12 @@ impl Calls {
         RunningCall { calls: self.clone(), method, code: None, began: Instant::now(), timeout }
     }
 
+    /// Returns a function that counts a request of this method's stream if its argument is true.
+    pub fn receiver(self: &Arc<Self>, path: &str) -> impl Fn(bool) + Send + use<> {
+        let (calls, method) = (self.clone(), method(path));
+        move |is_received| count(method.filter(|_| is_received).map(|method| &calls.counts[method].received))
+    }
+
     /// Writes the counters. Every method and every code is included even if its count is 0, because Prometheus needs
     /// the initial zero to compute a rate.
     pub fn write(&self, page: &mut Page) {
@@ -216,6 +228,13 @@ impl Calls {
             CODES.into_iter().zip(&counts.handled).map(move |(code, count)| ([code, name, service, kind], get(count)))
         });
         page.each(grpc_server_handled_total, handled);
+        let received = counts().map(|(method, counts)| {
+            (method, get(if method[2] == BIDI_STREAM { &counts.received } else { &counts.started }))
+        });
+        page.each(grpc_server_msg_received_total, received);
+        let sent = counts()
+            .map(|(method, counts)| (method, get(if method[2] == UNARY { &counts.handled[OK] } else { &counts.sent })));
+        page.each(grpc_server_msg_sent_total, sent);
         let by_version = self.clients.known().flat_map(|Client { version, unary, streams }| {
             [(["unary", version.as_str()], get(unary)), (["stream", version.as_str()], get(streams))]
         });
@@ -229,11 +248,6 @@ impl Calls {
 /// The index of a method in `METHODS`.
 pub fn method(path: &str) -> Option<usize> {
     METHODS.binary_search_by_key(&path, |(path, _)| *path).ok()
-}
-
-/// Whether a method takes a stream of requests instead of one.
-pub fn streams_requests(method: usize) -> bool {
-    METHODS[method].1 == BIDI_STREAM
 }
 
 /// Parses the value of `grpc-timeout`: how long the client waits.
@@ -315,6 +329,16 @@ fn code_of(headers: &HeaderMap) -> Option<usize> {
     Some(text.parse().ok().filter(|code| *code < CODES.len()).unwrap_or(UNKNOWN))
 }
 
+/// The number of messages in a chunk of a response. Each chunk consists of whole messages.
+fn messages_in(mut chunk: &[u8]) -> u64 {
+    let mut messages = 0;
+    while let Some(length) = chunk.get(1..).and_then(number) {
+        chunk = chunk.get(GRPC_PREFIX_BYTES + length as usize..).unwrap_or_default();
+        messages += 1;
+    }
+    messages
+}
+
 struct CountedBody {
     body: Body,
     started: RunningCall,
@@ -345,6 +369,11 @@ impl http_body::Body for CountedBody {
         {
             self.started.code = code_of(trailers).or(Some(UNKNOWN));
         }
+        if let Poll::Ready(Some(Ok(frame))) = &polled
+            && let (Some(data), Some(method)) = (frame.data_ref(), self.started.method)
+        {
+            self.started.calls.counts[method].sent.fetch_add(messages_in(data), Ordering::Relaxed);
+        }
         polled
     }
 
@@ -364,6 +393,7 @@ mod tests {
     #[test]
     fn methods_are_sorted_so_that_each_is_found() {
         assert!(METHODS.is_sorted());
+        assert!(proto::schema::METHODS.iter().all(|known| method(known.path).is_some()));
     }
 
     #[test]

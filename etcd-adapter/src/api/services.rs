@@ -131,13 +131,15 @@ impl Services {
             return Ok(self.dispatch(Request::from_parts(head, Body::new(Full::new(message)))).await);
         }
         charge.keep(WAITING_CALL_BYTES)?;
+        let count = self.shared.calls.receiver(method.path);
         if method.path == watch::PATH {
-            let requests = messages.each();
+            let requests = messages.each().inspect(move |request| count(request.is_ok())).boxed();
             return self.watch.open(tonic::Request::from_http(Request::from_parts(head, requests)));
         }
         // The other method that streams its requests. Encode each request again, without its unknown fields, so that
         // tonic's buffer stays small.
         let renewals = messages.each::<LeaseKeepAliveRequest>().map(move |request| {
+            count(request.is_ok());
             charge.release();
             let mut message = Vec::new();
             write_message(&request?, &mut message)?;

@@ -61,6 +61,8 @@ proto::declare_metrics! {
     ETCD:
     Counter grpc_server_started_total(grpc_method, grpc_service, grpc_type) "Calls started";
     Counter grpc_server_handled_total(grpc_code, grpc_method, grpc_service, grpc_type) "Calls ended";
+    Counter grpc_server_msg_received_total(grpc_method, grpc_service, grpc_type) "Request messages received";
+    Counter grpc_server_msg_sent_total(grpc_method, grpc_service, grpc_type) "Response messages sent";
     Histogram grpc_server_handling_seconds(grpc_method, grpc_service, grpc_type)
         "Calls; only with `--metrics=extensive`";
     Counter etcd_server_client_requests_total(type, client_api_version) "Calls, by client version";

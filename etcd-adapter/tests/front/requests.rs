@@ -69,6 +69,24 @@ async fn an_open_watch_keeps_no_buffer_of_its_largest_message() {
     assert!(grown < 45 * MIB, "{STREAMS} idle streams keep {} MiB", grown / MIB);
 }
 
+#[tokio::test]
+async fn srv_3_messages_are_counted_by_method() {
+    let mut world = World::new().await;
+    let mut watching = world.watch().await;
+    watching.create(from("k", 0)).await;
+    for _ in 0..2 {
+        world.put("k", "v").await;
+        watching.next().await;
+    }
+    world.kv.put(PutRequest::default()).await.unwrap_err();
+    let put = r#"{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+    let watch = r#"{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
+    for (what, labels, count) in [("received", put, 3), ("sent", put, 2), ("received", watch, 1), ("sent", watch, 3)] {
+        let metric = format!("grpc_server_msg_{what}_total{labels}");
+        assert_eq!(crate::answers::gauge(&world, &metric).await, count, "{metric}");
+    }
+}
+
 /// Announces a large put over HTTP/2, and sends only `sent` bytes of it. Returns once the adapter has read them.
 async fn half_a_put(address: &str, sent: usize) -> TcpStream {
     let mut out = PREFACE.to_vec();
