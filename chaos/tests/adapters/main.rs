@@ -13,6 +13,7 @@ mod failover;
 mod huge_delete;
 mod journal_failures;
 mod load;
+mod memory;
 mod nearest;
 mod patroni;
 mod procedures;
