@@ -1,5 +1,12 @@
-//! A journal whose disk fills up gets its space back once data is deleted, without an operator.
+//! A journal whose disk fills up gets its space back once data is deleted, without an operator. And the store
+//! needs little extra space to delete data.
 
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd_adapter::replica::store::{Batch, KnownRows, Origin, RocksOptions, Store};
+use etcd_state::mvcc::{At, Revision, Row, State};
 use local_cluster::Options;
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 
@@ -63,4 +70,50 @@ async fn deletes_free_a_disk_that_the_first_checkpoint_overflowed() {
 #[tokio::test]
 async fn deletes_free_a_disk_that_filled_before_a_checkpoint_was_due() {
     fill_and_delete(1 << 30, 0).await;
+}
+
+/// An index that has forgotten every fourth revision.
+struct ThreeOfFour;
+
+impl KnownRows for ThreeOfFour {
+    fn known(&self, floor: Revision) -> Vec<At> {
+        (1..=floor).filter(|revision| revision % 4 > 0).map(At::start_of).collect()
+    }
+}
+
+fn mebibytes_in(dir: &Path) -> u64 {
+    let sizes = std::fs::read_dir(dir).unwrap().filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
+    sizes.sum::<u64>() >> 20
+}
+
+/// A store of 625 MiB, with objects of 20 KiB. The reserve of its file system is four files of 64 MiB.
+#[test]
+fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
+    const REVISIONS: Revision = 32_000;
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
+    store.attach(Arc::new(ThreeOfFour));
+    let origin = Origin { journal: 1, entry: proto::Position(1), checksum: 0, dispute: None };
+    let mut value = vec![0u8; 20 << 10];
+    rand::fill(&mut value[..]);
+    // All rows can have the same value, because each is larger than a block, and blocks are compressed separately.
+    let (state, value) = (State::new(1), bytes::Bytes::from(value));
+    for main in 1..=REVISIONS {
+        let (at, key, mut batch) = (At::start_of(main), "k".as_bytes().into(), Batch::default());
+        batch.add(vec![Row { at, key, value: value.clone(), create: 1, version: main, lease: 0 }], &Default::default());
+        store.write(&batch.seal(&state, origin)).unwrap();
+    }
+    store.flush().unwrap();
+    let before = mebibytes_in(dir.path());
+    let mut peak = before;
+    std::thread::scope(|scope| {
+        let sweep = scope.spawn(|| while store.sweep(REVISIONS).unwrap() {});
+        while !sweep.is_finished() {
+            peak = peak.max(mebibytes_in(dir.path()));
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    });
+    let after = mebibytes_in(dir.path());
+    println!("    {before} MiB before the sweep, {peak} MiB at its peak, {after} MiB after it");
+    assert!(before > 600 && after < 500 && peak <= 630 + 256, "{before}, {peak}, {after} MiB");
 }
