@@ -37,7 +37,7 @@ use crate::metrics::slow_requests;
 use crate::metrics::{Kind, Metrics};
 use crate::process::drain::Drain;
 use crate::replica::Replica;
-use crate::replica::env::Env;
+use crate::replica::env::{Drive, Env};
 use crate::replica::linearizable::Unconfirmed;
 use crate::replica::proposal::ProposeError;
 use etcd_state::command::{self, Caller, Command, convert};
@@ -64,6 +64,7 @@ pub struct Shared {
     pub(crate) tokens: Tokens,
     local_tokens: auth::LocalTokens,
     pub(crate) passwords: Passwords,
+    drive: Drive,
 }
 
 impl Shared {
@@ -83,6 +84,7 @@ impl Shared {
             tokens: Tokens::new(config.auth.tokens.clone(), env.random.clone(), env.wall_clock.clone()),
             local_tokens: auth::LocalTokens::new(&env.random),
             passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
+            drive: env.drive,
         }
     }
 

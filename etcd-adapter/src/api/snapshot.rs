@@ -15,7 +15,6 @@ use bytes::Bytes;
 use etcd_file::{Stamp, Writer};
 use proto::etcd::SnapshotResponse;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
@@ -128,7 +127,7 @@ async fn run_blocking<T: Send + 'static>(
     shared: &Shared,
     work: impl FnOnce() -> Result<T, Closed> + Send + 'static,
 ) -> Result<T, Status> {
-    spawn_blocking(work).await.unwrap_or(Err(Closed::Stopped)).map_err(|closed| status_of(shared, closed))
+    shared.drive.run(work).await.unwrap_or(Err(Closed::Stopped)).map_err(|closed| status_of(shared, closed))
 }
 
 fn status_of(shared: &Shared, closed: Closed) -> Status {
