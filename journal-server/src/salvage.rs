@@ -183,10 +183,11 @@ impl Salvage<'_> {
             drop(filling.abandon().await);
             return Err(error.context("nothing was published, and the command can be run again"));
         }
-        let published = filling.publish().await.context("run the command again")?;
         let (last, term) = (end.saturating_sub(1), log.last().map_or(0, |last| last.term));
-        (self.report)(format!("{name} is restored up to {last}, an entry of term {term}"));
+        // Report the loss first, because the command may be killed as soon as the journal is published.
         (self.report)(format!("entries after {last} that only other nodes or readers hold are not in {name}"));
+        let published = filling.publish().await.context("run the command again")?;
+        (self.report)(format!("{name} is restored up to {last}, an entry of term {term}"));
         if let Some(closed) = published.closed {
             (self.report)(format!("the former {name} is closed at {}, and is kept as {}", closed.tail, closed.name));
         }

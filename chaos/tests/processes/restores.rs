@@ -44,7 +44,7 @@ async fn a_killed_restore_is_invisible_and_can_be_run_again() {
         }
         polls += 1 + polls / 3;
     };
-    assert!(invisible >= 4 && lines[0].starts_with("Not restored: "), "{invisible} rounds, {lines:?}");
+    assert!(invisible >= 4 && lines[1].starts_with("Not restored: "), "{invisible} rounds, {lines:?}");
     serves(&site.deployment.adapters[0], &["kept"], &["undone"]).await;
 }
 

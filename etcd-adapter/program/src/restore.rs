@@ -111,6 +111,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         println!("{DRY_RUN}");
         return Ok(());
     }
+    destination.announce_loss(print);
     let published = import::publish(&destination, &mut content).await?;
     println!("The journal `{name}` is published, as of {} UTC.", time(published.description.generation));
     if let Some(closed) = &published.closed {

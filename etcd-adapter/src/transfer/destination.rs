@@ -60,9 +60,18 @@ impl Destination {
         now_ms: u64,
         report: &mut dyn FnMut(String),
     ) -> anyhow::Result<Published> {
+        self.announce_loss(report);
         let published = self.publish(content, now_ms, &mut |_, _| ()).await?;
         self.report_loss(content, published.closed.as_ref(), report).await;
         Ok(published)
+    }
+
+    /// Warns of the loss in general. Call this before [`Destination::publish`], because a command that is killed after
+    /// it has published never gets to [`Destination::report_loss`].
+    pub fn announce_loss(&self, report: &mut dyn FnMut(String)) {
+        if !matches!(self.kind, FillingKind::Import) {
+            report(format!("The new `{}` will lack all writes that the source lacks.", self.name));
+        }
     }
 
     /// The first half of [`Destination::fill`].
