@@ -60,6 +60,8 @@ struct State {
     stopping: Option<End>,
     /// Whether `supervise` starts a server process whenever none is running.
     enabled: bool,
+    /// A start is in progress.
+    starting: bool,
     /// A clean stop is in progress.
     ending: bool,
     /// The disk is replaced before the next start.
@@ -111,6 +113,7 @@ impl SimNode {
                 running: None,
                 stopping: None,
                 enabled: false,
+                starting: false,
                 ending: false,
                 wipe_due: false,
                 last_exit: None,
@@ -193,7 +196,11 @@ impl SimNode {
                         sleep(RESTART).await;
                     }
                 }
-                None if enabled => self.start().await,
+                None if enabled => {
+                    self.state.lock().starting = true;
+                    self.start().await;
+                    self.state.lock().starting = false;
+                }
                 None => {}
             }
         }
@@ -259,6 +266,15 @@ impl SimNode {
         self.end_disk(end);
         server.fatal_error().fail(ExitReason::FailedDisk, "ended from outside");
         tokio::spawn(take_down(server));
+    }
+
+    /// Ends the process, and starts no other. Waits for a start that is in progress.
+    pub async fn halt(&self, end: End, why: &str) {
+        self.set_enabled(false);
+        while self.state.lock().starting {
+            sleep(Duration::from_millis(1)).await;
+        }
+        self.end(end, why);
     }
 
     fn end_disk(&self, end: End) {

@@ -29,10 +29,20 @@ pub enum PlantedBug {
     LostEntry,
     /// Each adapter assumes that the content hashes of all other adapters equal its own.
     ContentUnchecked,
+    /// An adapter empties its data directory at each start, and so runs on any journal.
+    PastForgotten,
+    /// An adapter deletes the stores that it has set aside.
+    KeptDeleted,
+    /// The adapters' clocks stand still, so that restores raise the revision to the same value.
+    ClockStopped,
+    /// A restore does not say that it loses writes.
+    LossUnreported,
+    /// The archive ends with an entry from another history.
+    ArchiveSpliced,
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 9] = [
+    pub const ALL: [(&'static str, PlantedBug); 14] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -42,6 +52,11 @@ impl PlantedBug {
         ("renumbered", PlantedBug::Renumbered),
         ("lost-entry", PlantedBug::LostEntry),
         ("content-unchecked", PlantedBug::ContentUnchecked),
+        ("past-forgotten", PlantedBug::PastForgotten),
+        ("kept-deleted", PlantedBug::KeptDeleted),
+        ("clock-stopped", PlantedBug::ClockStopped),
+        ("loss-unreported", PlantedBug::LossUnreported),
+        ("archive-spliced", PlantedBug::ArchiveSpliced),
     ];
 }
 

@@ -116,6 +116,8 @@ pub struct Profile {
     pub nodes: usize,
     /// The number of spare machines, which can join the cluster later.
     pub extra_nodes: usize,
+    /// Whether the spare machines form a second cluster instead.
+    pub two_sites: bool,
     pub kinds: Vec<Kind>,
     /// The average time between two faults.
     pub pause: Duration,
@@ -187,6 +189,7 @@ impl Profile {
         Profile {
             nodes: nodes.unwrap_or(drawn),
             extra_nodes: 2,
+            two_sites: false,
             kinds,
             pause: ms(*[150, 400, 900].choose(rng).expect("not empty")),
             outage: ms(*[300, 1000, 3000].choose(rng).expect("not empty")),

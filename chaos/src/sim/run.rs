@@ -99,6 +99,9 @@ fn run_here(seed: u64, options: Options) -> Outcome {
 }
 
 async fn simulate(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenario>) -> anyhow::Result<Verdict> {
+    if scenario == Some(Scenario::Disasters) {
+        return etcd::disasters::simulate(world, fork(rng)).await;
+    }
     if world.profile.adapters.is_some() {
         return etcd::simulate(world, rng, scenario.and_then(Scenario::of_adapters)).await;
     }

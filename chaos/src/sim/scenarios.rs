@@ -72,6 +72,8 @@ pub enum Scenario {
     AboveLevel,
     /// The nodes are upgraded one after the other, and the feature level rises once the last node is upgraded.
     Upgrade,
+    /// Disks of nodes and adapters are lost, and the operator makes mistakes during the recovery.
+    Disasters,
     Adapters(etcd::Scenario),
 }
 
@@ -80,7 +82,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 28] = [
+    pub const ALL: [(&'static str, Scenario); 29] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -98,6 +100,7 @@ impl Scenario {
         ("faults-in-repair", Scenario::FaultsInRepair),
         ("above-level", Scenario::AboveLevel),
         ("upgrade", Scenario::Upgrade),
+        ("disasters", Scenario::Disasters),
         ("ride-on-resent", Scenario::Adapters(etcd::Scenario::RideOnResent)),
         ("late-stream", Scenario::Adapters(etcd::Scenario::LateStream)),
         ("compaction-under-page", Scenario::Adapters(etcd::Scenario::CompactionUnderPage)),
@@ -113,7 +116,7 @@ impl Scenario {
 
     /// The number of adapters that the scenario needs.
     pub fn adapters(self) -> Option<usize> {
-        self.of_adapters().map(|_| 2)
+        matches!(self, Scenario::Disasters | Scenario::Adapters(_)).then_some(2)
     }
 
     /// The adapter scenario, or `None` if this scenario has no adapters.
@@ -135,6 +138,9 @@ impl Scenario {
         profile.disk = DiskSpeed { least: ms(0), spread: ms(3), spike_in: 0, spike: ms(0) };
         if self == Scenario::Adapters(etcd::Scenario::FullDisks) {
             profile.sizes.disk_bytes = 28 << 20;
+        }
+        if self == Scenario::Disasters {
+            (profile.extra_nodes, profile.two_sites) = (profile.nodes, true);
         }
         if self == Scenario::FaultsInRepair {
             // Large entries push the damaged entry out of the node's memory quickly, so that a read finds the damage.
@@ -165,7 +171,7 @@ impl Scenario {
             Scenario::FaultsInRepair => repair::faults_in_repair(cluster, rng).await,
             Scenario::AboveLevel => above_level(cluster).await,
             Scenario::Upgrade => upgrade(cluster).await,
-            Scenario::Adapters(scenario) => anyhow::bail!("{scenario:?} needs adapters"),
+            Scenario::Disasters | Scenario::Adapters(_) => anyhow::bail!("{self:?} needs adapters"),
         }
     }
 }

@@ -41,10 +41,11 @@ impl World {
     pub fn new(rng: &mut StdRng, profile: Profile, bug: Option<PlantedBug>, trace: Trace) -> Arc<World> {
         let wire = Wire::new(rng.next_u64(), profile.latency, trace.clone());
         let hosts: Vec<Host> = (1..=profile.nodes + profile.extra_nodes).map(|number| Host(number as u8)).collect();
-        let members: Vec<(String, Host)> =
-            hosts[..profile.nodes].iter().map(|host| (format!("n{}", host.0), *host)).collect();
+        let (first_site, spares) = hosts.split_at(profile.nodes);
         let mut nodes = Vec::new();
-        for host in hosts {
+        for &host in &hosts {
+            let site = if profile.two_sites && spares.contains(&host) { spares } else { first_site };
+            let members: Vec<(String, Host)> = site.iter().map(|host| (format!("n{}", host.0), *host)).collect();
             let seed = rng.next_u64();
             let machine = Machine { host, sizes: profile.sizes, speed: profile.disk, bug };
             nodes.push(SimNode::new(seed, machine, &members, &wire, &trace));
@@ -56,7 +57,10 @@ impl World {
         let name = "simulated".parse().expect("a valid name");
         let world =
             Arc::new(World { profile, bad_disk: Default::default(), bug, wire, trace, invariants, nodes, name });
-        tokio::spawn(world.clone().watch());
+        // These checks know groups only by their ids, which are unique only within one cluster.
+        if !world.profile.two_sites {
+            tokio::spawn(world.clone().watch());
+        }
         world
     }
 

@@ -6,6 +6,7 @@
 //! worlds, and `SIM_FIRST` sets the first seed. Scenarios run with a tenth of their seeds, unless `SIM_ALL` is set.
 
 mod adapters;
+mod disasters;
 mod fatal;
 
 use std::process::{Command, Output, Stdio};

@@ -349,7 +349,7 @@ fn machine(
         world.endpoints()
     };
     let (nearest, bug, uploads) = (profile.nearest, world.bug, uploads.clone());
-    let options = MachineOptions { name, host, endpoints, nearest, bug, uploads, seed: rng.random() };
+    let options = MachineOptions { name, host, endpoints, nearest, bug, uploads, clock: None, seed: rng.random() };
     Machine::new(options, &world.wire, &world.trace, history)
 }
 

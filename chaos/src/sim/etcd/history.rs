@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use journal_client::Description;
 use parking_lot::Mutex;
 use proto::Position;
 use proto::mvccpb::KeyValue;
@@ -161,6 +162,8 @@ struct Inner {
     checkpoints: BTreeMap<Position, u128>,
     /// Leases that a client keeps alive all the time.
     kept: Vec<i64>,
+    /// The journals that each adapter has opened, in order.
+    opened: BTreeMap<String, Vec<Description>>,
     /// The newest revision in any answer.
     newest: i64,
     /// The exit reasons that the scenario allows. Any other exit of an adapter is a violation.
@@ -229,6 +232,20 @@ impl CallHistory {
         if before != content {
             self.violated(format!("content hash at {position} changed from {before:032x} to {content:032x}"));
         }
+    }
+
+    /// Records the journal that an adapter has opened.
+    pub fn record_journal(&self, adapter: &str, journal: &Description) {
+        let mut inner = self.inner.lock();
+        let opened = inner.opened.entry(adapter.to_owned()).or_default();
+        if opened.last().is_none_or(|last| last.identity() != journal.identity()) {
+            opened.push(journal.clone());
+        }
+    }
+
+    /// The journals that an adapter has opened, in order.
+    pub fn opened(&self, adapter: &str) -> Vec<Description> {
+        self.inner.lock().opened.get(adapter).cloned().unwrap_or_default()
     }
 
     pub fn checkpoints(&self) -> BTreeMap<Position, u128> {

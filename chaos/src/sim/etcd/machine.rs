@@ -12,6 +12,7 @@ use etcd_adapter::adapter::Adapter;
 use etcd_adapter::config::{Config, Url};
 use etcd_adapter::front::listen::ClientListener;
 use etcd_adapter::replica::apply::{Fatal, SharedApplyStatus};
+use etcd_adapter::replica::boot::Replaced;
 use etcd_adapter::replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
 use etcd_adapter::replica::store::Store;
 use etcd_state::mvcc::At;
@@ -33,7 +34,7 @@ use crate::sim::wire::{EndOf, Host, HostNet, Wire};
 
 /// The wall clock of a machine when an adapter starts, in milliseconds since 1970. Each restart resets the clock to
 /// this value.
-const WALL_CLOCK_MS: u64 = 1_700_000_000_000;
+pub const WALL_CLOCK_MS: u64 = 1_700_000_000_000;
 
 /// How a process is ended from outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +52,8 @@ pub enum End {
 pub struct Machine {
     pub name: String,
     pub host: Host,
-    config: Config,
+    nearest: bool,
+    clock: Option<WallClock>,
     wire: Wire,
     trace: Trace,
     history: CallHistory,
@@ -61,8 +63,23 @@ pub struct Machine {
     changed: Notify,
 }
 
+/// A process that began to serve.
+#[derive(Clone)]
+pub struct Serving {
+    /// The number of the process.
+    pub start: u32,
+    /// How often the machine had lost its data directory before.
+    pub wipes: u32,
+    /// The key of its journal.
+    pub journal: u64,
+    pub apply_status: SharedApplyStatus,
+}
+
 struct State {
+    config: Config,
     rng: StdRng,
+    wipes: u32,
+    served: Vec<Serving>,
     starts: u32,
     enabled: bool,
     end_request: Option<End>,
@@ -81,6 +98,8 @@ pub struct MachineOptions {
     pub nearest: bool,
     pub bug: Option<PlantedBug>,
     pub uploads: Uploads,
+    /// The wall clock. `None` for one that each restart resets.
+    pub clock: Option<WallClock>,
     pub seed: u64,
 }
 
@@ -90,7 +109,10 @@ const RESTART: Duration = Duration::from_millis(200);
 impl Machine {
     pub fn new(options: MachineOptions, wire: &Wire, trace: &Trace, history: &CallHistory) -> Arc<Machine> {
         let state = State {
+            config: config(&options.name, options.host, &options.endpoints, options.nearest),
             rng: StdRng::seed_from_u64(options.seed),
+            wipes: 0,
+            served: Vec::new(),
             starts: 0,
             enabled: false,
             end_request: None,
@@ -99,7 +121,8 @@ impl Machine {
             exits: Vec::new(),
         };
         let machine = Arc::new(Machine {
-            config: config(&options),
+            nearest: options.nearest,
+            clock: options.clock,
             name: options.name,
             host: options.host,
             wire: wire.clone(),
@@ -118,6 +141,22 @@ impl Machine {
     pub fn set_enabled(&self, enabled: bool) {
         self.state.lock().enabled = enabled;
         self.changed.notify_one();
+    }
+
+    /// Changes the flags for the next start: the nodes' addresses, and `--initial-cluster-state=existing`.
+    pub fn configure(&self, endpoints: &[String], joins_existing: bool) {
+        self.state.lock().config = Config { joins_existing, ..config(&self.name, self.host, endpoints, self.nearest) };
+    }
+
+    /// The data directory, and how often the machine has lost it.
+    pub fn directory(&self) -> (Arc<InMemory>, u32) {
+        let state = self.state.lock();
+        (state.store.clone(), state.wipes)
+    }
+
+    /// All processes that began to serve, oldest first.
+    pub fn served(&self) -> Vec<Serving> {
+        self.state.lock().served.clone()
     }
 
     /// Ends the process, if one runs.
@@ -163,6 +202,7 @@ impl Machine {
                     && matches!(end, End::KillEmpty | End::Power)
                 {
                     state.store = Arc::default();
+                    state.wipes += 1;
                 }
                 state.enabled
             };
@@ -188,6 +228,9 @@ impl Machine {
         let (seed, starts) = {
             let mut state = self.state.lock();
             state.starts += 1;
+            if self.bug == Some(PlantedBug::PastForgotten) {
+                state.store = Arc::default();
+            }
             (state.rng.next_u64(), state.starts)
         };
         self.trace.event(format_args!("{} starts (start {starts})", self.name));
@@ -208,7 +251,7 @@ impl Machine {
             Err(error) => return self.exited(format!("{error:#}"), None).await,
         };
         self.trace.event(format_args!("{} serves (start {starts})", self.name));
-        self.state.lock().apply_status = Some(adapter.apply_status());
+        self.record_serving(&adapter, starts);
         let failed = tokio::select! {
             biased;
             end = self.end_requested() => Err(end),
@@ -220,11 +263,29 @@ impl Machine {
         }
     }
 
-    /// Handles a failure of the adapter as the real program does. If the adapter's store has diverged, or is so old
-    /// that the next entries were trimmed (a gap), the program restarts with a new store. After any other failure, it
-    /// exits.
+    fn record_serving(&self, adapter: &Adapter, start: u32) {
+        let mut state = self.state.lock();
+        let (wipes, journal) = (state.wipes, adapter.shared.replica.journal_key);
+        state.apply_status = Some(adapter.apply_status());
+        state.served.push(Serving { start, wipes, journal, apply_status: adapter.apply_status() });
+        if self.bug == Some(PlantedBug::KeptDeleted) {
+            state.store.kept().iter().for_each(|place| drop(state.store.delete_kept(place)));
+        }
+    }
+
+    /// Handles a failure of the adapter as the real program does. If the adapter's journal was replaced, or its store
+    /// has diverged or is so old that the next entries were trimmed (a gap), the program restarts with a new store.
+    /// After any other failure, it exits.
     async fn failed(&self, error: anyhow::Error, adapter: Adapter) {
         let reason = format!("{error:#}");
+        if error.is::<Replaced>() {
+            self.trace.event(format_args!("{} restarts: {reason}", self.name));
+            let config = self.state.lock().config.clone();
+            return match adapter.replace_store(&config, error).await {
+                Ok(()) => self.end_process(End::Kill, None).await,
+                Err(error) => self.exited(format!("{error:#}"), None).await,
+            };
+        }
         match error.downcast_ref() {
             Some(Fatal::Gap { .. }) => self.trace.event(format_args!("{} restarts after a gap: {reason}", self.name)),
             Some(Fatal::Diverged { .. }) => {
@@ -268,6 +329,7 @@ impl Machine {
         self.wire.end(self.host, if end == End::Power { EndOf::Power } else { EndOf::Process });
         let mut state = self.state.lock();
         state.apply_status = None;
+        state.wipes += u32::from(matches!(end, End::KillEmpty | End::Power));
         let left = match end {
             End::KillEmpty | End::Power => InMemory::default(),
             End::Kill | End::Stop => state.store.killed(),
@@ -291,7 +353,8 @@ impl Machine {
                 }
             }
         });
-        let url: Url = self.config.listen_client[0].clone();
+        let config = self.state.lock().config.clone();
+        let url: Url = config.listen_client[0].clone();
         let listeners = vec![ClientListener::given(connections, url)];
         let rng = Mutex::new(StdRng::seed_from_u64(seed));
         let (name, history, bug) = (format!("{}/{starts}", self.name), self.history.clone(), self.bug);
@@ -304,25 +367,28 @@ impl Machine {
             })),
             data_directory: Some(self.state.lock().store.clone()),
             random: Random::new(move || rng.lock().next_u64()),
-            wall_clock: WallClock::new(move || WALL_CLOCK_MS + began.elapsed().as_millis() as u64),
+            wall_clock: self
+                .clock
+                .clone()
+                .unwrap_or_else(|| WallClock::new(move || WALL_CLOCK_MS + began.elapsed().as_millis() as u64)),
             drive: Drive::Tasks,
             ..Env::default()
         };
-        Adapter::start_in(self.config.clone(), env, None, Some(listeners)).await
+        Adapter::start_in(config, env, None, Some(listeners)).await
     }
 }
 
-fn config(options: &MachineOptions) -> Config {
-    let url = format!("http://{}", options.host.address());
+fn config(name: &str, host: Host, endpoints: &[String], nearest: bool) -> Config {
+    let url = format!("http://{}", host.address());
     let flags = [
         "etcd-adapter".to_owned(),
-        format!("--name={}", options.name),
+        format!("--name={name}"),
         format!("--listen-client-urls={url}"),
         format!("--advertise-client-urls={url}"),
-        format!("--initial-advertise-peer-urls=http://{}.peer:2380", options.name),
-        format!("--journal-endpoints={}", options.endpoints.join(",")),
+        format!("--initial-advertise-peer-urls=http://{name}.peer:2380"),
+        format!("--journal-endpoints={}", endpoints.join(",")),
         "--journal-allow-plaintext=true".to_owned(),
-        format!("--tail-from={}", if options.nearest { "nearest" } else { "leader" }),
+        format!("--tail-from={}", if nearest { "nearest" } else { "leader" }),
         "--max-request-bytes=131072".to_owned(),
         "--serving-threads=0".to_owned(),
         "--watch-progress-notify-interval=700ms".to_owned(),

@@ -10,6 +10,7 @@ mod adapters;
 mod checker;
 mod checkpoints;
 mod client;
+pub mod disasters;
 mod faults;
 mod history;
 mod keeper;

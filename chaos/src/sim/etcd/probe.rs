@@ -155,7 +155,9 @@ impl Journal for JournalProbe {
     }
 
     async fn describe(&self) -> Result<Description, Error> {
-        self.journal.describe().await
+        let description = self.journal.describe().await?;
+        self.checks.history.record_journal(self.adapter(), &description);
+        Ok(description)
     }
 
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
