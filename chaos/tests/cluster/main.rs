@@ -12,6 +12,7 @@ mod alone;
 mod catalogue_past;
 mod certificates_renewed;
 mod checkpoints;
+mod closed;
 mod conformance;
 mod disk_full;
 mod file_flipped;

@@ -7,20 +7,24 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
+use journal_client::refusal::error_of_status;
 use journal_client::tls::Identity;
 use journal_client::transport::{Channel, ChannelOptions, channel};
 use journal_client::{
-    AppendError, Change, Error, Journal, NewJournal, Reason, Refusal, RemoteJournal, Settings, TailError, TcpConnector,
-    Tls, TrimPolicy,
+    AppendError, Change, Entry, Error, Journal, NewJournal, Origin, Reason, Refusal, RemoteJournal, Settings,
+    TailError, TcpConnector, Tls, TrimPolicy,
 };
 use journal_server::identity::ClusterId;
 use journal_server::identity::handshake::Handshake;
 use local_cluster::{CertificateFiles, Cluster, Options};
+use proto::journal::CloseRequest;
+use proto::journal::journal_client::JournalClient;
 use proto::peer::{self, peer_client::PeerClient};
 use proto::{JournalId, JournalName, NodeId, Position};
 use tower::ServiceExt;
 
 use crate::checkpoints::checkpoint;
+use crate::closed::replacement;
 use crate::support::{append, eventually};
 
 const RULES: &str = r#"
@@ -151,6 +155,9 @@ async fn the_rules_allow_exactly_what_they_list() {
     denied("the janitor begins a checkpoint", janitor.begin_checkpoint(None, 1 << 20).await);
     denied("the reader begins a checkpoint", reader.begin_checkpoint(None, 1 << 20).await);
 
+    the_rules_of_a_name_apply_to_fillings_and_closed_journals(&cluster).await;
+    let writer = open("writer").await.unwrap();
+
     // An invalid rules file changes nothing. A valid one takes effect without a restart.
     write_atomically(&rules, "[[rule]]\nwho = [\"guest\"]\n");
     eventually("the node reports the invalid file", Duration::from_secs(10), async || {
@@ -173,6 +180,34 @@ async fn the_rules_allow_exactly_what_they_list() {
     .await;
     let denials = cluster.node(0).page("/metrics").await.unwrap().body;
     assert!(denials.contains("journal_denied_total "), "denials are not counted");
+}
+
+/// Replaces the journal `audit`.
+async fn the_rules_of_a_name_apply_to_fillings_and_closed_journals(cluster: &Cluster) {
+    for who in ["adapter", "tenant"] {
+        denied(who, client(cluster, who).admin().begin_filling(replacement("audit")).await);
+    }
+    let filling = client(cluster, "operator").admin().begin_filling(replacement("audit")).await.unwrap();
+    let (id, old) = (filling.journal().id(), filling.closes().unwrap().clone());
+    let by = |who: &str, id| client(cluster, who).journal_with_id(id);
+    let copied =
+        Entry { origin: Some(Box::new(Origin { time_ms: 1, writer: "earlier".into() })), ..Entry::new("copy") };
+    let position = filling.journal().append(copied.clone()).await.unwrap();
+    assert_eq!(read_first(&by("reader", id), position).await.unwrap().1, "earlier");
+    denied("the writer forges an entry", by("writer", id).append(copied).await);
+    denied("the writer reads a filling", read_one(&by("writer", id), position).await);
+    let listed = format!("audit.filling-{id}").parse().unwrap();
+    denied("the adapter deletes a filling", client(cluster, "adapter").admin().delete(&listed).await);
+    let mut raw = JournalClient::new(connected(cluster, "adapter"));
+    let closed = raw.close(CloseRequest { journal_id: old.id.0 }).await;
+    denied("the adapter closes the journal", closed.map_err(|status| error_of_status(&status)));
+
+    let kept: JournalName = filling.publish().await.unwrap().closed.unwrap().name.parse().unwrap();
+    read_one(&by("reader", old.id), old.start).await.unwrap();
+    denied("the writer reads a closed journal", read_one(&by("writer", old.id), old.start).await);
+    denied("the tenant deletes a closed journal", client(cluster, "tenant").admin().delete(&kept).await);
+    let listed = client(cluster, "reader").admin().list().await.unwrap();
+    assert_eq!(listed.into_iter().map(|it| it.name).collect::<Vec<_>>(), ["audit", kept.as_str()]);
 }
 
 /// A certificate without any rule learns no journal's name from a refusal or from the metrics. It cannot test a guessed

@@ -1,104 +1,16 @@
 //! Checkpoints on one real node: the clauses of the journal's contract, the use of disk space, and restoring
 //! checkpoints.
 
-#![allow(clippy::unwrap_used)]
-
-use std::net::TcpListener;
-use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
+use futures::StreamExt;
 use journal_client::{
-    Cluster, ContentHash, Entry, Error, Journal, NewJournal, NodeStatus, Reason, Registered, Settings, TcpConnector,
-    TrimPolicy, conformance,
+    Cluster, Entry, Error, Journal, NewJournal, NodeStatus, Reason, Settings, TcpConnector, TrimPolicy, conformance,
 };
-use proto::{JournalId, Position};
+use proto::Position;
 
-/// A cluster of one node. Ends with the test.
-struct Node {
-    process: Child,
-    address: String,
-    client: Cluster,
-    dir: tempfile::TempDir,
-}
-
-impl Node {
-    async fn start() -> Node {
-        let dir = tempfile::tempdir().unwrap();
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
-        command.args(["--name=alone", "--segment-size=1MiB", "--entry-max=256KiB", "--log-level=error"]);
-        command.arg(format!("--data-dir={}", dir.path().display())).arg(format!("--listen={address}"));
-        let process = command.arg(format!("--initial-cluster=alone={address}")).spawn().unwrap();
-        let connector = Arc::new(TcpConnector::new(None, false).unwrap());
-        let client = Cluster::new([&address], connector, Settings::default()).unwrap();
-        Node { process, address, client, dir }
-    }
-
-    async fn journal(&self, name: &str, policy: TrimPolicy) -> Arc<dyn Journal> {
-        let name = name.parse().unwrap();
-        loop {
-            match self.client.journal_or_create(&name, policy, 0).await {
-                Ok(journal) => return Arc::new(journal),
-                // The node is still starting.
-                Err(error) => println!("no journal yet: {error}"),
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    async fn status(&self) -> NodeStatus {
-        self.client.admin().status(&self.address).await.unwrap()
-    }
-
-    /// Runs a command of the operator's tool that must succeed. Returns its standard output and standard error.
-    fn tool(&self, args: &[&str]) -> String {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_journal"));
-        let output = command.env("JOURNAL_ENDPOINTS", &self.address).args(args).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
-    }
-
-    fn data_dir(&self) -> &str {
-        self.dir.path().to_str().unwrap()
-    }
-
-    /// Starts a new cluster and restores a journal of this stopped node into it. Returns the new cluster's node, and
-    /// the output of `journal salvage`.
-    async fn restore(&self, name: &str) -> (Node, String) {
-        let new = Node::start().await;
-        new.journal("ready", TrimPolicy::Free).await;
-        let output = new.tool(&["salvage", self.data_dir(), name]);
-        (new, output)
-    }
-
-    fn stop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
-/// Appends three megabytes of entries, and a small checkpoint that covers them.
-async fn fill_and_checkpoint(journal: &dyn Journal, state: &str) -> JournalId {
-    let entries = vec![Entry::new(vec![7; 100 << 10]); 30];
-    let tickets = journal.appender().await.unwrap().append(entries).await;
-    let positions: Vec<Position> = stream::iter(tickets).then(|ticket| async { ticket.await.unwrap() }).collect().await;
-    let id = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
-    let end = journal.checkpoint(id).append(Entry::new(state.to_owned())).await.unwrap().next();
-    journal.finish_checkpoint(id, registered(positions[29], end)).await.unwrap();
-    id
-}
-
-fn registered(position: Position, end: Position) -> Registered {
-    Registered { position, end, bytes: 9, hash: ContentHash(7 << 100), registered_ms: 0, tail_bytes: 0 }
-}
+use crate::{Node, fill_and_checkpoint, registered};
 
 #[tokio::test]
 async fn a_node_keeps_the_contract_of_checkpoints() {
