@@ -22,6 +22,7 @@ mod snapshot;
 pub mod status;
 mod unary;
 mod watch;
+mod watch_body;
 
 use std::sync::Arc;
 use std::time::Duration;

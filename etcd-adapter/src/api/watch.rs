@@ -13,13 +13,11 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use http::{HeaderMap, HeaderValue, Response, header};
-use http_body_util::StreamBody;
+use http::{HeaderValue, Response, header};
 use prost::Message;
 use proto::etcd::watch_create_request::FilterType;
 use proto::etcd::watch_request::RequestUnion;
@@ -32,7 +30,7 @@ use tonic::{Code, Status};
 
 use super::leadership::require_leader;
 use super::status::{self, COMPACTED};
-use super::unary::write_message;
+use super::watch_body::{self, Responses};
 use super::{Shared, drain_of};
 use crate::auth::Credentials;
 use crate::memory::{Charge, Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending};
@@ -43,8 +41,6 @@ use etcd_state::mvcc::{Revision, State};
 
 /// The gRPC path of the service's only method.
 pub const PATH: &str = "/etcdserverpb.Watch/Watch";
-/// Queued responses are joined into one chunk of the body until it has this many bytes.
-const CHUNK_BYTES: usize = 32 << 10;
 /// Maximum number of queued responses that the client has not read.
 const OUTBOUND_MAX: usize = 16;
 /// Maximum total size of the queued responses, in bytes. A single response above this size is queued only when the
@@ -86,6 +82,7 @@ impl WatchService {
         }
         let sending = Arc::<Sending>::default();
         let (outbound, responses) = Outbound::new(shared.memory.watches.clone(), sending.clone());
+        let charges = shared.memory.watch_copies.charges(client.address.clone());
         let stream = Stream {
             session: Session::open(&shared.replica.hub),
             watchers_memory: [&shared.memory.watchers, &shared.memory.watches].map(|pool| pool.count(0)),
@@ -101,39 +98,11 @@ impl WatchService {
             unfinished: false,
         };
         tokio::spawn(stream.run(request.into_inner()));
-        let mut response = Response::new(body_of(responses));
+        let mut response = Response::new(watch_body::body(responses, charges, sending.clone()));
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         response.extensions_mut().insert(ResponseMemory::uncounted(&sending));
         Ok(response)
     }
-}
-
-/// Encodes the responses, each chunk into a buffer of its own. tonic's encoder would keep the buffer of the largest
-/// response for the life of the stream.
-fn body_of(mut responses: BoxStream<'static, Result<Frame, Status>>) -> Body {
-    // The status of the call, once it is known, and whether it was sent.
-    let (mut end, mut has_ended) = (None::<Status>, false);
-    let frames = futures::stream::poll_fn(move |context| {
-        let mut chunk = Vec::new();
-        while end.is_none()
-            && chunk.len() < CHUNK_BYTES
-            && let Poll::Ready(response) = responses.poll_next_unpin(context)
-        {
-            let response = response.unwrap_or_else(|| Err(Status::ok("")));
-            end = response.and_then(|frame| write_message(&frame, &mut chunk)).err();
-        }
-        match &end {
-            _ if !chunk.is_empty() => Poll::Ready(Some(Ok(http_body::Frame::data(Bytes::from(chunk))))),
-            None => Poll::Pending,
-            Some(_) if has_ended => Poll::Ready(None),
-            Some(status) => {
-                has_ended = true;
-                let mut trailers = HeaderMap::new();
-                Poll::Ready(Some(status.add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))))
-            }
-        }
-    });
-    Body::new(StreamBody::new(frames))
 }
 
 /// A queued response, with its share of the queue's byte limit and its share of the memory budget. Both shares are held
@@ -153,10 +122,10 @@ struct Outbound {
 
 impl Outbound {
     /// Returns the queue and the stream of responses that the client reads from it.
-    fn new(memory: Arc<Pool>, sending: Arc<Sending>) -> (Outbound, BoxStream<'static, Result<Frame, Status>>) {
+    fn new(memory: Arc<Pool>, sending: Arc<Sending>) -> (Outbound, Responses) {
         let (queue, queued) = mpsc::channel(OUTBOUND_MAX);
         let byte_permits = Arc::new(Semaphore::new(OUTBOUND_BYTES_MAX));
-        let responses = ReceiverStream::new(queued).map(|(response, ..): QueuedResponse| response);
+        let responses = ReceiverStream::new(queued).map(|(response, _, counted): QueuedResponse| (response, counted));
         (Outbound { queue, byte_permits, memory, sending, queued: Arc::default() }, responses.boxed())
     }
 

@@ -25,7 +25,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::memory::answers::{PAYER, Payer};
-use crate::memory::{Charge, Charges, Hold, ResponseMemory};
+use crate::memory::{Charge, ChargedBytes, Charges, ResponseMemory};
 
 /// Timeout for reading the headers of the next request, as in etcd. It is long because it includes the idle time
 /// between requests, and clients keep idle connections for minutes.
@@ -149,18 +149,6 @@ impl SentBody {
     }
 }
 
-/// A piece of a response that stays charged until hyper has written and dropped it.
-struct ChargedPiece {
-    piece: Bytes,
-    _hold: Hold,
-}
-
-impl AsRef<[u8]> for ChargedPiece {
-    fn as_ref(&self) -> &[u8] {
-        &self.piece
-    }
-}
-
 struct Cancelling(CancellationToken);
 
 impl Wake for Cancelling {
@@ -185,7 +173,7 @@ impl http_body::Body for SentBody {
         }
         let mut hold = self.charge.buffer();
         hold.set(self.frame_bytes).map_err(Status::from)?;
-        Poll::Ready(Some(Ok(frame.map_data(|piece| Bytes::from_owner(ChargedPiece { piece, _hold: hold })))))
+        Poll::Ready(Some(Ok(frame.map_data(|piece| Bytes::from_owner(ChargedBytes(piece, hold))))))
     }
 
     fn is_end_stream(&self) -> bool {

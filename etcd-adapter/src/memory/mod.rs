@@ -28,7 +28,7 @@ use answers::AnswerMemory;
 pub use claim::{Claim, NoMemory, TINY_BYTES};
 pub use pool::{Account, Pool, PoolShare};
 use requests::{Address, RequestMemory};
-pub use requests::{Charge, Charges, Hold, Refused};
+pub use requests::{Charge, ChargedBytes, Charges, Hold, Refused};
 pub use sending::{READ_TIMEOUT, ResponseMemory, Sending};
 
 /// The memory budget of all clients together. Cheap to clone.
@@ -41,6 +41,9 @@ pub struct Budget {
     /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted by this one alone.
     /// This pool counts no events, so a client can still create a watcher while other clients' events fill `watches`.
     pub watchers: Arc<Pool>,
+    /// Limits the encoded copies of large watch responses to an eighth of the budget. It admits them as `requests`
+    /// admits messages. Its own pool is not reported, because the copies count as memory of their connections.
+    pub watch_copies: RequestMemory,
 }
 
 impl Budget {
@@ -53,6 +56,7 @@ impl Budget {
             answers: AnswerMemory::new(bytes_max - 2 * quarter),
             watches: Pool::new(quarter),
             watchers: Pool::new(quarter / 2),
+            watch_copies: RequestMemory::new(Pool::new(quarter)),
         }
     }
 

@@ -350,6 +350,15 @@ impl Drop for Hold {
     }
 }
 
+/// Bytes together with what charges them. With `Bytes::from_owner`, the charge ends when the last slice is dropped.
+pub struct ChargedBytes<C>(pub bytes::Bytes, pub C);
+
+impl<C> AsRef<[u8]> for ChargedBytes<C> {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
