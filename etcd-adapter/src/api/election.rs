@@ -76,8 +76,10 @@ impl ElectionService {
         let prefix = prefix_of(&name);
         drop(name);
         let mut charge = |kv: &KeyValue| hold.set(hold.bytes().max(OBSERVED_COPIES * (kv.key.len() + kv.value.len())));
+        let end = end_of(&prefix);
+        self.0.permitted_after_catch_up(client, |state, caller| state.auth().check_read(caller, &prefix, &end)).await?;
         let mut session = Session::open(&self.0.replica.hub);
-        let keys = Keys::of_request(prefix.clone().into(), end_of(&prefix)).expect("a prefix is a valid key range");
+        let keys = Keys::of_request(prefix.clone().into(), end).expect("a prefix is a valid key range");
         session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
         // The key of the leader.
         let mut leader: Option<bytes::Bytes> = None;

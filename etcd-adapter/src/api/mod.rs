@@ -108,12 +108,16 @@ impl Shared {
     }
 
     /// Proposes a client's command. `bytes` is the length of the request.
+    ///
+    /// Only checks of the request itself may come before the permission check, because any other refusal tells the
+    /// client something about the store.
     pub async fn propose(&self, client: &Credentials, command: Command, bytes: usize) -> Result<Reply, Status> {
-        self.check_quota(&command)?;
         command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
         if bytes > self.config.limits.request_bytes {
             return Err(status::REQUEST_TOO_LARGE.into());
         }
+        let caller = self.may_propose(client, &command).await?;
+        self.check_quota(&command)?;
         // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the Txn would be in the
         // journal, and would take space there until it is trimmed.
         if let Command::Txn(txn) = &command
@@ -121,7 +125,6 @@ impl Shared {
         {
             self.replica.view.with_state(|state| state.check_budget(txn)).map_err(status_of_refusal)?;
         }
-        let caller = self.may_propose(client, &command).await?;
         let is_write = matches!(Kind::of(&command), Some(Kind::Put | Kind::DeleteRange | Kind::Txn));
         let user = caller.user.clone();
         let reply = self.submit(command, Some(caller)).await?;

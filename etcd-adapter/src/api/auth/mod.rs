@@ -57,11 +57,13 @@ impl AuthService {
                 | AuthCommand::RoleAdd { .. }
                 | AuthCommand::RoleGrant { .. }
         );
+        let what = format!("{command:?}");
+        let command = Command::Auth(command);
+        let caller = self.0.may_propose(client, &command).await?;
         if may_grow && self.0.replica.view.with_state(|state| state.auth().record_bytes()) > BYTES_MAX {
             return Err(status::NO_SPACE.into());
         }
-        let what = format!("{command:?}");
-        answer_of(self.0.propose_as(client, Command::Auth(command)).await?)?;
+        answer_of(self.0.submit(command, Some(caller)).await?)?;
         tracing::info!(what, "users or roles were changed");
         Ok(())
     }

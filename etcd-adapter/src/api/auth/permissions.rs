@@ -4,6 +4,9 @@
 //! applied. They are checked here, too, so that a client without permission cannot fill the journal. Reads are checked
 //! only here: once before the read, and again after it by [`Shared::check_unchanged`]. A watch is checked only when it
 //! is created.
+//!
+//! A method must check the permission before it computes anything from stored keys, because a refusal or a limit that
+//! depends on them reveals them. `tests/front/strangers.rs` checks this for all methods.
 
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::{Refusal, State};
@@ -51,7 +54,7 @@ impl Shared {
     /// Like `permitted`, for calls that go through the journal. If the check fails, waits until this adapter has
     /// applied all acknowledged entries, and checks once more. The second check is needed because the entry that grants
     /// the permission may be committed but not yet applied here.
-    async fn permitted_after_catch_up<E: Into<Refusal>>(
+    pub(in crate::api) async fn permitted_after_catch_up<E: Into<Refusal>>(
         &self,
         client: &Credentials,
         check: impl Fn(&State, &Caller) -> Result<(), E>,
@@ -84,7 +87,13 @@ impl Shared {
 
     /// Refuses a command early if an alarm or a missing permission would make apply refuse it. Returns the caller on
     /// whose behalf the command is to be proposed.
+    ///
+    /// The caller must also be a user, because some commands name no key and would let any client fill the journal.
     pub(in crate::api) async fn may_propose(&self, client: &Credentials, command: &Command) -> Result<Caller, Status> {
-        self.permitted_after_catch_up(client, |state, caller| state.check_command(Some(caller), command)).await
+        let check = |state: &State, caller: &Caller| {
+            state.check_command(Some(caller), command)?;
+            state.auth().check_exists(caller).map_err(Refusal::from)
+        };
+        self.permitted_after_catch_up(client, check).await
     }
 }

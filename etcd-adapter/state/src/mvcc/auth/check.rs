@@ -14,6 +14,12 @@ impl Auth {
         if self.enabled && caller.revision == 0 { Err(AuthRefusal::UserEmpty) } else { Ok(()) }
     }
 
+    /// Checks that the client is authenticated as a user that exists. A certificate may name any user.
+    pub fn check_exists(&self, caller: &Caller) -> Result<(), AuthRefusal> {
+        self.check_known(caller)?;
+        if !self.enabled || self.users.contains_key(&caller.user) { Ok(()) } else { Err(AuthRefusal::PermissionDenied) }
+    }
+
     /// Checks that the caller has the role `root`. As in etcd, this check also accepts a caller that was identified at
     /// an earlier auth revision.
     pub fn check_root(&self, caller: &Caller) -> Result<(), AuthRefusal> {
