@@ -54,6 +54,8 @@ const OFFLINE_AFTER: Duration = Duration::from_secs(5);
 pub struct Adapter {
     /// The addresses at which clients reach it.
     pub addresses: Vec<String>,
+    /// The addresses of its metrics listeners.
+    pub metrics_addresses: Vec<String>,
     pub shared: Arc<Shared>,
     /// The client listeners, each with the `Front` that serves its connections.
     listeners: Vec<(Arc<ClientListener>, Front)>,
@@ -164,6 +166,7 @@ impl Adapter {
             memory: memory.clone(),
             standby_service: None,
         };
+        let metrics_addresses = metrics_listeners.iter().map(ClientListener::address).collect();
         for listener in metrics_listeners {
             let front =
                 Front { also_plain: listener.url.is_shared_in(&config.listen_metrics), ..front(None, &listener) };
@@ -191,7 +194,19 @@ impl Adapter {
             serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
         }
         listeners.iter_mut().for_each(|(_, front)| front.services = Some(services.clone()));
-        Ok(Adapter { addresses, shared, listeners, drain, closing, stop, tasks, threads, background, env })
+        Ok(Adapter {
+            addresses,
+            metrics_addresses,
+            shared,
+            listeners,
+            drain,
+            closing,
+            stop,
+            tasks,
+            threads,
+            background,
+            env,
+        })
     }
 
     /// Ends a failover: accepts this adapter's own clients again, once it has applied everything that they may have

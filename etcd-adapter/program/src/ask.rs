@@ -52,9 +52,12 @@ pub struct Certificates {
 }
 
 #[derive(Args)]
+#[command(mut_arg("endpoints", |arg| {
+    arg.default_value("127.0.0.1:2381").help("Metrics addresses of adapters (their --listen-metrics-urls)")
+}))]
 #[command(after_help = "\
 Examples:
-  etcd-adapter hash --endpoints 10.0.0.11:2379,10.0.0.12:2379
+  etcd-adapter hash --endpoints 10.0.0.11:2381,10.0.0.12:2381
   etcd-adapter hash --ca-file ca.crt --cert-file client.crt --key-file client.key")]
 pub struct HashArgs {
     #[command(flatten)]

@@ -88,7 +88,7 @@ pub struct Pages {
     source: Arc<dyn HealthSource>,
     counts: Arc<PageCounts>,
     /// Whether the listener serves only these pages. Such a listener is meant for monitoring and not for clients, so
-    /// its `/metrics` shows user names even while authentication is enabled.
+    /// its `/metrics` shows user names even while authentication is enabled, and only it has `/adapter/hash`.
     alone: bool,
 }
 
@@ -124,7 +124,9 @@ impl Pages {
                     Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
                 }
             }
-            "/adapter/hash" => respond(StatusCode::OK, "application/json", self.source.hash()),
+            "/adapter/hash" if self.alone => respond(StatusCode::OK, "application/json", self.source.hash()),
+            // The hash has no key, so a client could test guesses of a value against it.
+            "/adapter/hash" => text(StatusCode::FORBIDDEN, "the hash is shown only on --listen-metrics-urls\n".into()),
             "/health" | "/version" | "/debug/vars" if !get => not_allowed(),
             "/debug/vars" => respond(StatusCode::OK, "application/json; charset=utf-8", variables()),
             "/health" => self.health(&query).await,

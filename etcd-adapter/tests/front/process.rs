@@ -39,8 +39,10 @@ fn printed_page(output: &Output) -> Option<String> {
 
 #[tokio::test]
 async fn hashes_are_read_with_and_without_certificates() {
-    let plain = World::new().await;
-    let address = plain.adapter.addresses[0].clone();
+    let plain = World::with(&["--listen-metrics-urls=http://127.0.0.1:0"]).await;
+    let refused = hash(vec![plain.adapter.addresses[0].clone()]).await;
+    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--listen-metrics-urls"));
+    let address = plain.adapter.metrics_addresses[0].clone();
     for address in [address.clone(), format!("http://{address}")] {
         let page = printed_page(&hash(vec![address]).await).unwrap();
         assert!(page.starts_with("{\"applied\":"), "{page}");
@@ -49,8 +51,8 @@ async fn hashes_are_read_with_and_without_certificates() {
     let authority = Authority::new();
     authority.issue("server", "127.0.0.1");
     authority.issue("client", "client.example");
-    let adapter = start_secured(&authority, &["--client-cert-auth"]).await;
-    let tls_address = adapter.addresses[0].clone();
+    let adapter = start_secured(&authority, &["--client-cert-auth", "--listen-metrics-urls=https://127.0.0.1:0"]).await;
+    let tls_address = adapter.metrics_addresses[0].clone();
     let flag = |name: &str, file: &str| [format!("--{name}"), authority.path(file).display().to_string()];
     let cert_flags = [flag("cert-file", "client.pem"), flag("key-file", "client.key")].concat();
     let with_ca = [vec![tls_address.clone()], flag("ca-file", "ca.pem").into()].concat();
