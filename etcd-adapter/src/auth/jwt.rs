@@ -1,10 +1,11 @@
 //! Signed tokens (JSON Web Tokens, RFC 7519) in etcd's format. A token contains the user and the auth revision at the
-//! time of the login. Every adapter with the same keys accepts the token, and so does etcd.
+//! time of the login. Every adapter with the same keys accepts the token, and so does etcd. An adapter adds one claim
+//! that etcd ignores: see [`Claims::password`].
 //!
 //! The TLS library loads and uses the keys, so any key that works for a certificate can also sign tokens.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::Engine;
@@ -17,8 +18,12 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::Signer;
 use serde_json::{Value, json};
+use x509_parser::pem::Pem;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
+
+/// A shared secret should have at least this many bytes, because every holder of a token can test guesses of it.
+const SECRET_BYTES_MIN: usize = 32;
 
 /// The signing options from `--auth-token`.
 #[derive(Debug, Default)]
@@ -37,8 +42,19 @@ pub struct Jwt {
     ttl: Duration,
 }
 
+/// What a token says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claims {
+    pub caller: Caller,
+    /// A digest of the hash that the user's password had at the login. `None` in tokens from other issuers.
+    pub password: Option<String>,
+}
+
 enum Key {
-    Secret(hmac::Key),
+    Secret {
+        key: hmac::Key,
+        is_short: bool,
+    },
     Pair {
         scheme: SignatureScheme,
         public: Vec<u8>,
@@ -66,12 +82,17 @@ impl Jwt {
             "HS256" | "HS384" | "HS512" => {
                 let path = private_key.ok_or("set priv-key to the file that contains the secret")?;
                 let secret = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+                // `echo $UNSET > FILE` writes a line feed, which is no better than nothing.
+                if secret.trim_ascii().is_empty() {
+                    return Err(format!("{}: the secret is empty, so any client could sign tokens", path.display()));
+                }
                 let algorithm = match &method[..] {
                     "HS256" => hmac::HMAC_SHA256,
                     "HS384" => hmac::HMAC_SHA384,
                     _ => hmac::HMAC_SHA512,
                 };
-                return Ok(Jwt { method, key: Key::Secret(hmac::Key::new(algorithm, &secret)), ttl });
+                let (key, is_short) = (hmac::Key::new(algorithm, &secret), secret.len() < SECRET_BYTES_MIN);
+                return Ok(Jwt { method, key: Key::Secret { key, is_short }, ttl });
             }
             "RS256" => SignatureScheme::RSA_PKCS1_SHA256,
             "RS384" => SignatureScheme::RSA_PKCS1_SHA384,
@@ -88,11 +109,7 @@ impl Jwt {
                 );
             }
         };
-        let public_key = public_key.map(|path| {
-            let key = SubjectPublicKeyInfoDer::from_pem_file(&path);
-            key.map_err(|error| format!("{}: {error}; write it with `openssl pkey -pubout`", path.display()))
-        });
-        let public_key = public_key.transpose()?.map(|key| bare_key(&key)).transpose()?;
+        let public_key = public_key.as_deref().map(read_public_key).transpose()?;
         let Some(path) = private_key else {
             let public = public_key.ok_or("set priv-key or pub-key to the file that contains the key")?;
             return Ok(Jwt { method, key: Key::Pair { scheme, public, signer: None }, ttl });
@@ -108,13 +125,20 @@ impl Jwt {
         Ok(Jwt { method, key: Key::Pair { scheme, public, signer: Some(signer) }, ttl })
     }
 
+    /// Whether tokens are signed with a shared secret that is short enough to be guessed.
+    pub fn has_short_secret(&self) -> bool {
+        matches!(self.key, Key::Secret { is_short: true, .. })
+    }
+
     /// Issues a token. `now` is in seconds since 1970.
-    pub fn issue(&self, user: &str, revision: u64, now: u64) -> Result<String, VerifyOnly> {
-        let claims = json!({ "exp": now.saturating_add(self.ttl.as_secs()), "revision": revision, "username": user });
+    pub fn issue(&self, claims: &Claims, now: u64) -> Result<String, VerifyOnly> {
+        let Claims { caller: Caller { user, revision }, password } = claims;
+        let ends = now.saturating_add(self.ttl.as_secs());
+        let claims = json!({ "exp": ends, "revision": revision, "username": user, "password_id": password });
         let header = json!({ "alg": self.method, "typ": "JWT" });
         let signed = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims.to_string()));
         let signature = match &self.key {
-            Key::Secret(key) => hmac::sign(key, signed.as_bytes()).as_ref().to_vec(),
+            Key::Secret { key, .. } => hmac::sign(key, signed.as_bytes()).as_ref().to_vec(),
             Key::Pair { scheme, signer, .. } => {
                 let signature = signer.as_ref().and_then(|signer| signer.sign(signed.as_bytes()).ok());
                 let signature = signature.ok_or(VerifyOnly)?;
@@ -128,7 +152,7 @@ impl Jwt {
     }
 
     /// Verifies a token. `None` if its signature is invalid, or if `now` is outside its validity period.
-    pub fn check(&self, token: &str, now: u64) -> Option<Caller> {
+    pub fn check(&self, token: &str, now: u64) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let parse = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
@@ -143,15 +167,14 @@ impl Jwt {
         if now as f64 >= ends || (now as f64) < begins {
             return None;
         }
-        Some(Caller {
-            user: claims.get("username")?.as_str()?.into(),
-            revision: claims.get("revision")?.as_f64()? as u64,
-        })
+        let user = claims.get("username")?.as_str()?.into();
+        let caller = Caller { user, revision: claims.get("revision")?.as_f64()? as u64 };
+        Some(Claims { caller, password: claims.get("password_id").and_then(Value::as_str).map(str::to_owned) })
     }
 
     fn is_signed(&self, signed: &str, signature: &[u8]) -> bool {
         let (scheme, public) = match &self.key {
-            Key::Secret(key) => return hmac::verify(key, signed.as_bytes(), signature).is_ok(),
+            Key::Secret { key, .. } => return hmac::verify(key, signed.as_bytes(), signature).is_ok(),
             Key::Pair { scheme, public, .. } => (*scheme, public),
         };
         let signature = match half(scheme) {
@@ -164,6 +187,27 @@ impl Jwt {
             mapping.iter().find(|(supported, _)| *supported == scheme).and_then(|(_, algorithms)| algorithms.first());
         algorithm.is_some_and(|algorithm| algorithm.verify_signature(public, signed.as_bytes(), &signature).is_ok())
     }
+}
+
+/// Reads the first public key of a PEM file, in any of the three forms that etcd accepts. Returns it as [`bare_key`]
+/// does.
+fn read_public_key(path: &Path) -> Result<Vec<u8>, String> {
+    let unfit = |why: &dyn fmt::Display| format!("{}: {why}", path.display());
+    let text = std::fs::read(path).map_err(|error| unfit(&error))?;
+    for block in Pem::iter_from_buffer(&text) {
+        let block = block.map_err(|error| unfit(&error))?;
+        match &block.label[..] {
+            "PUBLIC KEY" => return bare_key(&block.contents[..].into()),
+            "CERTIFICATE" => {
+                let certificate = block.parse_x509().map_err(|error| unfit(&error))?;
+                return Ok(certificate.public_key().subject_public_key.data.to_vec());
+            }
+            // PKCS#1.
+            "RSA PUBLIC KEY" => return Ok(block.contents),
+            _ => {}
+        }
+    }
+    Err(unfit(&"it has no public key and no certificate; write one with `openssl pkey -pubout`"))
 }
 
 /// The key itself, without the name of its algorithm.
@@ -218,6 +262,10 @@ mod tests {
 
     const NOW: u64 = 1_800_000_000;
 
+    fn claims(user: &str, revision: u64) -> Claims {
+        Claims { caller: Caller { user: user.into(), revision }, password: Some("digest".into()) }
+    }
+
     fn options(method: &str, dir: &tempfile::TempDir) -> Options {
         let key = match method {
             "RS256" | "PS512" => rcgen::KeyPair::from_pem(include_str!("test-rsa-key.pem")),
@@ -239,22 +287,21 @@ mod tests {
     #[test]
     fn au_10_a_token_names_its_user_until_it_ends() {
         let dir = tempfile::tempdir().unwrap();
-        let alice = Caller { user: "alice".into(), revision: 7 };
         for method in ["HS256", "RS256", "PS512", "ES256", "ES384", "EdDSA"] {
             let jwt = Jwt::load(options(method, &dir)).unwrap();
             let other = Jwt::load(options("ES256", &dir)).unwrap();
             // Issue many ECDSA tokens, to cover integers with leading zeros. Only about one signature in a hundred has
             // such an integer.
             for revision in 0..if method.starts_with("ES") { 300 } else { 1 } {
-                let token = jwt.issue("alice", revision, NOW).unwrap();
-                assert_eq!(jwt.check(&token, NOW), Some(Caller { revision, ..alice.clone() }), "{token}");
+                let token = jwt.issue(&claims("alice", revision), NOW).unwrap();
+                assert_eq!(jwt.check(&token, NOW), Some(claims("alice", revision)), "{token}");
             }
-            let token = jwt.issue("alice", 7, NOW).unwrap();
-            assert_eq!(jwt.check(&token, NOW + 299), Some(alice.clone()));
+            let token = jwt.issue(&claims("alice", 7), NOW).unwrap();
+            assert_eq!(jwt.check(&token, NOW + 299), Some(claims("alice", 7)));
             assert_eq!(jwt.check(&token, NOW + 300), None);
             assert_eq!(other.check(&token, NOW), None, "it is signed by another key");
-            let (claims, signature) = token.rsplit_once('.').unwrap();
-            for bad in [claims, &format!("{claims}."), &format!("{claims}x.{signature}"), "", ".", "a.b.c"] {
+            let (signed, signature) = token.rsplit_once('.').unwrap();
+            for bad in [signed, &format!("{signed}."), &format!("{signed}x.{signature}"), "", ".", "a.b.c"] {
                 assert_eq!(jwt.check(bad, NOW), None, "{bad}");
             }
         }
@@ -268,7 +315,7 @@ mod tests {
         let jwt = Jwt::load(Options { method: "HS256".into(), private_key, ..Options::default() }).unwrap();
         let token = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJleHAiOjE4MDAwMDAzMDAsInJldmlzaW9uIjo3LCJ1c2VybmFtZSI6Im\
                      FsaWNlIn0.wxWHR3aTK3P-k567srPBmRk7Y2jg5w2N7LPAPLUI--Q";
-        assert_eq!(jwt.check(token, NOW), Some(Caller { user: "alice".into(), revision: 7 }));
+        assert_eq!(jwt.check(token, NOW), Some(Claims { password: None, ..claims("alice", 7) }));
     }
 
     /// The algorithm must be the configured one, whatever the token's header says. Otherwise anyone could forge a token
@@ -278,7 +325,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pair = options("ES256", &dir);
         let secret = Options { method: "HS256".into(), private_key: pair.public_key.clone(), ..Options::default() };
-        let forged = Jwt::load(secret).unwrap().issue("root", 7, NOW).unwrap();
+        let forged = Jwt::load(secret).unwrap().issue(&claims("root", 7), NOW).unwrap();
         let jwt = Jwt::load(pair).unwrap();
         assert_eq!(jwt.check(&forged, NOW), None);
         let header = BASE64.encode(r#"{"alg":"none"}"#);
@@ -290,9 +337,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let both = options("ES256", &dir);
         let public = Options { method: "ES256".into(), public_key: both.public_key.clone(), ..Options::default() };
-        let token = Jwt::load(both).unwrap().issue("alice", 7, NOW).unwrap();
+        let token = Jwt::load(both).unwrap().issue(&claims("alice", 7), NOW).unwrap();
         let jwt = Jwt::load(public).unwrap();
-        assert_eq!(jwt.issue("alice", 7, NOW), Err(VerifyOnly));
+        assert_eq!(jwt.issue(&claims("alice", 7), NOW), Err(VerifyOnly));
         assert!(jwt.check(&token, NOW).is_some());
     }
 

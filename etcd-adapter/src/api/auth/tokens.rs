@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use etcd_state::command::{AuthCommand, Caller, Command};
-use etcd_state::mvcc::{AuthRefusal, Refusal};
+use etcd_state::mvcc::{Auth, AuthRefusal, Refusal};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::api::{Shared, answer_of};
+use crate::api::{Shared, answer_of, status};
+use crate::auth::jwt::Claims;
 use crate::config;
 use crate::replica::env::{Random, WallClock};
 
@@ -39,6 +40,9 @@ pub struct Tokens {
 
 impl Tokens {
     pub fn new(kind: config::Tokens, random: Random, clock: WallClock) -> Tokens {
+        if matches!(&kind, config::Tokens::Signed(jwt) if jwt.has_short_secret()) {
+            tracing::warn!("the secret of signed tokens is short: use at least 32 random bytes");
+        }
         Tokens { kind, random, clock, renewing: Mutex::default() }
     }
 
@@ -48,7 +52,9 @@ impl Tokens {
         let now = self.clock.now_ms();
         let ttl = match &self.kind {
             config::Tokens::Signed(jwt) => {
-                let token = jwt.issue(user, revision, now / 1000).map_err(|why| Status::unknown(why.to_string()))?;
+                let password = shared.replica.view.with_state(|state| password_digest(state.auth(), user));
+                let claims = Claims { caller: Caller { user: user.to_owned(), revision }, password };
+                let token = jwt.issue(&claims, now / 1000).map_err(|why| Status::unknown(why.to_string()))?;
                 let is_current = shared.replica.view.with_state(|state| state.auth().revision() == revision);
                 return Ok(is_current.then_some(token));
             }
@@ -71,7 +77,11 @@ impl Tokens {
     /// The user that a token belongs to. `None` if the token is invalid or has expired.
     pub async fn caller(&self, shared: &Shared, token: &str) -> Result<Option<Caller>, Status> {
         let ttl = match &self.kind {
-            config::Tokens::Signed(jwt) => return Ok(jwt.check(token, self.clock.now_ms() / 1000)),
+            config::Tokens::Signed(jwt) => {
+                let Some(claims) = jwt.check(token, self.clock.now_ms() / 1000) else { return Ok(None) };
+                let is_revoked = shared.replica.view.with_state(|state| is_revoked(state.auth(), &claims));
+                return if is_revoked { Err(status::OLD_AUTH_REVISION.into()) } else { Ok(Some(claims.caller)) };
+            }
             config::Tokens::Simple { ttl } => *ttl,
         };
         let Some((letters, position)) = token.split_once('.') else { return Ok(None) };
@@ -108,6 +118,21 @@ impl Tokens {
         }
         is_first
     }
+}
+
+/// Whether a signed token is from before its user's password was changed, or its user was deleted.
+///
+/// The auth revision alone must not decide this. A token from an earlier revision gives no access to keys, but root's
+/// token must stay valid for managing users, because each such call raises the revision. A token that does not name its
+/// password is valid only at its own revision.
+fn is_revoked(auth: &Auth, Claims { caller, password }: &Claims) -> bool {
+    caller.revision < auth.revision() && (password.is_none() || *password != password_digest(auth, &caller.user))
+}
+
+/// Identifies a user's present password. The digest is of no use for guessing the password, because it hides the salt.
+fn password_digest(auth: &Auth, user: &str) -> Option<String> {
+    let hash = auth.users().get(user)?.password.as_ref()?;
+    Some(format!("{:032x}", digest_of(&hash.0)))
 }
 
 /// The expiry time of a login that is created or renewed now.
