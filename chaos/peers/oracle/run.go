@@ -288,6 +288,10 @@ func call(ctx context.Context, s *side, st step, msg proto.Message) (proto.Messa
 		return answer, err
 	case *pb.LeaseLeasesRequest:
 		answer, err := s.lease.LeaseLeases(ctx, m)
+		if err == nil && st.user != "" && st.user != root {
+			// An adapter shows leases without keys only to root (LS-6), so compare only whether the call is permitted.
+			answer.Leases = nil
+		}
 		if err == nil && st.kind != "by end" {
 			// Sort the leases, because those that expire at the same time have no defined order.
 			s.numberChosenIDs(answer)

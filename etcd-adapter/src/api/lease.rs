@@ -51,6 +51,9 @@ impl Shared {
             }
             return Err(status::LEASE_TTL_TOO_LARGE.into());
         }
+        // The id must be impossible to guess, because any user may attach a key to a lease without keys, or revoke it.
+        // The chance that 63 random bits match another lease is too small to need a retry.
+        let id = if id == 0 { ((self.random.next() >> 1) as i64).max(1) } else { id };
         let ttl = ttl.max(self.config.limits.lease_ttl_min());
         match answer_of(self.propose(client, Command::LeaseGrant { id, ttl }, 0).await?)? {
             (revision, Answer::LeaseGrant { id, ttl }) => {
@@ -147,12 +150,10 @@ impl Shared {
     /// Lists all leases, ordered by expiry time, earliest first.
     pub async fn all_leases(&self, client: &Credentials) -> Result<BuiltResponse<LeaseLeasesResponse>, Status> {
         self.check_known(client).await?;
-        if self.replica.view.has_auth() {
-            self.may_list_leases(client).await?;
-        }
+        let caller = if self.replica.view.has_auth() { Some(self.may_list_leases(client).await?) } else { None };
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         loop {
-            let mut ends = self.lease_expiries(attempt.claim()).await;
+            let mut ends = self.lease_expiries(caller.as_ref(), attempt.claim()).await;
             ends.sort_unstable();
             let leases = ends.into_iter().map(|(_, id)| LeaseStatus { id }).collect();
             let header = Some(self.header(self.replica.view.revision()));
@@ -165,11 +166,14 @@ impl Shared {
     /// The expiry time of each lease, on this adapter's lease clock. The times are copied in steps, because copying
     /// holds the clock's lock, which apply needs. If `claim` is refused memory, returns an empty list. It still adds
     /// the full list's size to `claim`, so that the caller knows how much memory to wait for before it tries again.
-    async fn lease_expiries(&self, claim: &mut Claim) -> Vec<(Duration, i64)> {
+    async fn lease_expiries(&self, caller: Option<&Caller>, claim: &mut Claim) -> Vec<(Duration, i64)> {
         let (mut ends, mut next) = (Vec::new(), Some(i64::MIN));
         while let Some(from) = next {
-            let some = self.replica.leases.lock().ends(from, LEASES_AT_ONCE);
+            let mut some = self.replica.leases.lock().ends(from, LEASES_AT_ONCE);
             next = some.last().filter(|_| some.len() == LEASES_AT_ONCE).and_then(|(_, id)| id.checked_add(1));
+            if let Some(caller) = caller {
+                self.replica.view.with_state(|state| some.retain(|(_, id)| is_listed(state, caller, *id)));
+            }
             if claim.grow(LEASE_BYTES * some.len()) {
                 ends.extend(some);
             } else {
@@ -181,8 +185,8 @@ impl Shared {
     }
 
     /// Checks that the client may read the keys of all leases, as etcd demands.
-    async fn may_list_leases(&self, client: &Credentials) -> Result<(), Status> {
-        let mut next = Some(i64::MIN);
+    async fn may_list_leases(&self, client: &Credentials) -> Result<Caller, Status> {
+        let (mut caller, mut next) = (Caller::default(), Some(i64::MIN));
         while let Some(from) = next.take() {
             let check = |state: &State, caller: &Caller| {
                 let mut leases = state.leases().range(from..);
@@ -191,11 +195,20 @@ impl Shared {
                 next = leases.next().map(|(id, _)| *id);
                 Ok::<_, AuthRefusal>(())
             };
-            self.permitted(client, check).await?;
+            caller = self.permitted(client, check).await?;
             tokio::task::yield_now().await;
         }
-        Ok(())
+        Ok(caller)
     }
+}
+
+/// Whether the list of all leases shows this lease to the caller. Only root sees a lease without keys, because such a
+/// lease may belong to any user, and only the secrecy of its id protects it.
+fn is_listed(state: &State, caller: &Caller, id: i64) -> bool {
+    let auth = state.auth();
+    let is_own =
+        |lease: &etcd_state::mvcc::Lease| !lease.keys.is_empty() && auth.check_lease_read(caller, &lease.keys).is_ok();
+    auth.check_root(caller).is_ok() || state.lease(id).is_some_and(is_own)
 }
 
 type Answers = mpsc::Sender<Result<LeaseKeepAliveResponse, Status>>;

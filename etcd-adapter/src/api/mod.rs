@@ -38,7 +38,7 @@ use crate::metrics::slow_requests;
 use crate::metrics::{Kind, Metrics};
 use crate::process::drain::Drain;
 use crate::replica::Replica;
-use crate::replica::env::{Drive, Env};
+use crate::replica::env::{Drive, Env, Random};
 use crate::replica::linearizable::Unconfirmed;
 use crate::replica::proposal::ProposeError;
 use etcd_state::command::{self, Caller, Command, convert};
@@ -66,6 +66,7 @@ pub struct Shared {
     local_tokens: auth::LocalTokens,
     pub(crate) passwords: Passwords,
     drive: Drive,
+    random: Random,
 }
 
 impl Shared {
@@ -86,6 +87,7 @@ impl Shared {
             local_tokens: auth::LocalTokens::new(&env.random),
             passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
             drive: env.drive,
+            random: env.random.clone(),
         }
     }
 

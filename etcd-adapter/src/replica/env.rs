@@ -189,8 +189,8 @@ impl DataDirectory for InMemory {
     }
 }
 
-/// The only source of random numbers. In production they must be impossible to guess, because users' auth tokens are
-/// made of them.
+/// The only source of random numbers. In production they must be impossible to guess, because users' auth tokens and
+/// the ids of leases are made of them.
 #[derive(Clone)]
 pub struct Random(Arc<dyn Fn() -> u64 + Send + Sync>);
 

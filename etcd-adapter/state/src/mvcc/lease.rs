@@ -12,7 +12,8 @@ use super::types::{Answer, Refusal};
 
 /// Chooses the id of a new lease. If the client requested an `id`, returns that id unless a lease already has it. If
 /// `id` is 0, derives a free positive id from the entry's `position` and the command's `index` in that entry, so that
-/// every adapter chooses the same id.
+/// every adapter chooses the same id. A user could compute such an id, so an adapter draws a random id for each client
+/// that requests none, before it proposes the grant.
 ///
 /// Positions repeat after an import or a restore, and the holder of an old lease must not get hold of a new one. So the
 /// id also depends on the cluster id, which an import changes, and on the generation and the revision, which a restore
