@@ -27,6 +27,7 @@ mod watch_body;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use proto::etcd::ResponseHeader;
 use tokio::time::Instant;
 use tonic::Status;
@@ -34,7 +35,7 @@ use tonic::Status;
 use crate::auth::Credentials;
 use crate::config::Config;
 use crate::memory::{Budget, Claim, NoMemory};
-use crate::metrics::slow_requests;
+use crate::metrics::slow_requests::{self, LogLimit};
 use crate::metrics::{Kind, Metrics};
 use crate::process::drain::Drain;
 use crate::replica::Replica;
@@ -66,6 +67,8 @@ pub struct Shared {
     local_tokens: auth::LocalTokens,
     pub(crate) passwords: Passwords,
     drive: Drive,
+    /// The rate limit of the log lines about failed logins.
+    failed_logins: Mutex<LogLimit>,
     random: Random,
 }
 
@@ -87,6 +90,7 @@ impl Shared {
             local_tokens: auth::LocalTokens::new(&env.random),
             passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
             drive: env.drive,
+            failed_logins: Mutex::default(),
             random: env.random.clone(),
         }
     }

@@ -32,7 +32,8 @@ impl CommonName {
 pub struct Credentials {
     pub token: Option<Arc<str>>,
     pub common_name: CommonName,
-    /// The remote address of the connection. Only for metrics. `None` for a unix socket.
+    /// The remote address of the connection. Only for metrics, the log and the queue of logins. `None`
+    /// for a unix socket.
     pub address: Option<Arc<str>>,
 }
 
@@ -48,6 +49,11 @@ impl Credentials {
     pub fn of<T>(request: &tonic::Request<T>) -> Credentials {
         let connection = request.extensions().get().cloned().unwrap_or_default();
         Credentials::new(request.metadata().as_ref(), connection)
+    }
+
+    /// The client's address, or `local` if it has none.
+    pub fn source(&self) -> &str {
+        self.address.as_deref().unwrap_or("local")
     }
 
     /// The client's name in metrics: `user` if it is not empty, else the certificate's common name, else the address.

@@ -24,10 +24,11 @@ pub struct Slow {
     limit: Mutex<LogLimit>,
 }
 
+/// A rate limit of one log line per second.
 #[derive(Default)]
-struct LogLimit {
+pub struct LogLimit {
     last: Option<Instant>,
-    /// Number of slow requests since the last log line.
+    /// Number of requests since the last log line.
     unlogged: u64,
 }
 
@@ -52,7 +53,7 @@ impl Slow {
 impl LogLimit {
     /// If the rate limit allows a line now, returns the number of requests that were skipped since the last line.
     /// Otherwise returns `None`.
-    fn due(&mut self, now: Instant) -> Option<u64> {
+    pub fn due(&mut self, now: Instant) -> Option<u64> {
         if self.last.is_some_and(|last| now - last < LOG_EVERY) {
             self.unlogged += 1;
             return None;

@@ -4,6 +4,7 @@
 pub mod drain;
 pub mod liveness;
 pub mod log_format;
+pub mod per_client;
 pub mod private_files;
 pub mod progress_bar;
 pub mod store_space;

@@ -57,7 +57,12 @@ fn signed(until: u64, revision: u64) -> Vec<u8> {
 impl Shared {
     /// Logs in a user with the role `root` while there is no journal. Returns `None` if the login must take the
     /// ordinary way.
-    pub(super) async fn log_in_locally(&self, name: &str, password: &str) -> Result<Option<String>, Status> {
+    pub(super) async fn log_in_locally(
+        &self,
+        address: &str,
+        name: &str,
+        password: &str,
+    ) -> Result<Option<String>, Status> {
         if self.replica.has_leader() || self.replica.proposer.is_failed_over() {
             return Ok(None);
         }
@@ -73,8 +78,8 @@ impl Shared {
         let Some(hash) = hash else {
             return if self.replica.is_offline { Err(status::NO_LEADER.into()) } else { Ok(None) };
         };
-        if !self.passwords.matches(password.to_owned(), hash).await {
-            return Err(status::AUTH_FAILED.into());
+        if !self.passwords.matches_in_turn(address, name, password.to_owned(), hash).await {
+            return Err(self.refuse_login(address, name, status::AUTH_FAILED));
         }
         Ok(Some(self.local_tokens.issue(revision)))
     }

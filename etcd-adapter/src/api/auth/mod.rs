@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use proto::authpb;
 use proto::etcd::auth_server::Auth;
 use proto::etcd::*;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::{Shared, answer_of, status, status_of_refusal};
@@ -33,6 +33,8 @@ const EVERYTHING: (&[u8], &[u8]) = (b"", b"\0");
 /// refused; deleting and revoking still work. The limit exists because no quota covers this data, each adapter keeps
 /// the data in memory, and a change to one user rewrites all users in the store.
 const BYTES_MAX: u64 = 16 << 20;
+/// Bytes of a user name that the log shows for a failed login. Limited, because the client chooses the name.
+const LOGGED_NAME_BYTES: usize = 128;
 
 #[derive(Clone)]
 pub struct AuthService(pub Arc<Shared>);
@@ -40,6 +42,17 @@ pub struct AuthService(pub Arc<Shared>);
 impl From<TooLong> for Status {
     fn from(why: TooLong) -> Status {
         Status::unknown(why.to_string())
+    }
+}
+
+impl Shared {
+    /// Logs a failed login, and returns its error. `others` counts the failed logins that the rate limit left out.
+    fn refuse_login(&self, address: &str, name: &str, error: status::Known) -> Status {
+        if let Some(others) = self.failed_logins.lock().due(Instant::now()) {
+            let user = name.as_bytes()[..name.len().min(LOGGED_NAME_BYTES)].escape_ascii();
+            tracing::warn!(%user, address, others, "a login failed");
+        }
+        error.into()
     }
 }
 
@@ -57,14 +70,15 @@ impl AuthService {
                 | AuthCommand::RoleAdd { .. }
                 | AuthCommand::RoleGrant { .. }
         );
-        let what = format!("{command:?}");
         let command = Command::Auth(command);
         let caller = self.0.may_propose(client, &command).await?;
         if may_grow && self.0.replica.view.with_state(|state| state.auth().record_bytes()) > BYTES_MAX {
             return Err(status::NO_SPACE.into());
         }
+        let what = format!("{command:?}");
+        let by = client.name(&caller.user).to_owned();
         answer_of(self.0.submit(command, Some(caller)).await?)?;
-        tracing::info!(what, "users or roles were changed");
+        tracing::info!(what, by, address = client.source(), "users or roles were changed");
         Ok(())
     }
 
@@ -82,17 +96,18 @@ impl AuthService {
 
     /// Verifies the password and issues a token. Retries if users or roles change meanwhile, because the password may
     /// have changed, too.
-    async fn log_in(&self, name: &str, password: &str) -> Result<String, Status> {
+    async fn log_in(&self, address: &str, name: &str, password: &str) -> Result<String, Status> {
         let shared = &self.0;
+        let refuse = |error| shared.refuse_login(address, name, error);
         loop {
             let (revision, user) = shared.replica.view.with_state(|state| {
                 let auth = state.auth();
                 (auth.revision(), auth.is_enabled().then(|| auth.users().get(name).cloned()))
             });
-            let user = user.ok_or(status::AUTH_NOT_ENABLED)?.ok_or(status::AUTH_FAILED)?;
-            let hash = user.password.ok_or(status::NO_PASSWORD_USER)?;
-            if !shared.passwords.matches(password.to_owned(), hash).await {
-                return Err(status::AUTH_FAILED.into());
+            let user = user.ok_or(status::AUTH_NOT_ENABLED)?.ok_or_else(|| refuse(status::AUTH_FAILED))?;
+            let hash = user.password.ok_or_else(|| refuse(status::NO_PASSWORD_USER))?;
+            if !shared.passwords.matches_in_turn(address, name, password.to_owned(), hash).await {
+                return Err(refuse(status::AUTH_FAILED));
             }
             if let Some(token) = shared.tokens.issue(shared, name, revision).await? {
                 return Ok(token);
@@ -142,13 +157,16 @@ service! {
             &self,
             request: Request<AuthenticateRequest>,
         ) -> Result<Response<AuthenticateResponse>, Status> {
+            let client = Credentials::of(&request);
             let AuthenticateRequest { name, password } = request.into_inner();
-            let local = timeout(self.0.config.limits.request_timeout(), self.0.log_in_locally(&name, &password)).await;
+            let local = self.0.log_in_locally(client.source(), &name, &password);
+            let local = timeout(self.0.config.limits.request_timeout(), local).await;
             if let Some(token) = local.map_err(|_| status::TIMEOUT)?? {
                 return Ok(Response::new(AuthenticateResponse { header: self.header(), token }));
             }
             self.0.confirm().await?;
-            let token = timeout(self.0.config.limits.request_timeout(), self.log_in(&name, &password)).await;
+            let login = self.log_in(client.source(), &name, &password);
+            let token = timeout(self.0.config.limits.request_timeout(), login).await;
             let token = token.map_err(|_| status::TIMEOUT)??;
             Ok(Response::new(AuthenticateResponse { header: self.header(), token }))
         }

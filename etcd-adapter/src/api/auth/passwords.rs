@@ -1,11 +1,15 @@
 //! Password hashing (bcrypt). By design, one hash takes tens of milliseconds of CPU time. So hashes are computed on
 //! separate threads, and on half of the cores at most, because logins must not delay other requests.
+//!
+//! Logins are queued fairly, because a client needs no credentials to send wrong ones: source addresses take turns, and
+//! so do the users of one address, which may be that of a load balancer.
 
 use std::sync::Arc;
 
 use etcd_state::command::PasswordHash;
 use tokio::sync::Semaphore;
 
+use crate::process::per_client::PerClient;
 use crate::replica::env::{Drive, Random};
 
 /// Longest password in bytes. bcrypt would ignore the rest.
@@ -22,12 +26,18 @@ pub struct Passwords {
     random: Random,
     /// One permit for each hash that may be computed at the same time.
     permits: Arc<Semaphore>,
+    /// Limits the logins of one address that queue for `permits`.
+    addresses: PerClient,
+    /// Limits the logins of one user from one address that queue for `addresses`.
+    users: PerClient,
 }
 
 impl Passwords {
     pub fn new(cost: u32, drive: Drive, random: Random) -> Passwords {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        Passwords { cost, drive, random, permits: Arc::new(Semaphore::new((processors / 2).max(1))) }
+        let at_once = (processors / 2).max(1);
+        let (addresses, users) = (PerClient::new(at_once), PerClient::new(at_once));
+        Passwords { cost, drive, random, permits: Arc::new(Semaphore::new(at_once)), addresses, users }
     }
 
     /// Hashes a password with a new salt.
@@ -43,8 +53,15 @@ impl Passwords {
         Ok(PasswordHash(hashed.map(|hashed| hashed.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default()))
     }
 
+    /// Waits for the turn of a login, and returns whether its password matches the hash.
+    pub async fn matches_in_turn(&self, address: &str, user: &str, password: String, hash: PasswordHash) -> bool {
+        let _of_user = self.users.of(&format!("{address} {user}")).acquire_owned().await;
+        let _of_address = self.addresses.of(address).acquire_owned().await;
+        self.matches(password, hash).await
+    }
+
     /// Whether the password matches the hash.
-    pub async fn matches(&self, password: String, hash: PasswordHash) -> bool {
+    async fn matches(&self, password: String, hash: PasswordHash) -> bool {
         self.compute(move || bcrypt::verify(password, &hash.0).ok()).await.unwrap_or(false)
     }
 
@@ -63,7 +80,25 @@ impl Passwords {
 
 #[cfg(test)]
 mod tests {
+    use futures::StreamExt;
+    use futures::stream::FuturesUnordered;
+
     use super::*;
+
+    #[tokio::test]
+    async fn an_address_gets_no_more_turns_by_naming_many_users() {
+        let passwords = Passwords::new(4, Drive::Threads, Random::default());
+        let hash = passwords.hash("secret".into()).await.unwrap();
+        let at_once = passwords.permits.available_permits();
+        let log_in = async |address: &'static str, user: usize| {
+            passwords.matches_in_turn(address, &user.to_string(), String::new(), hash.clone()).await;
+            address
+        };
+        let logins = (0..20 * at_once).map(|user| log_in("attacker", user)).chain([log_in("other", 0)]);
+        let ended: Vec<_> = tokio::task::unconstrained(FuturesUnordered::from_iter(logins).collect()).await;
+        let place = ended.iter().position(|address| *address == "other").unwrap();
+        assert!(place < 10 * at_once, "{place} logins came first");
+    }
 
     #[tokio::test]
     async fn a_hash_matches_only_its_own_password() {

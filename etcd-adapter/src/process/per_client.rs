@@ -1,0 +1,63 @@
+//! Fair queuing by per-client limits.
+//!
+//! A shared queue is first come, first served, so one client can fill it. If each client must first get a permit from a
+//! semaphore of its own, it has only a few places in the shared queue, and its other requests wait where they delay no
+//! other client. The clients then take turns.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+/// Idle clients are forgotten when the map has doubled, but not while it has fewer clients than this.
+const PRUNE_FROM: usize = 64;
+
+/// One semaphore for each client. A semaphore exists only while a request holds or awaits its permits.
+pub struct PerClient {
+    permits: usize,
+    clients: Mutex<Clients>,
+}
+
+#[derive(Default)]
+struct Clients {
+    semaphores: BTreeMap<Box<str>, Weak<Semaphore>>,
+    /// Number of clients that were active when idle ones were last forgotten.
+    active: usize,
+}
+
+impl PerClient {
+    pub fn new(permits: usize) -> PerClient {
+        PerClient { permits, clients: Mutex::default() }
+    }
+
+    pub fn of(&self, client: &str) -> Arc<Semaphore> {
+        let mut clients = self.clients.lock();
+        if let Some(semaphore) = clients.semaphores.get(client).and_then(Weak::upgrade) {
+            return semaphore;
+        }
+        if clients.semaphores.len() >= PRUNE_FROM.max(2 * clients.active) {
+            clients.semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+            clients.active = clients.semaphores.len();
+        }
+        let semaphore = Arc::new(Semaphore::new(self.permits));
+        clients.semaphores.insert(client.into(), Arc::downgrade(&semaphore));
+        semaphore
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_clients_are_forgotten_and_active_ones_are_not() {
+        let limits = PerClient::new(1);
+        let _held = limits.of("active").try_acquire_owned().unwrap();
+        for client in 0..10 * PRUNE_FROM {
+            assert!(limits.of(&client.to_string()).try_acquire_owned().is_ok());
+        }
+        assert!(limits.of("active").try_acquire_owned().is_err());
+        assert!(limits.clients.lock().semaphores.len() <= PRUNE_FROM);
+    }
+}
