@@ -127,9 +127,9 @@ impl Shared {
         // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the Txn would be in the
         // journal, and would take space there until it is trimmed.
         if let Command::Txn(txn) = &command
-            && txn.has_ranges()
+            && txn.has_variable_cost()
         {
-            self.replica.view.with_state(|state| state.check_budget(txn)).map_err(status_of_refusal)?;
+            self.replica.view.with_state(|state| state.check_budget(Some(&caller), txn)).map_err(status_of_refusal)?;
         }
         let is_write = matches!(Kind::of(&command), Some(Kind::Put | Kind::DeleteRange | Kind::Txn));
         let user = caller.user.clone();
@@ -151,7 +151,11 @@ impl Shared {
     async fn submit(&self, command: Command, caller: Option<Caller>) -> Result<Reply, Status> {
         let (kind, key, began) = (Kind::of(&command), slow_requests::key(&command), Instant::now());
         let is_renewal = matches!(command, Command::KeepAlive { .. });
-        let outcome = self.replica.proposer.propose(command, caller).await;
+        let view = &self.replica.view;
+        let is_limited =
+            |caller: &Caller| view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err());
+        let is_limited = caller.as_ref().is_some_and(is_limited);
+        let outcome = self.replica.proposer.propose_for(command, caller, is_limited).await;
         if let Some(kind) = kind {
             self.metrics.request(kind, outcome.is_ok(), began.elapsed(), &key);
         }

@@ -359,7 +359,7 @@ impl View {
     }
 
     async fn txn_at(&self, txn: &Txn, revision: Revision, claim: &mut Claim) -> Result<TxnRead, ReadError> {
-        self.0.state.read().check_budget(txn)?;
+        self.0.state.read().check_budget(None, txn)?;
         let now = At::end_of(revision);
         let mut succeeded = true;
         for compare in &txn.compare {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_adapter::adapter::Adapter;
@@ -9,14 +10,16 @@ use etcd_adapter::auth::Credentials;
 use etcd_adapter::memory::Pool;
 use etcd_adapter::replica::watch::{CatchUpReader, Hub, Item, Keys, Session, WatchOptions};
 use etcd_state::mvcc::{At, Row};
+use journal_client::MemoryJournal;
 use proto::etcd::request_op::Request;
 use proto::etcd::*;
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 
+use crate::faulty_journal::FaultyJournal;
 use crate::transport::{Authority, start_secured};
 use crate::users::{ANONYMOUS, CHEAP_BCRYPT, Client, DENIED, certified, connect};
-use crate::world::{World, bytes};
+use crate::world::{World, bytes, config};
 
 fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
@@ -93,6 +96,26 @@ async fn a_write_does_not_wait_behind_another_users_queue() {
     let ahead = put(&root, put_of("b")).await - before - 1;
     assert!(ahead < QUEUED / 2, "{ahead} puts of the other user came first");
     futures::future::join_all(waiting).await;
+}
+
+/// If canceling a call freed its place, a user could have any number of commands under way.
+#[tokio::test]
+async fn a_canceled_write_counts_until_it_is_applied() {
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("tenants"));
+    let config = config(&[CHEAP_BCRYPT], "http://127.0.0.1:0");
+    let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
+    let (_, alice) = connect(&adapter).enable_auth().await;
+    let alice = Credentials { token: alice.token.map(Into::into), ..Default::default() };
+    let put = async |request: PutRequest| adapter.shared.put(&alice, request).await.unwrap().message.header.unwrap();
+    let before = put(put_of("a/1")).await.revision;
+    faulty.pause_tails(true);
+    for _ in 0..20 {
+        let canceled = put(PutRequest { ignore_value: true, ..put_of("a/1") });
+        let _ = tokio::time::timeout(Duration::from_millis(10), canceled).await;
+    }
+    faulty.pause_tails(false);
+    let applied = put(put_of("a/1")).await.revision - before - 1;
+    assert!(applied < 10, "{applied} canceled puts were under way");
 }
 
 /// A client whose connections come from this address.

@@ -7,10 +7,11 @@
 //!
 //! Backpressure: commands that wait for their replies share a budget of 64 MiB. Up to 256 MiB of further commands queue
 //! for that budget. A command that finds the queue full, or whose request timeout ends in the queue, is refused with
-//! [`ProposeError::TooMany`].
+//! [`ProposeError::TooMany`]. Before that, a user without the role `root` must stay within a limit of its own.
 
 mod outbox;
 mod task;
+mod users;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ pub use outbox::AppliedEntry;
 use outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
 use task::BATCH_BYTES_MAX;
 pub use task::{EndReason, Proposals, SelfDescription};
+use users::Users;
 
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
@@ -81,6 +83,7 @@ struct Shared {
     budget: Arc<Semaphore>,
     /// Limits the commands that queue for `budget`. One permit stands for one byte.
     queue: Semaphore,
+    users: Users,
     /// Length of the longest command that fits into an entry.
     command_bytes_max: AtomicUsize,
     timeout: Duration,
@@ -122,19 +125,26 @@ impl Proposer {
     /// Proposes a command, and waits until this adapter has applied it, for at most the request timeout. `caller` is
     /// the client that sent it, or `None` for a command of the adapter's own.
     pub async fn propose(&self, command: Command, caller: Option<Caller>) -> ProposeResult {
-        self.ask(command, caller, Waiter::WaitsUntil).await
+        self.propose_for(command, caller, false).await
+    }
+
+    /// Like [`Proposer::propose`]. If `is_limited`, the command first waits until its caller has few enough commands
+    /// under way, so that users take turns.
+    pub async fn propose_for(&self, command: Command, caller: Option<Caller>, is_limited: bool) -> ProposeResult {
+        self.ask(command, caller, is_limited, Waiter::WaitsUntil).await
     }
 
     /// Like [`Proposer::propose`], for a command that the adapter itself issues. It is sent even during a failover,
     /// when another adapter serves the clients and this one refuses their commands.
     pub async fn propose_here(&self, command: Command) -> ProposeResult {
-        self.ask(command, None, Waiter::StaysUntil).await
+        self.ask(command, None, false, Waiter::StaysUntil).await
     }
 
     async fn ask(
         &self,
         command: Command,
         caller: Option<Caller>,
+        is_limited: bool,
         waiter: fn(Instant, oneshot::Sender<ProposeResult>) -> Waiter,
     ) -> ProposeResult {
         let deadline = Instant::now() + self.shared.timeout;
@@ -142,6 +152,10 @@ impl Proposer {
         if !self.shared.fits(&command, caller.as_ref(), bytes) {
             return Err(ProposeError::TooLarge);
         }
+        let user_permit = match &caller {
+            Some(caller) if is_limited => Some(self.shared.users.admit(&caller.user, &command, bytes, deadline).await?),
+            _ => None,
+        };
         let permits = u32::try_from(bytes.min(WAITING_BYTES_MAX)).expect("capped");
         let _permit = match self.shared.budget.try_acquire_many(permits) {
             Ok(permit) => permit,
@@ -166,7 +180,7 @@ impl Proposer {
             if inbox.out_of_space_until.is_some_and(|until| until > Instant::now()) && !is_urgent(&command) {
                 return Err(ProposeError::OutOfSpace);
             }
-            inbox.waiting.push_back(PendingCommand { command, caller, bytes, waiter });
+            inbox.waiting.push_back(PendingCommand { command, caller, bytes, waiter, user_permit });
         }
         self.shared.wake.notify_one();
         match timeout_at(deadline, outcome).await {
@@ -184,7 +198,8 @@ impl Proposer {
     pub fn submit(&self, command: Command) {
         let bytes = size_of(&command);
         let waiter = Waiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
-        self.shared.inbox.lock().waiting.push_back(PendingCommand { command, caller: None, bytes, waiter });
+        let pending = PendingCommand { command, caller: None, bytes, waiter, user_permit: None };
+        self.shared.inbox.lock().waiting.push_back(pending);
         self.shared.wake.notify_one();
     }
 
@@ -359,7 +374,8 @@ fn of_caller(caller: &Caller) -> usize {
 
 /// Estimates the bytes that a command takes in an entry: never too few, and not many more. The exception is a put with
 /// `ignore_value`, which counts as a whole batch, and so gets an entry for itself. Such a put writes the key's existing
-/// value again, and that value's length is not known here.
+/// value again, and that value's length is not known here, because a command ahead of the put may
+/// replace the value.
 fn size_of(command: &Command) -> usize {
     use etcd_state::command::{Compare, CompareTarget, Op, Put, Txn};
     fn of_put(put: &Put) -> usize {

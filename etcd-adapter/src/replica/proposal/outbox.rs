@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 
 use proto::Position;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::ProposeResult;
@@ -31,6 +31,8 @@ pub struct PendingCommand {
     pub caller: Option<Caller>,
     pub bytes: usize,
     pub waiter: Waiter,
+    /// Counts the command against its user's limit, until the command is applied or dropped.
+    pub user_permit: Option<OwnedSemaphorePermit>,
 }
 
 pub enum Waiter {

@@ -111,6 +111,7 @@ impl Proposals {
             wake: tokio::sync::Notify::new(),
             budget: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
             queue: Semaphore::new(QUEUED_BYTES_MAX),
+            users: Default::default(),
             command_bytes_max: AtomicUsize::new(usize::MAX),
             timeout,
         });
@@ -425,15 +426,21 @@ impl Proposals {
         let (commands, callers) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         let mut body = EntryBody { producer, seq, level: COMMANDS_LEVEL, status_report, commands, callers };
         let mut waiters = Vec::with_capacity(batch.len());
-        for PendingCommand { command, caller, bytes, waiter } in batch {
+        for PendingCommand { command, caller, bytes, waiter, user_permit } in batch {
             body.commands.push(command);
             body.callers.push(caller);
-            waiters.push((bytes, waiter));
+            waiters.push((bytes, waiter, user_permit));
         }
         let payload = command::encode(&body);
         let batch = body.commands.into_iter().zip(body.callers).zip(waiters);
         let batch = batch
-            .map(|((command, caller), (bytes, waiter))| PendingCommand { command, caller, bytes, waiter })
+            .map(|((command, caller), (bytes, waiter, user_permit))| PendingCommand {
+                command,
+                caller,
+                bytes,
+                waiter,
+                user_permit,
+            })
             .collect();
         let entry = if urgent { Entry::urgent(payload) } else { Entry::new(payload) };
         let first_sent = Instant::now();

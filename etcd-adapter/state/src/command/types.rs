@@ -231,6 +231,21 @@ impl Txn {
             || self.success.iter().chain(&self.failure).any(is_range)
     }
 
+    /// Whether the work of this Txn depends on the stored data, so that even a short Txn may take long: it has a range,
+    /// or reads a stored value.
+    pub fn has_variable_cost(&self) -> bool {
+        let varies = |op: &Op| match op {
+            Op::Range(range) => !range.range_end.is_empty(),
+            Op::DeleteRange(delete) => !delete.range_end.is_empty(),
+            Op::Put(put) => put.ignore_value,
+            Op::Txn(txn) => txn.has_variable_cost(),
+            Op::Empty => false,
+        };
+        let reads =
+            |compare: &Compare| !compare.range_end.is_empty() || matches!(compare.target, CompareTarget::Value(_));
+        self.compare.iter().any(reads) || self.success.iter().chain(&self.failure).any(varies)
+    }
+
     /// Number of comparisons and operations in both branches, including those of nested Txns.
     pub fn operations(&self) -> usize {
         let nested = |op: &Op| if let Op::Txn(txn) = op { txn.operations() } else { 0 };

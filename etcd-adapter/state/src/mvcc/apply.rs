@@ -387,7 +387,7 @@ fn decide(
             return Ok((Answer::DeleteRange { deleted, prev }, Effect::Write(draft.into_changes())));
         }
         Command::Txn(txn) => {
-            state.check_budget(txn)?;
+            state.check_budget(caller, txn)?;
             let answer = draft.txn(txn)?;
             return Ok((Answer::Txn(answer), Effect::Write(draft.into_changes())));
         }

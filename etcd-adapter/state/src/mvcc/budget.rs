@@ -17,10 +17,13 @@
 use super::key_range::KeyRange;
 use super::state::State;
 use super::types::Refusal;
-use crate::command::{Compare, CompareTarget, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};
+use crate::command::{Caller, Compare, CompareTarget, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};
 
 /// Maximum number of keys that one Txn may visit: about ten seconds of work.
 const KEYS_MAX: u64 = 100_000_000;
+/// The same limit for a Txn in the journal from a user without the role `root`. It is much lower, because the writes of
+/// all other users wait while the Txn is applied.
+const USER_KEYS_MAX: u64 = KEYS_MAX / 100;
 /// Reading a value costs as much as visiting this many keys, plus one key for every [`VALUE_PIECE_BYTES`] of the value.
 const VALUE_KEYS: u64 = 32;
 const VALUE_PIECE_BYTES: u64 = 16;
@@ -28,8 +31,11 @@ const VALUE_PIECE_BYTES: u64 = 16;
 impl State {
     /// Refuses a Txn that would visit too many keys. The state machine calls this when it applies a Txn. An adapter
     /// also calls it before it proposes a Txn, and before it answers a read-only Txn without the journal.
-    pub fn check_budget(&self, txn: &Txn) -> Result<(), Refusal> {
-        Budget { state: self, left: KEYS_MAX, puts: 0 }.txn(txn)
+    ///
+    /// `caller` is `None` for a read-only Txn, which gets the full budget because it does not delay apply.
+    pub fn check_budget(&self, caller: Option<&Caller>, txn: &Txn) -> Result<(), Refusal> {
+        let is_root = caller.is_none_or(|caller| self.auth().check_root(caller).is_ok());
+        Budget { state: self, left: if is_root { KEYS_MAX } else { USER_KEYS_MAX }, puts: 0 }.txn(txn)
     }
 }
 
@@ -134,8 +140,8 @@ mod tests {
         let state = state();
         let most = |txn: &dyn Fn(u64) -> Txn, each: u64| {
             let most = KEYS_MAX / each;
-            assert_eq!(state.check_budget(&txn(most)), Ok(()));
-            assert_eq!(state.check_budget(&txn(most + 1)), Err(Refusal::TooManyKeys));
+            assert_eq!(state.check_budget(None, &txn(most)), Ok(()));
+            assert_eq!(state.check_budget(None, &txn(most + 1)), Err(Refusal::TooManyKeys));
         };
         let ops = |op: Op| move |times| Txn { success: vec![op.clone(); times as usize], ..Txn::default() };
         let range = || Range { key: "0".into(), range_end: "\0".into(), ..Range::default() };
@@ -156,7 +162,7 @@ mod tests {
     fn single_keys_cost_almost_no_budget() {
         let state = state();
         for target in [CompareTarget::Mod(0), CompareTarget::Value("x".into())] {
-            assert_eq!(state.check_budget(&compares("", target, 100_000)), Ok(()));
+            assert_eq!(state.check_budget(None, &compares("", target, 100_000)), Ok(()));
         }
     }
 }

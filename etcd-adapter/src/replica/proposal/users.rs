@@ -1,0 +1,60 @@
+//! Fair queuing of writes: limits the work that one user has between proposal and apply.
+//!
+//! Commands are sent and applied in order, so a command waits for all that were proposed before it. Each user without
+//! the role `root` may have only [`USER_BYTES_MAX`] of commands in that queue. The user's further commands wait here,
+//! where they delay no other user.
+
+use etcd_state::command::Command;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+
+use super::{ProposeError, QUEUED_BYTES_MAX};
+use crate::process::per_client::PerClient;
+
+/// Bytes of one user's commands that may be proposed and not yet applied. Enough for two requests of the largest
+/// default size, or thousands of small ones, so that the limit does not slow down a user that is alone.
+const USER_BYTES_MAX: usize = 4 << 20;
+/// A command whose work depends on the stored data counts as at least this many bytes. The work is not estimated from
+/// the index, because the commands ahead of it may add keys or enlarge values. Apply limits the work of each such
+/// command instead.
+const VARIABLE_COST_BYTES: usize = USER_BYTES_MAX / 4;
+
+pub struct Users {
+    /// One permit stands for one byte of [`USER_BYTES_MAX`].
+    proposed: PerClient,
+    /// Limits the bytes of the commands that wait for `proposed`.
+    queued: PerClient,
+}
+
+impl Default for Users {
+    fn default() -> Users {
+        Users { proposed: PerClient::new(USER_BYTES_MAX), queued: PerClient::new(QUEUED_BYTES_MAX) }
+    }
+}
+
+impl Users {
+    /// Waits until the user may propose a command of `bytes`. The permit must stay with the command until it is applied
+    /// or dropped. If the caller held it, a client could free it early by canceling its call.
+    pub async fn admit(
+        &self,
+        user: &str,
+        command: &Command,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit, ProposeError> {
+        let has_variable_cost = match command {
+            Command::Put(put) => put.ignore_value,
+            Command::Txn(txn) => txn.has_variable_cost(),
+            _ => false,
+        };
+        let bytes = bytes.min(USER_BYTES_MAX) as u32;
+        let weight = if has_variable_cost { bytes.max(VARIABLE_COST_BYTES as u32) } else { bytes };
+        let proposed = self.proposed.of(user);
+        if let Ok(permit) = proposed.clone().try_acquire_many_owned(weight) {
+            return Ok(permit);
+        }
+        let _place = self.queued.of(user).try_acquire_many_owned(bytes).map_err(|_| ProposeError::TooMany)?;
+        let permit = timeout_at(deadline, proposed.acquire_many_owned(weight)).await;
+        permit.ok().and_then(Result::ok).ok_or(ProposeError::TooMany)
+    }
+}
