@@ -317,7 +317,7 @@ impl Stream {
             return Ok(());
         }
         match self.may_watch(&request).await {
-            Ok(()) => {}
+            Ok(caller) => self.session.set_user(caller.user),
             // The permission could not be checked right now. Fail the whole stream instead of refusing this watch,
             // because clients retry after a failed stream, but give up after a refused watch.
             Err(status) if status.code() == Code::Unavailable => return Err(End::Failed(status)),
@@ -359,11 +359,11 @@ impl Stream {
     }
 
     /// Checks that the client may read the keys that it wants to watch.
-    async fn may_watch(&self, request: &WatchCreateRequest) -> Result<(), Status> {
+    async fn may_watch(&self, request: &WatchCreateRequest) -> Result<Caller, Status> {
         // An empty key stands for the lowest possible key.
         let key = if request.key.is_empty() { &[0] } else { &request.key[..] };
         let check = |state: &State, caller: &Caller| state.auth().check_read(caller, key, &request.range_end);
-        self.shared.permitted(&self.client, check).await.map(drop)
+        self.shared.permitted(&self.client, check).await
     }
 
     /// Sends the items that are queued in the session.

@@ -178,11 +178,14 @@ async fn ls_1_a_user_cannot_find_out_the_id_of_anothers_lease() {
     assert_eq!(listed(&root).await.len(), 2);
 }
 
+fn key(name: &str) -> Keys {
+    Keys::of_request(bytes(name), Bytes::new()).unwrap()
+}
+
 /// A stream with a watcher of one key, from a past revision.
-fn watch(hub: &Hub, key: &str, from: i64) -> Session {
+fn watch(hub: &Hub, name: &str, from: i64) -> Session {
     let mut session = Session::open(hub);
-    let keys = Keys::of_request(bytes(key), Bytes::new()).unwrap();
-    session.create(0, WatchOptions { from, ..WatchOptions::plain(keys) });
+    session.create(0, WatchOptions { from, ..WatchOptions::plain(key(name)) });
     session
 }
 
@@ -209,6 +212,17 @@ async fn new_watchers_of_old_revisions_starve_no_other_stream() {
     let stream = watch(&hub, "b", revision);
     let mut others = Vec::new();
     assert!(is_served(&hub, &stream, || others.push(watch(&hub, "a", 2))));
+
+    // A user gets no more turns by opening more streams.
+    others.extend((0..100).map(|_| watch(&hub, "a", 2)));
+    let stream = watch(&hub, "b", revision);
+    stream.set_user("bob".into());
+    let renew = || {
+        for other in &mut others {
+            other.create(0, WatchOptions { from: 2, ..WatchOptions::plain(key("a")) });
+        }
+    };
+    assert!(is_served(&hub, &stream, renew));
 }
 
 /// The reader serves at most 1,000 watchers at a time.
@@ -220,10 +234,9 @@ async fn many_watchers_of_recent_revisions_starve_no_other_stream() {
     hub.publish(vec![row], 2).unwrap();
     let mut other = Session::open(&hub);
     let stream = watch(&hub, "b", 2);
-    let keys = Keys::of_request(bytes("a"), Bytes::new()).unwrap();
     assert!(is_served(&hub, &stream, || {
         for _ in 0..1000 {
-            other.create(0, WatchOptions { from: 2, ..WatchOptions::plain(keys.clone()) });
+            other.create(0, WatchOptions { from: 2, ..WatchOptions::plain(key("a")) });
         }
     }));
 }

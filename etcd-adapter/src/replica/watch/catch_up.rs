@@ -3,6 +3,7 @@
 //! The reader has a thread of its own, and reads the store's log in pieces. It reads each row, and the previous version
 //! of the row's key, only once for all watchers that need the row. It puts the events into the queues of the sessions.
 //! A session whose queue is full is skipped until its client has read more, so a slow client holds up only itself.
+//! [`Rotation`] ensures that every other session gets its turn.
 //!
 //! # Why there is no gap and no repetition
 //!
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 
 use super::behind::Ready;
 use super::queue::{Item, Queue};
+use super::rotation::Rotation;
 use super::{Event, Hub, HubState, Intervals, StagedEvents, SyncState, WatchOptions, WatcherKey};
 use crate::memory::READ_TIMEOUT;
 use crate::replica::view::ReadError;
@@ -58,6 +60,10 @@ pub struct CatchUpReader {
     hub: Hub,
     /// When the reader began to wait for memory for another piece.
     full_since: Option<Instant>,
+    /// Whose turn it is to be served from the ring.
+    ring_turns: Rotation,
+    /// Whose turn it is to be served from the log.
+    log_turns: Rotation,
     /// Least and most bytes of one piece.
     pub(super) piece_bytes: RangeInclusive<usize>,
 }
@@ -116,7 +122,8 @@ pub enum ReadRound {
 
 impl CatchUpReader {
     pub fn new(hub: Hub) -> CatchUpReader {
-        CatchUpReader { hub, full_since: None, piece_bytes: PIECE_BYTES }
+        let (ring_turns, log_turns) = Default::default();
+        CatchUpReader { hub, full_since: None, ring_turns, log_turns, piece_bytes: PIECE_BYTES }
     }
 
     /// Serves watchers until the store fails.
@@ -143,7 +150,12 @@ impl CatchUpReader {
     fn deliver_recent(&mut self) -> Result<bool, ReadError> {
         let members = {
             let state = self.hub.state.lock();
-            state.members(At::start_of(state.ring.from()), At::end_of(Revision::MAX))
+            let (from, to) = (At::start_of(state.ring.from()), At::end_of(Revision::MAX));
+            // A session is served alone in its turn, because other watchers would use up the cost of the walk.
+            match state.next_turn(&mut self.ring_turns, from, to) {
+                Some((session, _)) => state.members(&[session], from, to),
+                None => state.members(&state.ready(), from, to),
+            }
         };
         let Some(first) = members.iter().map(|member| member.from).min() else { return Ok(false) };
         let mut group = Group::new(members);
@@ -180,10 +192,12 @@ impl CatchUpReader {
 
     /// Reads one piece of the log for the watchers that need it.
     fn read_piece(&mut self) -> Result<ReadRound, ReadError> {
-        let (from, upto, memory) = {
-            let mut state = self.hub.state.lock();
-            let Some(from) = state.next_place() else { return Ok(ReadRound::Idle) };
-            (from, state.revision, state.memory.clone())
+        let memory = {
+            let state = self.hub.state.lock();
+            if state.behind.within(&state.ready(), At::default(), At::start_of(state.ring.from())).next().is_none() {
+                return Ok(ReadRound::Idle);
+            }
+            state.memory.clone()
         };
         // If the memory budget is used up, wait, but for at most `READ_TIMEOUT`. Within that time, each client whose
         // unread events use the memory has either read them, or had its stream ended for not reading.
@@ -191,9 +205,25 @@ impl CatchUpReader {
             return Ok(ReadRound::Full);
         }
         self.full_since = None;
+        // Choose the place only now, so that no session loses its turn to a wait for memory.
+        let (turn, from, upto) = {
+            let mut state = self.hub.state.lock();
+            let turn = state.next_turn(&mut self.log_turns, At::default(), At::start_of(state.ring.from()));
+            let Some(from) = turn.map(|(_, from)| from).or_else(|| state.next_place()) else {
+                return Ok(ReadRound::Idle);
+            };
+            (turn.map(|((session, _), _)| session), from, state.revision)
+        };
         let bytes_max = memory.share().clamp(*self.piece_bytes.start(), *self.piece_bytes.end());
         let History { rows, mut next } = self.hub.view.history(from, upto, bytes_max)?;
-        let mut group = Group::new(self.hub.state.lock().members(from, next));
+        let members = {
+            let state = self.hub.state.lock();
+            // The session whose turn it is comes first, because the number of members is limited.
+            let mut ready = state.ready();
+            ready.sort_by_key(|(session, _)| Some(*session) != turn);
+            state.members(&ready, from, next)
+        };
+        let mut group = Group::new(members);
 
         let mut deliveries = Vec::new();
         for row in rows {
@@ -254,10 +284,19 @@ impl HubState {
         self.behind.next(&ready, self.revision, At::start_of(self.ring.from()))
     }
 
-    /// The watchers whose next place is in `[from, to)`, and whose session has space in its queue.
-    fn members(&self, from: At, to: At) -> Vec<Member> {
-        let ready = self.ready();
-        let places = self.behind.within(&ready, from, to).take(MEMBERS_MAX);
+    /// Begins a round among the sessions that need a place in `[from, to)`. If the round belongs to one session,
+    /// returns that session and the lowest such place that it needs.
+    fn next_turn(&self, rotation: &mut Rotation, from: At, to: At) -> Option<(Ready, At)> {
+        let lowest = |one: Ready| self.behind.within(&[one], from, to).next().map(|(_, at)| (one, at));
+        let waiting: Vec<_> = self.ready().into_iter().filter_map(lowest).collect();
+        let user = |session: u64| self.users.get(&session).map_or("", String::as_str);
+        let session = rotation.next(waiting.iter().map(|((session, _), _)| (*session, user(*session))))?;
+        waiting.into_iter().find(|((one, _), _)| *one == session)
+    }
+
+    /// The watchers of the `ready` sessions whose next place is in `[from, to)`.
+    fn members(&self, ready: &[Ready], from: At, to: At) -> Vec<Member> {
+        let places = self.behind.within(ready, from, to).take(MEMBERS_MAX);
         places.map(|(key, from)| Member { key, from, options: self.watchers[&key].options.clone() }).collect()
     }
 

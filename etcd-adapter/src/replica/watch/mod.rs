@@ -16,6 +16,7 @@ mod intervals;
 mod past;
 mod queue;
 mod ring;
+mod rotation;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -153,6 +154,8 @@ struct HubState {
     behind: Behind,
     reader: Arc<Notify>,
     sessions: BTreeMap<u64, Arc<Queue>>,
+    /// The user of each session that has one. The catch-up reader serves users in turn.
+    users: BTreeMap<u64, String>,
     next_session: u64,
     /// Sessions to which a revision is handed in parts, because it is too large for one item.
     unfinished: BTreeMap<u64, UnfinishedRevision>,
@@ -205,6 +208,7 @@ impl Hub {
             behind: Behind::default(),
             reader: reader.clone(),
             sessions: BTreeMap::new(),
+            users: BTreeMap::new(),
             next_session: 1,
             unfinished: BTreeMap::new(),
             ring,

@@ -39,6 +39,13 @@ impl Session {
         Session { hub: hub.clone(), number, queue, next_id: 0 }
     }
 
+    /// Names the session's user, so that a user gets no more of the catch-up reader by opening more sessions.
+    pub fn set_user(&self, user: String) {
+        if !user.is_empty() {
+            self.hub.state.lock().users.insert(self.number, user);
+        }
+    }
+
     fn key(&self, id: i64) -> WatcherKey {
         WatcherKey { session: self.number, id }
     }
@@ -155,6 +162,7 @@ impl Drop for Session {
                 // exist.
                 state.sessions.remove(&self.number);
                 state.unfinished.remove(&self.number);
+                state.users.remove(&self.number);
                 return;
             }
             for key in keys {
