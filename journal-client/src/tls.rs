@@ -32,6 +32,7 @@ use x509_parser::prelude::{FromDer, X509Version};
 pub use clients::{Clients, common_name, is_valid_for};
 pub use handshakes::Handshakes;
 pub use refused::log_refused;
+pub use signatures::signing_key;
 use trust::{ServerVerifier, Trust};
 
 /// Certificate files of a node or a client.
@@ -331,7 +332,7 @@ impl Identity {
         let unreadable = |path: &Path, why: &str| TlsError::Unreadable { path: path.to_owned(), why: why.to_owned() };
         let chain = read_certificates(&self.cert)?;
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|why| unreadable(&self.key, &why.to_string()))?;
-        let key = signatures::signing_key(&key)
+        let key = signing_key(&key)
             .ok_or_else(|| unreadable(&self.key, "the key is not RSA, P-256, P-384, P-521 or Ed25519"))?;
         let certified = chain.first().and_then(|first| Some(parse(first)?.public_key().raw.to_vec()));
         let certified = certified.ok_or_else(|| unreadable(&self.cert, "the certificate is malformed"))?;

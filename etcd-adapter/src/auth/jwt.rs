@@ -11,9 +11,15 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use etcd_state::command::Caller;
+use journal_client::tls::signing_key;
+use openssl::bn::{BigNum, BigNumContext};
+use openssl::ec::{EcGroup, EcKey, EcPoint};
+use openssl::ecdsa::EcdsaSig;
+use openssl::error::ErrorStack;
+use openssl::nid::Nid;
 use ring::hmac;
 use rustls::SignatureScheme;
-use rustls::crypto::ring::{default_provider, sign::any_supported_type};
+use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::Signer;
@@ -102,10 +108,11 @@ impl Jwt {
             "PS512" => SignatureScheme::RSA_PSS_SHA512,
             "ES256" => SignatureScheme::ECDSA_NISTP256_SHA256,
             "ES384" => SignatureScheme::ECDSA_NISTP384_SHA384,
+            "ES512" => SignatureScheme::ECDSA_NISTP521_SHA512,
             "EdDSA" => SignatureScheme::ED25519,
             _ => {
                 return Err(
-                    "sign-method is one of HS256/384/512, RS256/384/512, PS256/384/512, ES256/384, EdDSA".into()
+                    "sign-method is one of HS256/384/512, RS256/384/512, PS256/384/512, ES256/384/512, EdDSA".into()
                 );
             }
         };
@@ -116,7 +123,7 @@ impl Jwt {
         };
         let unfit = |why: &dyn fmt::Display| format!("{}: {why}", path.display());
         let private = PrivateKeyDer::from_pem_file(&path).map_err(|error| unfit(&error))?;
-        let private = any_supported_type(&private).map_err(|error| unfit(&error))?;
+        let private = signing_key(&private).ok_or_else(|| unfit(&"this kind of key is not supported"))?;
         let signer = private.choose_scheme(&[scheme]).ok_or_else(|| unfit(&format!("not a key for {method}")))?;
         let public = bare_key(&private.public_key().ok_or_else(|| unfit(&"it has no public key"))?)?;
         if public_key.is_some_and(|configured| configured != public) {
@@ -143,7 +150,7 @@ impl Jwt {
                 let signature = signer.as_ref().and_then(|signer| signer.sign(signed.as_bytes()).ok());
                 let signature = signature.ok_or(VerifyOnly)?;
                 match half(*scheme) {
-                    Some(half) => to_fixed(&signature, half).ok_or(VerifyOnly)?,
+                    Some(half) => to_fixed(&signature, half).map_err(|_| VerifyOnly)?,
                     None => signature,
                 }
             }
@@ -178,10 +185,14 @@ impl Jwt {
             Key::Pair { scheme, public, .. } => (*scheme, public),
         };
         let signature = match half(scheme) {
-            Some(half) if signature.len() == 2 * half => to_asn1(signature),
-            Some(_) => return false,
-            None => signature.to_vec(),
+            Some(half) if signature.len() == 2 * usize::from(half) => to_asn1(signature).ok(),
+            Some(_) => None,
+            None => Some(signature.to_vec()),
         };
+        let Some(signature) = signature else { return false };
+        if scheme == SignatureScheme::ECDSA_NISTP521_SHA512 {
+            return is_signed_on_p521(public, signed.as_bytes(), &signature).unwrap_or(false);
+        }
         let mapping = default_provider().signature_verification_algorithms.mapping;
         let algorithm =
             mapping.iter().find(|(supported, _)| *supported == scheme).and_then(|(_, algorithms)| algorithms.first());
@@ -219,41 +230,31 @@ fn bare_key(key: &SubjectPublicKeyInfoDer<'_>) -> Result<Vec<u8>, String> {
 /// Length in bytes of each of the two integers in an ECDSA signature. `None` if the scheme is not ECDSA. The length is
 /// needed to convert signatures: a token holds the two integers back to back, each padded to this length, whereas the
 /// TLS library encodes them in ASN.1.
-fn half(scheme: SignatureScheme) -> Option<usize> {
+fn half(scheme: SignatureScheme) -> Option<u8> {
     match scheme {
         SignatureScheme::ECDSA_NISTP256_SHA256 => Some(32),
         SignatureScheme::ECDSA_NISTP384_SHA384 => Some(48),
+        SignatureScheme::ECDSA_NISTP521_SHA512 => Some(66),
         _ => None,
     }
 }
 
-fn without_zeros(number: &[u8]) -> &[u8] {
-    &number[number.iter().take_while(|byte| **byte == 0).count()..]
-}
-
-fn to_asn1(fixed: &[u8]) -> Vec<u8> {
-    let integer = |number: &[u8]| {
-        let number = without_zeros(number);
-        let sign: &[u8] = if number.first().is_none_or(|first| *first >= 0x80) { &[0] } else { &[] };
-        [&[2, (sign.len() + number.len()) as u8], sign, number].concat()
-    };
+fn to_asn1(fixed: &[u8]) -> Result<Vec<u8>, ErrorStack> {
     let (r, s) = fixed.split_at(fixed.len() / 2);
-    let both = [integer(r), integer(s)].concat();
-    // ASN.1 encodes a length below 128 in one byte, and `both` is that short for P-256 and for P-384.
-    [&[0x30, both.len() as u8], &both[..]].concat()
+    EcdsaSig::from_private_components(BigNum::from_slice(r)?, BigNum::from_slice(s)?)?.to_der()
 }
 
-fn to_fixed(asn1: &[u8], half: usize) -> Option<Vec<u8>> {
-    let mut rest = asn1.get(2..)?;
-    let mut fixed = Vec::with_capacity(2 * half);
-    for _ in 0..2 {
-        let length = usize::from(*rest.get(1)?);
-        let number = without_zeros(rest.get(2..2 + length)?);
-        fixed.resize(fixed.len() + half.checked_sub(number.len())?, 0);
-        fixed.extend_from_slice(number);
-        rest = &rest[2 + length..];
-    }
-    Some(fixed)
+fn to_fixed(asn1: &[u8], half: u8) -> Result<Vec<u8>, ErrorStack> {
+    let signature = EcdsaSig::from_der(asn1)?;
+    Ok([signature.r().to_vec_padded(half.into())?, signature.s().to_vec_padded(half.into())?].concat())
+}
+
+/// Verifies with OpenSSL, because ring lacks this curve.
+fn is_signed_on_p521(public: &[u8], message: &[u8], asn1: &[u8]) -> Result<bool, ErrorStack> {
+    let (curve, mut context) = (EcGroup::from_curve_name(Nid::SECP521R1)?, BigNumContext::new()?);
+    let point = EcPoint::from_bytes(&curve, public, &mut context)?;
+    let key = EcKey::from_public_key(&curve, &point)?;
+    EcdsaSig::from_der(asn1)?.verify(&openssl::sha::sha512(message), &key)
 }
 
 #[cfg(test)]
@@ -308,6 +309,21 @@ mod tests {
     }
 
     #[test]
+    fn au_10_tokens_are_signed_with_p521_keys() {
+        let load = || {
+            let key = openssl::pkey::PKey::ec_gen("secp521r1").unwrap();
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, key.private_key_to_pem_pkcs8().unwrap()).unwrap();
+            let (private_key, ttl) = (Some(file.path().to_owned()), Duration::from_secs(300));
+            Jwt::load(Options { method: "ES512".into(), public_key: None, private_key, ttl }).unwrap()
+        };
+        let jwt = load();
+        let token = jwt.issue(&claims("alice", 7), NOW).unwrap();
+        assert_eq!(jwt.check(&token, NOW), Some(claims("alice", 7)));
+        assert_eq!(load().check(&token, NOW), None, "it is signed by another key");
+    }
+
+    #[test]
     fn a_token_that_etcd_has_made_is_accepted() {
         let secret = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&secret, "a secret").unwrap();
@@ -350,7 +366,7 @@ mod tests {
         let error_of = |options: Options| Jwt::load(options).unwrap_err();
         assert!(error_of(Options { public_key: other.public_key, ..one }).contains("is not the public key of"));
         assert!(error_of(Options { method: "RS256".into(), ..options("ES256", &dir) }).contains("not a key for RS256"));
-        assert!(error_of(Options { method: "ES512".into(), ..options("ES256", &dir) }).contains("sign-method"));
+        assert!(error_of(Options { method: "ES521".into(), ..options("ES256", &dir) }).contains("sign-method"));
         assert!(error_of(Options { method: "ES256".into(), ..Options::default() }).contains("priv-key"));
     }
 }
