@@ -5,6 +5,7 @@
 use std::future::ready;
 use std::io;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -46,6 +47,9 @@ const LEAVE_MAX: Duration = SPREAD.saturating_add(Duration::from_secs(5));
 /// The TLS handshakes under way in this process. They may use half of the connections, so that sockets without a
 /// certificate never reach the connection limit, at which all further clients would wait.
 static HANDSHAKES: LazyLock<Handshakes> = LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 2));
+/// The connections of the metrics listeners. The connection limit does not apply to them, so they have their own: a
+/// sixteenth of the file descriptors. They are evicted like handshakes, so that idle sockets keep no health check out.
+static PROBES: LazyLock<Handshakes> = LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 12));
 /// The first byte of a TLS handshake. No HTTP request begins with it.
 const TLS_FIRST_BYTE: u8 = 22;
 
@@ -105,6 +109,16 @@ struct ConnectionHandler {
 impl Front {
     /// Serves a connection until the client closes it. Once the drain begins, closes the connection gracefully.
     pub async fn serve(self, stream: Stream, drain: Drain) {
+        let (is_probe, address) = (self.services.is_none(), stream.address());
+        let served = pin!(self.serve_socket(stream, drain));
+        if !is_probe {
+            served.await;
+        } else if PROBES.run(address, served).await.is_err() {
+            tracing::debug!("a connection to the metrics listener was closed, because there are too many");
+        }
+    }
+
+    async fn serve_socket(self, stream: Stream, drain: Drain) {
         let address = stream.address().map(|address| address.to_string().into());
         let client = Credentials { address, ..Credentials::default() };
         match stream {
@@ -218,7 +232,9 @@ pub async fn admitted(
     let (address, mut stream) = (stream.address(), stream.bare());
     let Some(tls) = tls else { return Ok((stream, Security::default())) };
     if also_plain {
-        let first = tokio::time::timeout(BEGIN_MAX, stream.read_u8()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        // A silent socket may be a handshake, so it counts as one.
+        let first = tokio::time::timeout(BEGIN_MAX, HANDSHAKES.run(address, stream.read_u8())).await;
+        let first = first.map_err(|_| io::ErrorKind::TimedOut)???;
         stream = Box::new(Replaying::new(vec![first], stream));
         if first != TLS_FIRST_BYTE {
             return Ok((stream, Security::default()));

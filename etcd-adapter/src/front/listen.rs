@@ -179,7 +179,8 @@ impl ClientListener {
 
     /// Accepts connections until the drain begins.
     pub async fn serve(self: Arc<ClientListener>, front: Front, threads: Arc<Threads>, drain: Drain) {
-        // The connection limit does not apply to a listener that serves only health checks and metrics.
+        // The connection limit does not apply to a listener that serves only health checks and metrics, which has a limit
+        // of its own.
         let is_limited = front.services.is_some();
         loop {
             let accepted = async {

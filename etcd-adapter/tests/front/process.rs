@@ -183,7 +183,12 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
     command.arg("--advertise-client-urls=http://127.0.0.1:0");
     command.arg(format!("--listen-metrics-urls=unix://{}", socket.display()));
     let (_process, address) = tokio::task::spawn_blocking(|| start_as(command)).await.unwrap();
-    let mut clients = Vec::new();
+    // Idle connections to the metrics listener must neither take all file descriptors nor keep health checks out.
+    let (mut clients, mut idle) = (Vec::new(), Vec::new());
+    for _ in 0..FILES_MAX {
+        idle.push(UnixStream::connect(&socket).await.unwrap());
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
     for _ in 0..FILES_MAX {
         clients.push(TcpStream::connect(&address).await.unwrap());
     }
@@ -200,7 +205,7 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
         // The first client connected before the adapter reached its limit on connections, so it is served. Once the
         // clients have closed their connections, the adapter has file descriptors for a new client.
         assert!(ask(clients.remove(0), "/health").await.starts_with("HTTP/1.1 200"));
-        drop(clients);
+        drop((clients, idle));
         assert!(ask_http1(&address, "/health").await.starts_with("HTTP/1.1 200"));
     };
     tokio::time::timeout(Duration::from_secs(30), checked).await.expect("health checks must still be answered");
