@@ -9,6 +9,8 @@ use http::HeaderMap;
 use journal_client::tls::common_name;
 use rustls::pki_types::CertificateDer;
 
+use crate::memory::Charges;
+
 /// The headers that may contain a token, in order of precedence.
 const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 /// A header that etcd's JSON gateway adds to the calls that it forwards. The connection's certificate is ignored for
@@ -35,15 +37,18 @@ pub struct Credentials {
     /// The remote address of the connection. Only for metrics, the log and the queue of logins. `None`
     /// for a unix socket.
     pub address: Option<Arc<str>>,
+    /// The memory of the connection, which gets the rank of the first user that is identified on it.
+    pub charges: Option<Charges>,
 }
 
 impl Credentials {
     /// Combines the headers of a call with the credentials of its connection.
     pub fn new(headers: &HeaderMap, connection: Credentials) -> Credentials {
         let token = TOKEN_HEADERS.iter().find_map(|name| headers.get(*name)).map(|value| token_of(value.as_bytes()));
-        let Credentials { common_name, address, .. } = connection;
+        let Credentials { common_name, address, charges, .. } = connection;
         let is_gateway = headers.contains_key(GATEWAY_HEADER);
-        Credentials { token, common_name: if is_gateway { CommonName::default() } else { common_name }, address }
+        let common_name = if is_gateway { CommonName::default() } else { common_name };
+        Credentials { token, common_name, address, charges }
     }
 
     pub fn of<T>(request: &tonic::Request<T>) -> Credentials {

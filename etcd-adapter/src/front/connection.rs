@@ -163,6 +163,7 @@ impl Front {
         I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let (transport, memory) = (self.transport, self.memory.account(client.address.clone()));
+        let client = Credentials { charges: Some(memory.charges.clone()), ..client };
         let leaving = drain.leaving().clone();
         let drain_timeout = async {
             leaving.cancelled().await;

@@ -5,7 +5,7 @@
 //!   inflated and decoded size until its call ends, or until its stream has handled it. Large messages wait for a
 //!   reservation in half of this part, see [`requests`]. Small responses and non-gRPC responses count until they are
 //!   sent. Each connection has an [`Account`] with a fair share, see [`Pool::share`]. While a connection exceeds its
-//!   share, its new requests are refused; the other connections are not affected.
+//!   share, its new requests are refused. Strangers cannot reduce the share of a user to nothing, see [`Rank`].
 //! - **Answers** (half): each response above [`TINY_BYTES`] reserves its memory with a [`Claim`] before it is built,
 //!   and waits if none is free. A [`ResponseMemory`] then holds the reservation until the client has read the response,
 //!   or until the unread response is dropped to free memory for waiting responses. See [`answers`].
@@ -28,7 +28,7 @@ use answers::AnswerMemory;
 pub use claim::{Claim, NoMemory, TINY_BYTES};
 pub use pool::{Account, Pool, PoolShare};
 use requests::{Address, RequestMemory};
-pub use requests::{Charge, ChargedBytes, Charges, Hold, Refused};
+pub use requests::{Charge, ChargedBytes, Charges, Hold, Rank, Refused};
 pub use sending::{READ_TIMEOUT, ResponseMemory, Sending};
 
 /// The memory budget of all clients together. Cheap to clone.

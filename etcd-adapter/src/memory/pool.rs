@@ -112,7 +112,7 @@ impl Account {
     pub fn set(&mut self, bytes: usize) {
         self.held = bytes;
         if bytes.abs_diff(self.counted) >= STEP_BYTES || (bytes == 0 && self.counted > 0) {
-            self.pool.replace(self.counted, bytes);
+            self.charges.replace(self.counted, bytes);
             self.counted = bytes;
         }
     }
@@ -124,7 +124,7 @@ impl Account {
 
     /// Whether this many bytes would be within the connection's fair share.
     pub fn allows(&self, bytes: usize) -> bool {
-        bytes <= STEP_BYTES || bytes <= self.pool.share()
+        bytes <= STEP_BYTES || bytes <= self.charges.share()
     }
 
     pub fn count_refused(&self) {
@@ -134,7 +134,7 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        self.pool.held.fetch_sub(self.counted, Ordering::Relaxed);
+        self.charges.replace(self.counted, 0);
     }
 }
 

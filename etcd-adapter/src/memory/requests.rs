@@ -9,9 +9,10 @@
 //! instead, which counts against the connection's fair share, and is refused above it.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -47,11 +48,24 @@ pub type Address = Option<Arc<str>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Refused;
 
+/// The kind of user that a connection has shown itself to be.
+///
+/// Fair shares alone do not protect a connection, because a client without credentials can fill the pool with the idle
+/// streams of many connections. So the connections of each rank also count in a pool of their own, which has half the
+/// size, and get their share from whichever pool gives more.
+#[derive(Debug, Clone, Copy)]
+pub enum Rank {
+    Tenant,
+    Root,
+}
+
 /// The memory for large request messages: half of the pool of the connections. A reservation counts in that pool, but
 /// is admitted by this half alone, so that large messages pass even if headers and open streams fill the pool.
 #[derive(Clone)]
 pub struct RequestMemory {
     pool: Arc<Pool>,
+    /// The pool of each [`Rank`].
+    ranks: [Arc<Pool>; 2],
     state: Arc<Mutex<State>>,
 }
 
@@ -115,13 +129,15 @@ impl RequestMemory {
             last: None,
             tickets: 0,
         };
-        RequestMemory { pool, state: Arc::new(Mutex::new(state)) }
+        let ranks = [(); 2].map(|()| Pool::new(pool.bytes_max() / 2));
+        RequestMemory { pool, ranks, state: Arc::new(Mutex::new(state)) }
     }
 
     /// The charges of a new connection from this address.
     pub fn charges(&self, address: Address) -> Charges {
         let (buffers, kept) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Charges(Arc::new(Connection { memory: self.clone(), address, buffers, kept }))
+        let (counted, rank) = (Mutex::new(0), OnceLock::new());
+        Charges(Arc::new(Connection { memory: self.clone(), address, buffers, kept, counted, rank }))
     }
 
     /// Checks a reservation until it ends, and evicts its call if the reservation is overdue while other messages wait.
@@ -163,9 +179,56 @@ struct Connection {
     buffers: AtomicUsize,
     /// Bytes in the holds of [`Charge::kept`].
     kept: AtomicUsize,
+    /// Bytes that the connection's holds and account have counted in the pool. Locked while `rank` is set.
+    counted: Mutex<usize>,
+    /// The pool of the connection's rank, which counts `counted`, too.
+    rank: OnceLock<Arc<Pool>>,
+}
+
+impl Connection {
+    /// The connection's fair share.
+    fn share(&self) -> usize {
+        self.memory.pool.share().max(self.rank.get().map_or(0, |pool| pool.share()))
+    }
+
+    /// Counts `bytes` in place of `before`.
+    fn replace(&self, before: usize, bytes: usize) {
+        let mut counted = self.counted.lock();
+        *counted = *counted + bytes - before;
+        self.memory.pool.replace(before, bytes);
+        if let Some(pool) = self.rank.get() {
+            pool.replace(before, bytes);
+        }
+    }
+}
+
+impl fmt::Debug for Charges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Charges").finish_non_exhaustive()
+    }
 }
 
 impl Charges {
+    pub(super) fn share(&self) -> usize {
+        self.0.share()
+    }
+
+    pub(super) fn replace(&self, before: usize, bytes: usize) {
+        self.0.replace(before, bytes);
+    }
+
+    pub fn has_rank(&self) -> bool {
+        self.0.rank.get().is_some()
+    }
+
+    /// Gives the connection this rank, unless it has one.
+    pub fn set_rank(&self, rank: Rank) {
+        let (pool, counted) = (&self.0.memory.ranks[rank as usize], self.0.counted.lock());
+        if self.0.rank.set(pool.clone()).is_ok() {
+            pool.replace(0, *counted);
+        }
+    }
+
     /// The charge of a new call. `transport` is woken if the call is evicted, and must then end the call.
     pub fn begin(&self, transport: Waker) -> Charge {
         let (received, evicted) = (AtomicUsize::new(0), AtomicBool::new(false));
@@ -330,15 +393,16 @@ impl Hold {
         if bytes == self.bytes {
             return Ok(());
         }
-        let Connection { memory: RequestMemory { pool, .. }, buffers, kept, .. } = &*self.connection;
-        let all = if self.is_kept { kept } else { buffers };
-        if bytes > self.bytes && all.load(Ordering::Relaxed) + (bytes - self.bytes) > HOLD_BYTES_MIN.max(pool.share()) {
-            pool.refused.add(1);
+        let connection = &*self.connection;
+        let all = if self.is_kept { &connection.kept } else { &connection.buffers };
+        let allowed = HOLD_BYTES_MIN.max(connection.share());
+        if bytes > self.bytes && all.load(Ordering::Relaxed) + (bytes - self.bytes) > allowed {
+            connection.memory.pool.refused.add(1);
             return Err(Refused);
         }
         all.fetch_add(bytes, Ordering::Relaxed);
         all.fetch_sub(self.bytes, Ordering::Relaxed);
-        pool.replace(self.bytes, bytes);
+        connection.replace(self.bytes, bytes);
         self.bytes = bytes;
         Ok(())
     }

@@ -9,6 +9,7 @@ use etcd_adapter::http2::frame::{self, PREFACE, flag, kind};
 use etcd_adapter::http2::fuzz;
 use futures::future::join_all;
 use prost::Message;
+use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{PutRequest, RangeRequest, WatchRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::transport::ask_http1;
+use crate::users::{CHEAP_BCRYPT, Client, connect};
 use crate::world::{PATIENCE, World, bytes, config, from};
 
 const MIB: usize = 1 << 20;
@@ -123,4 +125,38 @@ async fn incomplete_messages_do_not_lock_other_clients_out() {
     let long_key = RangeRequest { key: vec![b'k'; 2000].into(), ..Default::default() };
     world.range(long_key).await.unwrap();
     timeout(PATIENCE, world.put("k", &"v".repeat(MIB))).await.unwrap();
+}
+
+/// Opens watch streams that send nothing, until one is refused or `most` are open.
+async fn idle_streams(client: &Client, most: usize) -> Vec<impl Sized + use<>> {
+    let (mut watch, mut open) = (WatchClient::new(client.channel.clone()), Vec::new());
+    while open.len() < most {
+        let Ok(stream) = watch.watch(futures::stream::pending::<WatchRequest>()).await else { break };
+        open.push(stream);
+    }
+    open
+}
+
+#[tokio::test]
+async fn idle_streams_lock_out_no_user_of_a_higher_rank() {
+    let world = World::of(Config { memory_bytes: 32 * MIB, ..config(&[CHEAP_BCRYPT], "http://127.0.0.1:0") }).await;
+    let (root, alice) = connect(&world.adapter).enable_auth().await;
+    let mut open = Vec::new();
+    for (attacker, victim) in [(None, alice.token.clone()), (alice.token, root.token)] {
+        // In the end, a connection gets only the ten streams that it may always have.
+        loop {
+            let client = Client { token: attacker.clone(), ..connect(&world.adapter) };
+            client.put("a/1").await;
+            let streams = idle_streams(&client, usize::MAX).await;
+            let is_last = streams.len() <= 10;
+            open.push(streams);
+            if is_last {
+                break;
+            }
+        }
+        let victim = Client { token: victim, ..connect(&world.adapter) };
+        assert_eq!(victim.put("a/1").await, "");
+        let streams = idle_streams(&victim, 30).await;
+        assert_eq!((streams.len(), victim.put("a/1").await.as_str()), (30, ""));
+    }
 }

@@ -14,6 +14,7 @@ use tonic::Status;
 
 use crate::api::{Shared, status, status_of_refusal};
 use crate::auth::Credentials;
+use crate::memory::Rank;
 
 impl Shared {
     /// Identifies the client of a call: by its token, or else by its certificate. Returns a `Caller` with an empty user
@@ -22,16 +23,24 @@ impl Shared {
         if !self.replica.view.has_auth() {
             return Ok(Caller::default());
         }
-        if let Some(token) = &client.token {
-            return self.tokens.caller(self, token).await?.ok_or_else(|| status::INVALID_AUTH_TOKEN.into());
-        }
-        Ok(match &client.common_name.0 {
-            Some(name) if self.config.auth.by_certificate => Caller {
+        let caller = match (&client.token, &client.common_name.0) {
+            (Some(token), _) => self.tokens.caller(self, token).await?.ok_or(status::INVALID_AUTH_TOKEN)?,
+            (None, Some(name)) if self.config.auth.by_certificate => Caller {
                 user: name.to_string(),
                 revision: self.replica.view.with_state(|state| state.auth().revision()),
             },
-            _ => Caller::default(),
-        })
+            _ => return Ok(Caller::default()),
+        };
+        if let Some(charges) = client.charges.as_ref().filter(|charges| !charges.has_rank()) {
+            self.replica.view.with_state(|state| {
+                if state.auth().check_root(&caller).is_ok() {
+                    charges.set_rank(Rank::Root);
+                } else if state.auth().check_exists(&caller).is_ok() {
+                    charges.set_rank(Rank::Tenant);
+                }
+            });
+        }
+        Ok(caller)
     }
 
     /// Identifies the client, and checks a permission against the replicated state. If the call reads data afterwards,
