@@ -124,6 +124,7 @@ impl Adapter {
         let mut tasks = Tasks::new(stop.clone());
         let threads = Arc::new(Threads::start(config.serving_threads, GRACE, &env.liveness)?);
         warn_of_peers(&config);
+        warn_of_plaintext(&config);
         self_signed::ensure(&config)?;
         let tls = certificates(config.tls.as_ref())?;
         let peer_tls = certificates(config.peers.tls.as_ref())?;
@@ -345,6 +346,14 @@ pub fn is_for_good(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(EndReason::Replaced))
         || matches!(error.downcast_ref(), Some(Fatal::Removed))
         || error.is::<name::InUse>()
+}
+
+fn warn_of_plaintext(config: &Config) {
+    if config.tls.as_ref().is_some_and(|tls| tls.clients.is_some()) {
+        for url in config.listen_client.iter().filter(|url| !url.tls) {
+            tracing::warn!(url = url.text.as_str(), "this client URL has no TLS, so its clients need no certificate");
+        }
+    }
 }
 
 fn warn_of_peers(config: &Config) {
