@@ -55,8 +55,7 @@ pub fn names_adapters(from: &str) -> bool {
 /// An adapter that has answered.
 struct Asked<'a> {
     url: &'a str,
-    client: MaintenanceClient<Channel>,
-    token: Option<AsciiMetadataValue>,
+    channel: Channel,
     cluster: u64,
     revision: i64,
     /// The next position to apply.
@@ -95,9 +94,11 @@ impl Access {
         );
         // Compare revisions first, because positions begin anew with each restore, while revisions only rise.
         let furthest = asked.into_iter().max_by_key(|it| (it.revision, it.position));
-        let mut furthest = furthest.context("no adapter could be asked")?;
+        let furthest = furthest.context("no adapter could be asked")?;
+        // Log in again, because a token from a login without a journal may have expired during the wait for the others.
+        let saved = async { furthest.save(&self.log_in(furthest.channel.clone()).await?, work).await };
         // If the transfer fails, do not fall back to another adapter, because that one may lack acknowledged writes.
-        let file = furthest.save(work).await.with_context(|| format!("cannot get a snapshot from {}", furthest.url))?;
+        let file = saved.await.with_context(|| format!("cannot get a snapshot from {}", furthest.url))?;
         Ok(Fetched { file, url: furthest.url.to_owned(), revision: furthest.revision, silent })
     }
 
@@ -112,11 +113,11 @@ impl Access {
         };
         let channel = channel(address.trim_end_matches('/'), Arc::new(TcpConnector::new(tls, true)?), &options)?;
         let token = self.log_in(channel.clone()).await?;
-        let mut client = MaintenanceClient::new(channel);
+        let mut client = MaintenanceClient::new(channel.clone());
         let status = call(client.status(request(StatusRequest {}, &token))).await?;
         let header = status.header.context("its status has no header")?;
         let (cluster, revision) = (header.cluster_id, header.revision);
-        Ok(Asked { url, client, token, cluster, revision, position: status.raft_applied_index.saturating_add(1) })
+        Ok(Asked { url, channel, cluster, revision, position: status.raft_applied_index.saturating_add(1) })
     }
 
     /// Returns a token, or `None` if there is no `--user` or authentication is not enabled.
@@ -137,8 +138,9 @@ impl Access {
 }
 
 impl Asked<'_> {
-    async fn save(&mut self, work: &Path) -> anyhow::Result<File> {
-        let mut pieces = call(self.client.snapshot(request(SnapshotRequest {}, &self.token))).await?;
+    async fn save(&self, token: &Option<AsciiMetadataValue>, work: &Path) -> anyhow::Result<File> {
+        let mut client = MaintenanceClient::new(self.channel.clone());
+        let mut pieces = call(client.snapshot(request(SnapshotRequest {}, token))).await?;
         let mut file = BufWriter::new(tempfile::tempfile_in(work)?);
         let (mut line, mut bytes) = (None, 0);
         while let Some(piece) = timeout(TIMEOUT, pieces.message()).await.context("no answer")?.map_err(explain)? {
