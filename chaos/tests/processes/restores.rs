@@ -109,6 +109,28 @@ async fn a_lost_majority_loses_no_write_that_an_adapter_holds() {
     }
 }
 
+/// The adapter is killed before it flushes its store again.
+#[tokio::test]
+async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
+    let site = Site::start(1, 1).await;
+    let (adapter, dry_run) = (&site.deployment.adapters[0], ["--file=unused", "--dry-run"]);
+    let dir = adapter.dir().display().to_string();
+    site.put("flushed").await;
+    adapter.stop(TIMEOUT).await;
+    assert!(!site.restore(&dir, &dry_run).unwrap().contains("Not in this source"));
+    adapter.start().unwrap();
+    adapter.wait_ready(TIMEOUT).await.unwrap();
+    site.put("unflushed").await;
+    adapter.kill9();
+    site.lose_all_nodes().await;
+
+    let warns = |printed: String| printed.contains("Not in this source") || printed.contains(" 2 keys");
+    wait_until("the store is read with a warning", async || site.restore(&dir, &dry_run).is_ok_and(warns)).await;
+    adapter.start().unwrap();
+    let answers = async || site.restore(&url(adapter), &dry_run).is_ok_and(warns);
+    wait_until("the adapter is read with a warning", answers).await;
+}
+
 /// Both restores go onto new nodes, so the two journals have the same lineage, the same id and the same positions.
 #[tokio::test]
 async fn two_restores_of_one_source_do_not_splice_in_the_archive() {

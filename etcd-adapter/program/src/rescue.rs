@@ -1,7 +1,7 @@
 //! Fetches a snapshot from the furthest of some running adapters. This needs no journal, and so no majority.
 //!
 //! An adapter answers a write only after it has applied it. So the furthest of all adapters has every acknowledged
-//! write.
+//! write, unless it was killed and has lost the unflushed end of its store. Its status then names a later position.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -14,6 +14,7 @@ use etcd_adapter::transfer::Line;
 use futures::future::join_all;
 use journal_client::TcpConnector;
 use journal_client::transport::{Channel, ChannelOptions, channel};
+use proto::Position;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{AuthenticateRequest, SnapshotRequest, StatusRequest};
@@ -60,6 +61,8 @@ struct Asked<'a> {
     revision: i64,
     /// The next position to apply.
     position: u64,
+    /// The journal had entries below this position, as far as the adapter knows.
+    known: u64,
 }
 
 /// A snapshot in a file without a name, which the kernel deletes when the process ends.
@@ -70,6 +73,8 @@ pub struct Fetched {
     pub revision: i64,
     /// The adapters that could not be asked.
     pub silent: Vec<String>,
+    /// The highest position that an adapter knows of beyond its store.
+    pub known: Position,
 }
 
 impl Access {
@@ -92,6 +97,7 @@ impl Access {
             asked.windows(2).all(|pair| pair[0].cluster == pair[1].cluster),
             "these adapters belong to different clusters: name only those of the cluster that you want back"
         );
+        let known = Position(asked.iter().filter(|it| it.known > it.position).map(|it| it.known).max().unwrap_or(0));
         // Compare revisions first, because positions begin anew with each restore, while revisions only rise.
         let furthest = asked.into_iter().max_by_key(|it| (it.revision, it.position));
         let furthest = furthest.context("no adapter could be asked")?;
@@ -99,7 +105,7 @@ impl Access {
         let saved = async { furthest.save(&self.log_in(furthest.channel.clone()).await?, work).await };
         // If the transfer fails, do not fall back to another adapter, because that one may lack acknowledged writes.
         let file = saved.await.with_context(|| format!("cannot get a snapshot from {}", furthest.url))?;
-        Ok(Fetched { file, url: furthest.url.to_owned(), revision: furthest.revision, silent })
+        Ok(Fetched { file, url: furthest.url.to_owned(), revision: furthest.revision, silent, known })
     }
 
     async fn ask<'a>(&self, url: &'a str) -> anyhow::Result<Asked<'a>> {
@@ -117,7 +123,8 @@ impl Access {
         let status = call(client.status(request(StatusRequest {}, &token))).await?;
         let header = status.header.context("its status has no header")?;
         let (cluster, revision) = (header.cluster_id, header.revision);
-        Ok(Asked { url, channel, cluster, revision, position: status.raft_applied_index.saturating_add(1) })
+        let (position, known) = (status.raft_applied_index.saturating_add(1), status.raft_index.saturating_add(1));
+        Ok(Asked { url, channel, cluster, revision, position, known })
     }
 
     /// Returns a token, or `None` if there is no `--user` or authentication is not enabled.

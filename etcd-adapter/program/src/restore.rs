@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use etcd_adapter::config::LoadError;
+use etcd_adapter::failover::served;
 use etcd_adapter::replica::boot::{is_data_directory, read_stopped};
 use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_archive::moment::time;
 use etcd_archive::restore::{env, restore};
 use etcd_file::Reader;
 use journal_client::FillingKind;
+use proto::Position;
 
 use crate::archive::{JOURNAL_PREFIX, Past, When, connect, open};
 use crate::flags::JournalFlags;
@@ -201,14 +203,15 @@ impl Args {
     }
 
     async fn rescue(&self, work: &Path) -> anyhow::Result<Content> {
-        let Fetched { file, url, revision, silent } = self.access.fetch(&self.from, work).await?;
-        println!("Source: the adapter {url}. The furthest of all adapters has every acknowledged write.");
+        let Fetched { file, url, revision, silent, known } = self.access.fetch(&self.from, work).await?;
+        println!("Source: the adapter {url}. It is the furthest of those that answered.");
         if !silent.is_empty() {
             println!("May be lost: the last writes that were acknowledged by {}.", silent.join(", "));
         }
         let bytes = file.metadata()?.len();
         let content = import::read_database(Reader::new(file)?, None, bytes, work).await?;
         ensure!(content.state().revision() >= revision, "{url} sent an older state than it reported: try again");
+        print_lacking(&content, known);
         Ok(content)
     }
 }
@@ -219,8 +222,23 @@ fn read_stopped_adapter(dir: &Path) -> anyhow::Result<Content> {
     if let Some(dispute) = store.origin()?.and_then(|origin| origin.dispute) {
         println!("Prefer another adapter's store, because in this one {dispute}.");
     }
-    println!("May be lost: what other adapters hold beyond this store, and the last minute if this one was killed.");
-    Ok(Content::of_store(journal, store, state))
+    println!("May be lost: what other adapters hold beyond this store.");
+    let content = Content::of_store(journal, store, state);
+    if let Some((_, served)) = served::read(dir).filter(|(key, _)| *key == journal.key) {
+        print_lacking(&content, served);
+    }
+    Ok(content)
+}
+
+/// Warns if the content ends below `known`, a position that its journal is known to have reached.
+fn print_lacking(content: &Content, known: Position) {
+    if let Some(source) = content.source.filter(|source| source.position < known) {
+        println!(
+            "Not in this source: the positions {} to {known}, which may hold acknowledged writes. A remaining node or \
+             the archive may have them: see lost-majority.md.",
+            source.position
+        );
+    }
 }
 
 fn write_file(content: &Content, path: &Path) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use journal_client::{Description, Journal, MemoryJournal};
+use journal_client::{Description, Journal, MemoryJournal, Tail};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::sync::watch;
@@ -30,6 +30,7 @@ use super::view::View;
 use super::watch::{CatchUpReader, Hub};
 use super::{Replica, boot};
 use crate::config::{Config, Source};
+use crate::failover::served;
 use crate::memory::Budget;
 use crate::metrics::Metrics;
 use crate::process::tasks::Tasks;
@@ -114,9 +115,12 @@ impl Replica {
         let (cluster_id, member) = (state.cluster(), state.member_named(&config.name).map(|member| member.id));
         // The replica's parts need a journal, but never use this one, because their tasks do not run.
         let journal: Arc<dyn Journal> = Arc::new(MemoryJournal::new(record.name));
+        // The store of a killed adapter lacks entries that its clients have seen. Status shows that as the tail.
+        let served = env.data_directory.is_none().then(|| served::read(&config.data_dir)).flatten();
+        let served = served.filter(|(key, _)| *key == record.identity.key).map(|(_, served)| served);
         let mut replayed = ReplayedReplica {
             description: journal.describe().await?,
-            tail: journal.check_tail().await?,
+            tail: Tail { tail: served.unwrap_or(state.applied()), ..journal.check_tail().await? },
             entries: journal.clone(),
             journal,
             applier: Applier::new(state, store, record.identity.key, env.drive),
