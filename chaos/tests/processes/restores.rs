@@ -171,6 +171,9 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
     wait_until("the archiver stops", async || archiver.ended().is_some()).await;
     site.put("undone").await;
     assert!(site.restore(&snapshot, &[]).unwrap_err().contains("add --replace"));
+    assert!(site.restore(&snapshot, &["--replace", "--journal=typo"]).unwrap_err().contains("--journal kubernetes"));
+    let node = site.cluster().node(0).dir().display().to_string();
+    assert!(site.restore(&node, &["--replace"]).unwrap_err().contains("journal salvage"));
     for flags in [&["--replace", "--dry-run"][..], &["--replace"]] {
         serves(adapter, &["undone"], &[]).await;
         let printed = site.restore(&snapshot, flags).unwrap();

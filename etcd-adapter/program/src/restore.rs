@@ -14,6 +14,7 @@ use etcd_adapter::replica::boot::{is_data_directory, read_stopped};
 use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_archive::moment::time;
 use etcd_archive::restore::{env, restore};
+use etcd_archive::store::Archive;
 use etcd_file::Reader;
 use journal_client::FillingKind;
 use proto::Position;
@@ -109,10 +110,12 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let print = &mut |line| println!("{line}");
     if args.dry_run {
         let replaced = destination.check().await?;
+        destination.check_name(&content).await?;
         destination.report_loss(&content, replaced.as_ref(), print).await;
         println!("{DRY_RUN}");
         return Ok(());
     }
+    destination.check_name(&content).await?;
     destination.announce_loss(print);
     let published = import::publish(&destination, &mut content).await?;
     println!("The journal `{name}` is published, as of {} UTC.", time(published.description.generation));
@@ -122,7 +125,12 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     // Delete the copy of the data first, because counting the lost writes may take long, and may be interrupted.
     drop(work);
     destination.report_loss(&content, published.closed.as_ref(), print).await;
-    if args.replace {
+    if args.replace && content.source.is_none() && published.closed.is_none() {
+        println!(
+            "Next: stop each adapter, move its data directory away, and start it again. Give the archiver another \
+             --to. Then start the API servers."
+        );
+    } else if args.replace {
         println!("Next: running adapters and the archiver follow by themselves. Start the API servers.");
     } else {
         println!(
@@ -195,6 +203,14 @@ impl Args {
             }
             anyhow::Ok(nodes)
         };
+        if Path::new(&self.from).is_dir() {
+            ensure!(
+                !Archive::open(&self.from)?.timelines().await?.is_empty(),
+                "{} holds no archive, and is no data directory of an adapter (with `record.json`) or of etcd (with \
+                 `member`). For a node's data directory, use `journal salvage`",
+                self.from
+            );
+        }
         let Past { journal, end, history, generation_max } = open(&self.from, &self.when, nodes).await?;
         println!("Source: {}, with the journal `{}` as it was at {end}.", self.from, history.name);
         let mut content = restore(journal, &history, &env(work)).await?;

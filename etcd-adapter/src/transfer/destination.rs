@@ -5,7 +5,7 @@
 //! runs it too.
 
 use anyhow::{Context, ensure};
-use journal_client::{Cluster, Description, Error, FillingKind, Journal, NewFilling, Published, TrimPolicy};
+use journal_client::{Cluster, Description, Error, FillingKind, Journal, NewFilling, Published, Stage, TrimPolicy};
 use proto::{JournalName, Position};
 
 use super::{Content, FIRST, Progress, loss};
@@ -33,6 +33,10 @@ impl Destination {
                      certificate (--journal-ca-file, --journal-cert-file, --journal-key-file). If a majority is lost \
                      for good, start new nodes, and run this command again (see lost-majority.md)"
                 }
+                Error::Refused(ref refusal) if refusal.reason.is_transient() => {
+                    "the nodes are not ready: see `journal status`. New nodes form no cluster while a node runs on an \
+                     old data directory (see lost-majority.md)"
+                }
                 _ => "cannot list the journals of the cluster",
             };
             anyhow::Error::new(error).context(advice)
@@ -48,6 +52,25 @@ impl Destination {
         );
         let described = self.cluster.journal_with_id(holder.id).describe().await;
         Ok(Some(described.with_context(|| format!("cannot describe the journal `{name}`"))?))
+    }
+
+    /// Fails if a replacement would replace nothing, while the content's own journal runs on these nodes under another
+    /// name. Its adapters would not follow, so the restore would only seem to succeed.
+    pub async fn check_name(&self, content: &Content) -> anyhow::Result<()> {
+        let Some(source) = content.source.filter(|_| self.kind == FillingKind::Replacement) else { return Ok(()) };
+        let (name, journals) = (&self.name, self.cluster.admin().list().await?);
+        let own = journals.iter().find(|it| {
+            it.stage == Stage::Published
+                && (it.lineage, it.generation) == (source.journal.lineage, source.journal.generation)
+        });
+        if let Some(own) = own.map(|it| &it.name) {
+            ensure!(
+                journals.iter().any(|it| it.name == name.as_str()),
+                "there is no journal `{name}` to replace, and the source comes from `{own}`: pass --journal {own}, or \
+                 leave out --replace to make a separate cluster"
+            );
+        }
+        Ok(())
     }
 
     /// Fills a journal with this content, and publishes it. Then reports what may be lost, line by line.

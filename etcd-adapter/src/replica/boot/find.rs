@@ -292,7 +292,8 @@ pub(super) fn check_continues(record: &Record, description: &Description) -> Res
         )
     } else {
         format!(
-            "the journal `{name}` is not a replacement of the journal `{}` that this adapter has run on: {RESTORE}",
+            "the journal `{name}` is not a replacement of the journal `{}` that this adapter has run on: {RESTORE}. \
+             If the new journal has the data that you want, move this adapter's data directory away instead",
             record.name
         )
     }))
