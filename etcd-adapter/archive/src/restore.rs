@@ -30,9 +30,11 @@ pub async fn choose(archive: &Archive, name: Option<&str>, moment: Moment) -> an
     }
     let mut candidates = Vec::new();
     for (timeline, record) in &timelines {
-        let replaces = |(later, record): &(Timeline, Option<JournalRecord>)| {
-            let stands_in = record.as_ref().is_some_and(|record| record.replaces.contains(&timeline.lineage.0));
-            later.generation > timeline.generation && (later.lineage == timeline.lineage || stands_in)
+        let replaces = |(later, its): &(Timeline, Option<JournalRecord>)| {
+            let stands_in = its.as_ref().is_some_and(|its| its.replaces.contains(&timeline.lineage.0));
+            // A journal that was filled from this one under another name has its lineage, but runs beside it.
+            let has_name = its.as_ref().zip(record.as_ref()).is_none_or(|(its, record)| its.name == record.name);
+            has_name && later.generation > timeline.generation && (later.lineage == timeline.lineage || stands_in)
         };
         if !timelines.iter().any(replaces) {
             let contents = archive.contents(*timeline).await?;
@@ -79,4 +81,21 @@ pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> anyhow::Result<Conf
 /// The environment of an adapter that keeps its store in a directory below `work`.
 pub fn env(work: &Path) -> Env {
     Env { data_directory: Some(Arc::new(Directory::below(work))), ..Env::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use journal_client::MemoryJournal;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_journal_of_another_name_does_not_replace_a_timeline() {
+        let archive = Archive::open("memory:///shared").unwrap();
+        let prod = MemoryJournal::new("prod").describe().await.unwrap();
+        let staging = Description { name: "staging".into(), generation: prod.generation + 1, ..prod.clone() };
+        let timeline = archive.begin(&prod).await.unwrap();
+        archive.begin(&staging).await.unwrap();
+        assert_eq!(choose(&archive, Some("prod"), Moment::Newest).await.unwrap().0, timeline);
+    }
 }
