@@ -15,7 +15,7 @@ use openssl::nid::Nid;
 use openssl::pkey::{PKey, Private};
 use openssl::rsa::Rsa;
 use openssl::ssl::{Ssl, SslContext, SslMethod, SslStream, SslVersion};
-use openssl::x509::extension::{BasicConstraints, ExtendedKeyUsage, SubjectAlternativeName};
+use openssl::x509::extension::{BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectAlternativeName};
 use openssl::x509::{X509, X509Name};
 
 use crate::world::{PATIENCE, start};
@@ -25,9 +25,11 @@ use crate::world::{PATIENCE, start};
 pub struct Kind {
     pub key: fn() -> PKey<Private>,
     pub digest: fn() -> MessageDigest,
-    /// A certificate of version 1 has no extensions, so the next three fields do not apply to it.
+    /// A certificate of version 1 has no extensions, so the next four fields do not apply to it.
     pub is_version_1: bool,
     pub is_ca: bool,
+    /// Whether the key usage forbids signing certificates.
+    pub must_not_issue: bool,
     /// An IP address.
     pub host: Option<&'static str>,
     pub usages: &'static [&'static str],
@@ -39,6 +41,7 @@ pub const USUAL: Kind = Kind {
     digest: MessageDigest::sha256,
     is_version_1: false,
     is_ca: false,
+    must_not_issue: false,
     host: None,
     usages: &[],
     is_expired: false,
@@ -81,6 +84,9 @@ impl Kind {
                 constraints.ca();
             }
             builder.append_extension(constraints.critical().build().unwrap()).unwrap();
+            if self.must_not_issue {
+                builder.append_extension(KeyUsage::new().digital_signature().build().unwrap()).unwrap();
+            }
             if let Some(host) = self.host {
                 let names = SubjectAlternativeName::new().ip(host).build(&builder.x509v3_context(None, None));
                 builder.append_extension(names.unwrap()).unwrap();
@@ -193,7 +199,11 @@ async fn srv_5_client_certificates_that_etcd_refuses_are_refused() {
     let adapter = start_with(dir.path(), &USUAL.make("server", Some(&ca)), &[&ca, &pinned], &[]).await;
     assert!(serves(&adapter, Some(&USUAL.make("a", Some(&ca)))) && !serves(&adapter, None));
     let for_servers = Kind { usages: &["serverAuth"], ..CA };
+    let restricted = Kind { must_not_issue: true, ..CA }.make("a", Some(&ca));
+    assert!(serves(&adapter, Some(&restricted)));
     let clients = [
+        ("issued against the key usage", USUAL.make("root", Some(&restricted))),
+        ("a weak curve", Kind { key: || on_curve(Nid::SECP112R1), ..USUAL }.make("a", Some(&ca))),
         ("expired", Kind { is_expired: true, ..VERSION_1 }.make("a", Some(&ca))),
         ("self-signed", CA.make("a", None)),
         ("self-signed with the authority's name", CA.make("ca", None)),

@@ -64,7 +64,7 @@ impl Scheme {
         let key = X509::from_der(certificate)?.public_key()?;
         let is_allowed = match self.1 {
             // In TLS 1.2 the scheme names only the hash, and not the curve.
-            Method::Ecdsa(_) if !tls13 => key.id() == Id::EC,
+            Method::Ecdsa(_) if !tls13 => key.id() == Id::EC && key.security_bits() >= SECURITY_BITS_MIN,
             Method::RsaPkcs1 if tls13 => false,
             _ => self.fits(&key),
         };

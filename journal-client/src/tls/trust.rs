@@ -58,7 +58,7 @@ impl Trust {
             stores.push(store_of(&der).map_err(|why| unusable(&why))?);
             let parsed = parse(&der).ok_or_else(|| unusable(&"a certificate is malformed"))?;
             subjects.push(DistinguishedName::from(parsed.subject().as_raw().to_vec()));
-            if parsed.is_ca() {
+            if parsed.is_ca() && may_sign(&der) {
                 // An authority that rustls cannot read is left to OpenSSL.
                 roots.add_parsable_certificates([der.clone()]);
             }
@@ -104,6 +104,10 @@ impl Trust {
         intermediates: &[CertificateDer<'_>],
         usage: X509ExtendedKeyUsage,
     ) -> Result<(), Error> {
+        // rustls ignores key usages, so it would let a client with `CA:TRUE` issue what its authority has forbidden.
+        let by_rustls = by_rustls.and_then(|()| {
+            if intermediates.iter().all(may_sign) { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
+        });
         if by_rustls.is_ok() && self.revoked.is_empty() {
             return Ok(());
         }
@@ -161,6 +165,12 @@ impl Trust {
         }
         Ok(Some(refusal))
     }
+}
+
+/// Whether a certificate's key usage is absent, or includes signing certificates.
+fn may_sign(der: &CertificateDer<'_>) -> bool {
+    let Some(certificate) = parse(der) else { return false };
+    certificate.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
 }
 
 /// Translates OpenSSL's `X509_V_ERR_` numbers, so that the other side gets a telling alert.
