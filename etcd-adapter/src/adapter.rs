@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::BoxFuture;
-use journal_client::Journal;
+use journal_client::{Description, Journal};
 use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::time::Instant;
@@ -396,7 +396,7 @@ async fn begin(
     let (record, (replica, mut background)) = loop {
         let Found { journal, description } =
             wait_for_journal(&finder, refused.take(), process, health, listeners).await?;
-        let record = Record::of(&description);
+        let (record, tried) = (Record::of(&description), description.clone());
         let wrapped = env.wrap_journal.as_ref().map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
         let started = tokio::select! {
             biased;
@@ -405,7 +405,7 @@ async fn begin(
         };
         match started.map_err(anyhow::Error::downcast::<CannotContinue>) {
             Ok(started) => break (record, started),
-            Err(Ok(why)) => refused = Some((record, why)),
+            Err(Ok(why)) => refused = Some((tried, why)),
             Err(Err(error)) => {
                 if matches!(error.downcast_ref(), Some(Fatal::Removed)) {
                     boot::leave(config, env, &*journal).await;
@@ -428,11 +428,17 @@ async fn begin(
     Ok((shared, background))
 }
 
+fn offers_nothing_new(found: &Description, tried: &Description) -> bool {
+    let newest = |it: &Description| it.checkpoints.iter().filter_map(|it| Some(it.registered?.position)).max();
+    found.identity() == tried.identity() && newest(found) <= newest(tried)
+}
+
 /// Looks for a journal that the adapter may run on, for as long as it takes, and hands out the store meanwhile.
-/// `refused` is a journal that the store does not fit, with the reason. Only another journal ends that trouble.
+/// `refused` is a journal that the store does not fit, with the reason. Only another journal or a newer
+/// checkpoint can end that trouble.
 async fn wait_for_journal(
     finder: &Finder,
-    refused: Option<(Record, CannotContinue)>,
+    refused: Option<(Description, CannotContinue)>,
     process: Process<'_>,
     health: &Arc<Health>,
     listeners: &[(Arc<ClientListener>, Front)],
@@ -442,7 +448,9 @@ async fn wait_for_journal(
     let (mut offline, mut is_opened, mut logged) = (None::<Offline>, false, String::new());
     loop {
         let step = match (finder.find(config, env).await?, &refused) {
-            (Ok(found), Some((record, why))) if record.is_of(&found.description) => Step::Refused(why.0.clone()),
+            (Ok(found), Some((tried, why))) if offers_nothing_new(&found.description, tried) => {
+                Step::Refused(why.0.clone())
+            }
             (Err(step), _) => step,
             (Ok(found), _) => {
                 progress.enter(Step::Finding);

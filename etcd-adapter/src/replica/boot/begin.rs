@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{Description, Error, Journal, Registered, Tail, TailError};
@@ -162,10 +162,12 @@ impl Sources<'_> {
         }
         let start = tail_of(&**self.journal).await.start;
         let checkpoint = if unusable.is_empty() { "no checkpoint" } else { "no checkpoint that can be used" };
-        bail!(
+        let why = format!(
             "the journal begins at {start} and has {checkpoint}: nothing could fill the store in {place}, and nothing \
              was deleted"
-        )
+        );
+        ensure!(!has_old, CannotContinue(format!("{why}; wait for another adapter's checkpoint, or {RESTORE}")));
+        bail!(why)
     }
 
     /// Opens the local store, and checks that the adapter can follow the journal from the store's state.

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 
 use self::checkpoint::Checkpoints;
 use super::directory::Directory;
+use super::find::RESTORE;
 use super::*;
 use crate::replica::apply::Applier;
 use crate::replica::env::Drive;
@@ -145,6 +146,7 @@ async fn a_store_ahead_of_its_journal_is_never_deleted() {
     let unread = || Some(StoreError::Engine("too many open files".into()));
     for (filled_from, trouble, started_on, expected_error) in [
         (journal("a", 3).await, nothing(), &trimmed, "the journal begins at 6 and has no checkpoint"),
+        (journal("a", 3).await, nothing(), &trimmed, RESTORE),
         (journal("b", 7).await, nothing(), &trimmed, "its entry at 7 differs"),
         (journal("a", 10).await, nothing(), &whole, "has applied up to 11, and the journal ends at 10"),
         (journal("a", 3).await, unread(), &whole, "too many open files"),
