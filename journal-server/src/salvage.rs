@@ -169,7 +169,8 @@ impl Salvage<'_> {
                 state::TrimPolicy::Free => TrimPolicy::Free,
                 state::TrimPolicy::Checkpointed => TrimPolicy::Checkpointed,
             },
-            first: Position(start.saturating_sub(LEADERS_MAX).max(1)),
+            // A trimmed journal must not begin at 1, because readers take such a journal for the whole history.
+            first: Position(start.saturating_sub(LEADERS_MAX).max(if start > 2 { 2 } else { 1 })),
             parent,
             kind: FillingKind::Replacement,
             source: Some(JournalIdentity { key, lineage: Lineage(record.lineage), generation: record.generation }),
