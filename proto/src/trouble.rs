@@ -44,7 +44,7 @@ troubles! {
     DISK_LOSES_DATA = "disk-loses-data",
     DAMAGED = "damaged",
     FOLLOWER_BEHIND = "follower-behind",
-    JOURNAL_CLOSED = "journal-closed",
+    JOURNAL_STOPPED = "journal-stopped",
     NODE_FENCED = "node-fenced",
     NODE_REMOVED = "node-removed",
     NO_CLUSTER = "no-cluster",

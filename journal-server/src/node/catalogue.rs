@@ -99,7 +99,7 @@ impl Stops {
             self.count += 1;
             let pause = RETRY_MIN.saturating_mul(1 << (self.count - 1).min(16)).min(RETRY_MAX);
             self.due = Some(now + pause);
-            let (why, trouble, stops) = (why(), Trouble::JOURNAL_CLOSED, self.count);
+            let (why, trouble, stops) = (why(), Trouble::JOURNAL_STOPPED, self.count);
             tracing::warn!(%trouble, journal, stops, ?pause, "replica stopped, opening it again: {why}");
             let report = format!("{journal}: stopped {stops} times in a row: {why}");
             if stops < STOPS_UNTIL_NOT_LIVE {
@@ -433,7 +433,7 @@ impl Groups {
                 }
                 Err(_) if give_up.is_cancelled() => return None,
                 Err(error) => {
-                    let trouble = Trouble::JOURNAL_CLOSED;
+                    let trouble = Trouble::JOURNAL_STOPPED;
                     tracing::error!(
                         %trouble,
                         journal = record.name,

@@ -61,7 +61,7 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
     if !members.is_empty() && !members.contains_key(&groups.shared().node()) {
         return only(Trouble::NO_CLUSTER, "this node is not a member, as far as it knows");
     }
-    let closed = groups.closed().into_iter().map(|(id, why)| (id, (Trouble::JOURNAL_CLOSED, why)));
+    let closed = groups.closed().into_iter().map(|(id, why)| (id, (Trouble::JOURNAL_STOPPED, why)));
     let running = groups.all().into_iter().filter_map(|group| Some((group.id(), trouble_of(&group)?)));
     let name = |id: u64| groups.name_of(id).unwrap_or_else(|| format!("journal {id}"));
     let counted = closed.chain(running).filter(|(id, _)| groups.with_catalogue(|catalogue| counts(catalogue, *id)));
@@ -98,7 +98,7 @@ fn trouble_of(group: &Group) -> Option<(Trouble, String)> {
     let leads = status.role == Role::Leader;
     if status.role == Role::Stopped {
         let why = format!("it has stopped on this node: {}", status.fatal.unwrap_or_default());
-        return Some((Trouble::JOURNAL_CLOSED, why));
+        return Some((Trouble::JOURNAL_STOPPED, why));
     }
     if let Some(frozen) = group.replica().frozen() {
         return Some((Trouble::UPGRADE_NEEDED, frozen));
