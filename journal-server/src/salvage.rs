@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
+use futures::StreamExt;
 use journal_client::{
     Cluster, ContentHash, Entry, Error, FilledFrom, Filling, FillingKind, Journal, JournalIdentity, JournalInfo,
     NewFilling, Origin, Reason, Registered, RemoteJournal, TrimPolicy,
@@ -157,7 +158,7 @@ impl Salvage<'_> {
         let from = FilledFrom { key, position: Position(committed) };
         let holder = self.present.iter().find(|it| it.name == record.name).map(|it| (it.id, it.filled_from));
         if let Some((holder, filled_from)) = holder {
-            if filled_from == Some(from) && reaches(&self.cluster.journal_with_id(holder), end).await? {
+            if filled_from == Some(from) && ends_like(&self.cluster.journal_with_id(holder), &log).await? {
                 (self.report)(format!("{name} is already restored from this node, and is left unchanged"));
                 return Ok(holder);
             }
@@ -322,12 +323,22 @@ impl Salvage<'_> {
     }
 }
 
-/// Whether a journal is open, and has all positions below `end`.
-async fn reaches(journal: &RemoteJournal, end: u64) -> anyhow::Result<bool> {
-    match journal.check_tail().await {
-        Err(Error::Refused(why)) if why.reason == Reason::Closed => Ok(false),
-        tail => Ok(tail?.tail.0 >= end),
-    }
+/// Whether a journal is open, and has the last entry of this log at its position. The tail alone proves nothing, because
+/// a journal that was restored from a reader's state numbers its entries anew.
+async fn ends_like(journal: &RemoteJournal, log: &Log) -> anyhow::Result<bool> {
+    let end = end_of(log);
+    let tail = match journal.check_tail().await {
+        Err(Error::Refused(why)) if why.reason == Reason::Closed => return Ok(false),
+        tail => tail?,
+    };
+    let last = log.read_blocking(end.saturating_sub(1).max(log.first_position()), end, WINDOW_BYTES)?.pop();
+    let Some(last) = last.filter(|last| (tail.start.0..tail.tail.0).contains(&last.id.position)) else {
+        return Ok(tail.tail.0 >= end);
+    };
+    let position = Position(last.id.position);
+    let run = journal.tail(position).await?.next().await.context("the journal's stream ended")??;
+    let there = run.entries.into_iter().find(|entry| entry.position == position).map(|entry| entry.payload);
+    Ok(there.unwrap_or_default() == if is_client_entry(&last) { last.body } else { Bytes::new() })
 }
 
 fn is_client_entry(entry: &LogEntry) -> bool {
