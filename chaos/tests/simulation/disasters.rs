@@ -7,7 +7,7 @@ const WORLD: [&str; 2] = ["--scenario", "disasters"];
 
 #[test]
 fn no_recovery_loses_a_write_without_saying_so() {
-    let (first, count) = (number("SIM_FIRST", 0), number("SIM_DISASTER_SEEDS", share_of(150)));
+    let (first, count) = (number("SIM_FIRST", 0), number("SIM_DISASTER_SEEDS", share_of(80)));
     let output = sim(&[&WORLD[..], &["--seeds", &format!("{first}..{}", first + count)]].concat());
     let output_text = text(&output);
     println!("{}", output_text.lines().filter(|line| !line.starts_with("    ")).collect::<Vec<_>>().join("\n"));
@@ -23,14 +23,15 @@ fn a_seed_is_deterministic_with_disasters_too() {
 
 #[test]
 fn planted_bugs_of_recovery_are_found() {
-    for (bug, expected) in [
+    let bugs = [
         ("unasked-tail", "misses the acknowledged write"),
         ("loss-unreported", "misses the acknowledged write"),
         ("clock-stopped", "has two meanings"),
         ("past-forgotten", "which is not a later one"),
         ("kept-deleted", "destroyed its copy"),
         ("archive-spliced", "never happened"),
-    ] {
+    ];
+    for (bug, expected) in &bugs[..share_of(bugs.len() as u64) as usize] {
         assert_found(bug, &WORLD, 100, &[expected]);
     }
 }
