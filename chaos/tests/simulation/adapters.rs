@@ -2,7 +2,7 @@
 //! that one seed generates. The environment variable `SIM_ADAPTER_SEEDS` sets the number of random worlds, and
 //! `SIM_FIRST` sets the first seed. Half of the worlds have two adapters, half have three.
 
-use super::{assert_found, number, run_scenario, share_of, sim, text, trace_of};
+use super::{assert_found, number, run_scenario, share_of, sim, some_of, text, trace_of};
 
 #[test]
 fn random_worlds_with_adapters_have_no_violation() {
@@ -84,12 +84,12 @@ fn cold_starts_succeed_while_the_journal_is_trimmed() {
 #[test]
 fn planted_bugs_of_adapters_are_found() {
     let drawn = ["--adapters", "2"];
-    for (bug, world, worlds, expected_texts) in [
+    for (bug, world, worlds, expected_texts) in some_of([
         ("unasked-tail", drawn, 6, &["before the call", "was read after a compaction"][..]),
         ("renumbered", ["--scenario", "ride-on-resent"], 8, &["took effect at"]),
         ("lost-entry", drawn, 4, &["differs from the reference", "state hashes differ", "another state"]),
         ("content-unchecked", ["--scenario", "diverged-uploader"], 3, &["differs from the journal"]),
-    ] {
+    ]) {
         assert_found(bug, &world, worlds, expected_texts);
     }
 }

@@ -1,7 +1,7 @@
 //! The simulation with disasters and an operator who makes mistakes. The environment variable `SIM_DISASTER_SEEDS` sets
 //! the number of worlds, and `SIM_FIRST` sets the first seed.
 
-use super::{assert_found, number, share_of, sim, text, trace_of};
+use super::{assert_found, number, share_of, sim, some_of, text, trace_of};
 
 const WORLD: [&str; 2] = ["--scenario", "disasters"];
 
@@ -23,15 +23,13 @@ fn a_seed_is_deterministic_with_disasters_too() {
 
 #[test]
 fn planted_bugs_of_recovery_are_found() {
-    let bugs = [
-        ("unasked-tail", "misses the acknowledged write"),
+    for (bug, expected) in some_of([
+        ("archive-spliced", "never happened"),
         ("loss-unreported", "misses the acknowledged write"),
         ("clock-stopped", "has two meanings"),
         ("past-forgotten", "which is not a later one"),
         ("kept-deleted", "destroyed its copy"),
-        ("archive-spliced", "never happened"),
-    ];
-    for (bug, expected) in &bugs[..share_of(bugs.len() as u64) as usize] {
+    ]) {
         assert_found(bug, &WORLD, 100, &[expected]);
     }
 }

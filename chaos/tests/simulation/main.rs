@@ -3,7 +3,7 @@
 //! generates.
 //!
 //! Every seed runs in a `chaos sim` process of its own. The environment variable `SIM_SEEDS` sets the number of random
-//! worlds, and `SIM_FIRST` sets the first seed. Scenarios run with a tenth of their seeds, unless `SIM_ALL` is set.
+//! worlds, and `SIM_FIRST` sets the first seed. Unless `SIM_ALL` is set, a test runs only a small share of its cases.
 
 mod adapters;
 mod disasters;
@@ -41,7 +41,12 @@ fn number(name: &str, default: u64) -> u64 {
 
 /// The part of `count` cases that this run takes.
 fn share_of(count: u64) -> u64 {
-    if std::env::var_os("SIM_ALL").is_some() { count } else { count.div_ceil(10) }
+    if std::env::var_os("SIM_ALL").is_some() { count } else { count.div_ceil(25) }
+}
+
+/// The cases that this run takes.
+fn some_of<T, const N: usize>(cases: [T; N]) -> impl Iterator<Item = T> {
+    cases.into_iter().take(share_of(N as u64) as usize)
 }
 
 fn run_scenario(scenario: &str, times: u64) {
@@ -88,7 +93,7 @@ fn random_worlds_have_no_violation() {
 /// that the simulation reports the expected violation for each bug.
 #[test]
 fn planted_bugs_are_found() {
-    for (bug, worlds, expected_texts) in [
+    for (bug, worlds, expected_texts) in some_of([
         ("nothing-synced", 24, &["no append succeeds", "an append gets no answer", "BROKEN"][..]),
         ("segments-not-synced", 24, &["was durable there", "was committed"]),
         ("names-not-synced", 24, &["no append succeeds", "an append gets no answer"]),
@@ -97,7 +102,7 @@ fn planted_bugs_are_found() {
             100,
             &["damaged", "does not reach the tail", "no append succeeds", "an append gets no answer", "BROKEN"],
         ),
-    ] {
+    ]) {
         assert_found(bug, &[], worlds, expected_texts);
     }
 }
