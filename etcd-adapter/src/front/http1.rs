@@ -53,11 +53,12 @@ where
     I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     F: Future<Output = Response<Body>>,
 {
-    let (overdue, evicted) = (CancellationToken::new(), CancellationToken::new());
+    let (overdue, ended) = (CancellationToken::new(), CancellationToken::new());
     let service = hyper::service::service_fn(|mut request: Request<Incoming>| {
-        let charge = charges.begin(Arc::new(Cancelling(evicted.clone())).into());
+        let charge = charges.begin(Arc::new(Cancelling(ended.clone())).into());
         request.extensions_mut().insert(charge.clone());
-        let (responding, overdue) = (respond(request.map(|body| RequestBody(Some(body)))), overdue.clone());
+        let (responding, overdue) =
+            (respond(request.map(|body| RequestBody { body: Some(body), ended: ended.clone() })), overdue.clone());
         async { Ok::<_, Infallible>(SentBody::response(responding.await, charge, overdue)) }
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
@@ -87,7 +88,7 @@ where
                 );
                 Err(io::ErrorKind::TimedOut.into())
             }
-            () = evicted.cancelled() => Err(io::ErrorKind::TimedOut.into()),
+            () = ended.cancelled() => Err(io::ErrorKind::TimedOut.into()),
             served = serving => served,
         }
     };
@@ -97,34 +98,50 @@ where
 /// The body of a request, or `None` once it has been read to its end. If the body is dropped before its end, the rest
 /// is read and discarded, to keep the connection usable. With an unread body, hyper would close the connection without
 /// saying so in the response, and the client's next request on that connection would fail.
-pub struct RequestBody(Option<Incoming>);
+pub struct RequestBody {
+    body: Option<Incoming>,
+    /// Ends the connection if the body breaks off. hyper then reads no more, so it would not notice that the client has
+    /// gone, and a watch without events would stay for ever.
+    ended: CancellationToken,
+}
 
 impl http_body::Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        let Some(body) = &mut self.0 else { return Poll::Ready(None) };
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(body).poll_frame(context));
         if !matches!(frame, Some(Ok(_))) {
-            self.0 = None;
+            self.body = None;
+        }
+        if matches!(frame, Some(Err(_))) {
+            self.ended.cancel();
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(Incoming::is_end_stream)
+        self.body.as_ref().is_none_or(Incoming::is_end_stream)
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        if let Some(body) = self.0.take().filter(|body| !http_body::Body::is_end_stream(body))
+        if let Some(body) = self.body.take().filter(|body| !http_body::Body::is_end_stream(body))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let mut rest = Limited::new(body, SKIP_BYTES_MAX);
-            let skip = async move { while let Some(Ok(_)) = rest.frame().await {} };
-            runtime.spawn(tokio::time::timeout(SKIP_TIMEOUT, skip));
+            let (mut rest, ended) = (Limited::new(body, SKIP_BYTES_MAX), self.ended.clone());
+            let skip = async move {
+                while let Some(is_read) = rest.frame().await.map(|frame| frame.is_ok()) {
+                    if !is_read {
+                        // Wait for the timeout, which leaves time for the response.
+                        drop(rest);
+                        return std::future::pending().await;
+                    }
+                }
+            };
+            runtime.spawn(async move { tokio::time::timeout(SKIP_TIMEOUT, skip).await.map_err(|_| ended.cancel()) });
         }
     }
 }

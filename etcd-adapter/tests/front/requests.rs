@@ -160,3 +160,19 @@ async fn idle_streams_lock_out_no_user_of_a_higher_rank() {
         assert_eq!((streams.len(), victim.put("a/1").await.as_str()), (30, ""));
     }
 }
+
+#[tokio::test]
+async fn a_watch_ends_if_its_client_leaves_in_the_middle_of_the_body() {
+    let world = World::of(config(&[], "http://127.0.0.1:0")).await;
+    let until_streams = async |count| {
+        while crate::answers::gauge(&world, "etcd_debugging_mvcc_watch_stream_total").await != count {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    let mut socket = TcpStream::connect(&world.adapter.addresses[0]).await.unwrap();
+    let request = "POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\n{}";
+    socket.write_all(request.as_bytes()).await.unwrap();
+    timeout(PATIENCE, until_streams(1)).await.unwrap();
+    drop(socket);
+    timeout(PATIENCE, until_streams(0)).await.expect("the stream stays without its client");
+}
