@@ -223,7 +223,7 @@ impl Stream {
     }
 }
 
-/// Prepares an accepted connection. If the listener has `tls`, completes the handshake within [`HANDSHAKE_MAX`], or
+/// Prepares an accepted connection. If the listener has `tls`, completes the handshake within `HANDSHAKE_MAX`, or
 /// logs why it failed. With `also_plain`, the client's first byte decides whether there is a handshake.
 pub async fn admitted(
     stream: Stream,
