@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::config::Config;
+use etcd_adapter::failover::tunnel::Answer;
 use journal_client::MemoryJournal;
 use openssl::ssl::SslVersion;
 use proto::etcd::auth_client::AuthClient;
@@ -46,21 +47,28 @@ impl Member {
         Some(stream)
     }
 
-    /// Opens a tunnel on this connection. `None` if the adapter refuses it.
-    fn open<S: Read + Write>(&self, mut stream: S) -> Option<S> {
-        let journal = self.adapter.shared.replica.journal_key;
-        stream.write_all(&[*b"etcd-fw1", journal.to_be_bytes(), [1; 8]].concat()).ok()?;
-        let mut answer = [0];
-        stream.read_exact(&mut answer).ok()?;
-        (answer == [1]).then_some(stream)
+    /// Opens a tunnel on a new connection. `None` if the adapter refuses it. Waits while the adapter is not ready, which
+    /// it is for a moment after the machine has stalled.
+    fn open<S: Read + Write>(&self, connect: impl Fn() -> Option<S>) -> Option<S> {
+        let (journal, deadline) = (self.adapter.shared.replica.journal_key, Instant::now() + PATIENCE);
+        loop {
+            let (mut stream, mut answer) = (connect()?, [0]);
+            stream.write_all(&[*b"etcd-fw1", journal.to_be_bytes(), [1; 8]].concat()).ok()?;
+            stream.read_exact(&mut answer).ok()?;
+            if answer != [Answer::NotReady as u8] {
+                return (answer == [Answer::Ready as u8]).then_some(stream);
+            }
+            assert!(Instant::now() < deadline, "the adapter stays unready");
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 
     fn plain_tunnel(&self) -> Option<UnixStream> {
-        self.open(self.connect()?)
+        self.open(|| self.connect())
     }
 
     fn tunnel(&self, peer: Option<&Certified>) -> Option<impl Read + Write + use<>> {
-        self.open(handshake(self.connect()?, peer, SslVersion::TLS1_3)?)
+        self.open(|| handshake(self.connect()?, peer, SslVersion::TLS1_3))
     }
 }
 
