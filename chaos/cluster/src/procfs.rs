@@ -2,19 +2,6 @@
 
 use std::fs;
 
-/// The CPU time that the living threads of a process have used, in seconds, with nanosecond resolution. The kernel's
-/// total for the process is only sampled: a thread that runs at a timer tick is charged for the whole tick. That total
-/// is too high if threads wake briefly at each tick, so this function adds up the exact times of the threads.
-pub fn cpu_seconds(pid: u32) -> Option<f64> {
-    let mut nanoseconds = 0u64;
-    for task in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
-        // The thread may have ended since it was listed.
-        let Ok(schedstat) = fs::read_to_string(task.path().join("schedstat")) else { continue };
-        nanoseconds += schedstat.split_ascii_whitespace().next()?.parse::<u64>().ok()?;
-    }
-    Some(nanoseconds as f64 / 1e9)
-}
-
 /// The running child processes of a process.
 pub fn children(pid: u32) -> Vec<u32> {
     let parent = |pid: u32| -> Option<u32> {
@@ -66,14 +53,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_running_processes_have_time_and_memory() {
+    fn only_running_processes_have_memory() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         assert!(children(std::process::id()).contains(&child.id()));
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(cpu_seconds(std::process::id()).is_some());
         assert!(resident_bytes(std::process::id()).unwrap() > 1 << 20);
-        assert_eq!(cpu_seconds(u32::MAX), None);
         assert_eq!(resident_bytes(u32::MAX), None);
     }
 }

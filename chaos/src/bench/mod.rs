@@ -1,3 +1,4 @@
 pub mod figures;
 pub mod journal;
-pub mod load;
+
+pub use etcd_load as load;

@@ -43,7 +43,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     // Wait until the clients are gone and the work that they caused has finished.
     sleep(Duration::from_secs(5)).await;
 
-    let cpu = || procfs::cpu_seconds(pid).context("the leader runs");
+    let cpu = || etcd_load::cpu_seconds(pid).context("the leader runs");
     let (before, begun) = (cpu()?, Instant::now());
     let mut most = 0;
     while begun.elapsed() < Duration::from_secs(plan.idle_s) {

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::bench::load::{Latency, histogram, latency};
-use local_cluster::procfs;
 
 /// A system that stores values and acknowledges each.
 pub trait Target: Send + Sync + 'static {
@@ -248,7 +247,7 @@ impl Counters {
 
 /// Total CPU time of these processes. A process that has ended counts as zero.
 fn cpu_seconds(pids: &[u32]) -> f64 {
-    pids.iter().map(|pid| procfs::cpu_seconds(*pid).unwrap_or(0.0)).sum()
+    pids.iter().map(|pid| etcd_load::cpu_seconds(*pid).unwrap_or(0.0)).sum()
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The results of a run: counters while it runs, and the report afterwards.
 
+use std::fs;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -7,8 +8,6 @@ use serde::Serialize;
 
 use super::plan::LoadPlan;
 use super::profile::{KINDS, Kind};
-
-use local_cluster::procfs;
 
 /// Counts answers between the end of the warm-up and the end of the run.
 pub struct Counters {
@@ -78,13 +77,26 @@ impl Latency {
     }
 }
 
+/// The CPU time that the living threads of a process have used, in seconds, with nanosecond resolution. The kernel's
+/// total for the process is only sampled: a thread that runs at a timer tick is charged for the whole tick. That total
+/// is too high if threads wake briefly at each tick, so this function adds up the exact times of the threads.
+pub fn cpu_seconds(pid: u32) -> Option<f64> {
+    let mut nanoseconds = 0u64;
+    for task in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
+        // The thread may have ended since it was listed.
+        let Ok(schedstat) = fs::read_to_string(task.path().join("schedstat")) else { continue };
+        nanoseconds += schedstat.split_ascii_whitespace().next()?.parse::<u64>().ok()?;
+    }
+    Some(nanoseconds as f64 / 1e9)
+}
+
 /// An empty histogram of microseconds.
-pub(crate) fn histogram() -> Histogram<u64> {
+pub fn histogram() -> Histogram<u64> {
     // From a microsecond to a minute, with a resolution of 0.1 %.
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are in order")
 }
 
-pub(crate) fn latency(histogram: &Histogram<u64>) -> Latency {
+pub fn latency(histogram: &Histogram<u64>) -> Latency {
     Latency {
         count: histogram.len(),
         p50_us: histogram.value_at_quantile(0.5),
@@ -122,7 +134,7 @@ impl Counters {
     }
 
     fn cpu_now(&self) -> Cpu {
-        let of = |pid: &u32| procfs::cpu_seconds(*pid).unwrap_or(0.0);
+        let of = |pid: &u32| cpu_seconds(*pid).unwrap_or(0.0);
         Cpu { client: of(&std::process::id()), servers: self.pids.iter().map(of).collect() }
     }
 
@@ -259,4 +271,15 @@ fn sparkline(values: &[u64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let most = values.iter().copied().max().unwrap_or(0).max(1);
     values.iter().map(|value| BARS[(value * 7 / most) as usize]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_running_processes_have_cpu_time() {
+        assert!(cpu_seconds(std::process::id()).is_some());
+        assert_eq!(cpu_seconds(u32::MAX), None);
+    }
 }

@@ -13,6 +13,5 @@ mod run;
 
 pub use plan::{Commits, LoadPlan};
 pub use profile::{Profile, sample_values, stamp_of};
-pub use report::{Latency, Outcome};
-pub(crate) use report::{histogram, latency};
+pub use report::{Latency, Outcome, cpu_seconds, histogram, latency};
 pub use run::run;
