@@ -112,8 +112,6 @@ pub struct Work {
     /// For each node's Lease object, the revision of its last change, or 0 if the object does not exist yet. These are
     /// Kubernetes objects, not etcd leases.
     leases: Vec<i64>,
-    /// The text from which values are copied. It compresses as well as an object of the Kubernetes API.
-    text: Vec<u8>,
     key: String,
 }
 
@@ -143,7 +141,7 @@ impl Client {
 
 impl Work {
     pub fn new(profile: Profile, clients: usize, keys: u64, value_bytes: usize, seed: u64) -> Work {
-        let mut rng = SmallRng::seed_from_u64(seed);
+        let rng = SmallRng::seed_from_u64(seed);
         let run = rand::random::<u64>() >> 24;
         let leases = if profile == Profile::Nodes { vec![0; 100_000] } else { Vec::new() };
         let mut clients = vec![Client::default(); clients];
@@ -152,7 +150,7 @@ impl Work {
             client.object = number as u64;
             client.lease = number * leases.len().max(1) / count.max(1);
         }
-        Work { profile, keys, value_bytes, run, text: text(&mut rng), rng, clients, leases, key: String::new() }
+        Work { profile, keys, value_bytes, run, rng, clients, leases, key: String::new() }
     }
 
     /// The number of keys that must exist for reads.
@@ -286,16 +284,7 @@ impl Work {
     }
 
     fn value(&mut self, bytes: usize) -> Vec<u8> {
-        let from = self.rng.random_range(0..self.text.len() / 2);
-        let text = &self.text[from..];
-        let mut value = Vec::with_capacity(bytes);
-        while value.len() < bytes {
-            value.extend_from_slice(&text[..text.len().min(bytes - value.len())]);
-        }
-        // Randomize only the first bytes, because two versions of a real object also differ only in a small part.
-        let fresh = value.len().min(32);
-        self.rng.fill(&mut value[..fresh]);
-        value
+        value(&mut self.rng, bytes)
     }
 
     fn get(&mut self, number: u64, serializable: bool, request: &mut Vec<u8>) -> Kind {
@@ -400,15 +389,21 @@ pub fn stamp_of(value: &[u8]) -> Option<u64> {
     value.first_chunk().map(|stamp| u64::from_le_bytes(*stamp))
 }
 
-/// Text that compresses to a third or a quarter of its size, like objects of the Kubernetes API.
-fn text(rng: &mut SmallRng) -> Vec<u8> {
-    let words = ["metadata", "namespace", "labels", "app.kubernetes.io/name", "containers", "image", "status", "phase"];
-    let mut text = String::new();
-    while text.len() < 64 << 10 {
-        let word = words[rng.random_range(0..words.len())];
-        let _ = write!(text, "\"{word}\":{{\"value\":\"{:06x}\"}},", rng.random_range(0..1 << 24));
+/// A value that compresses to a third or a quarter of its size, like objects of the Kubernetes API. It alternates
+/// between new random bytes and a fixed text, so the ratio does not depend on how many values a compressor sees.
+pub fn value(rng: &mut impl Rng, bytes: usize) -> Vec<u8> {
+    const RANDOM_BYTES: usize = 32;
+    const TEXT: &[u8] =
+        br#""},"metadata":{"namespace":"default","labels":{"app.kubernetes.io/name":"load"}},"status":{"id":"#;
+    let mut value = Vec::with_capacity(bytes + RANDOM_BYTES + TEXT.len());
+    while value.len() < bytes {
+        let mut random = [0; RANDOM_BYTES];
+        rng.fill_bytes(&mut random);
+        value.extend_from_slice(&random);
+        value.extend_from_slice(TEXT);
     }
-    text.into_bytes()
+    value.truncate(bytes);
+    value
 }
 
 /// The beginning of an answer: the revision, and whether a transaction's comparison succeeded.
@@ -482,6 +477,19 @@ mod tests {
     fn answer(revision: i64, succeeded: bool) -> Vec<u8> {
         let header = Some(ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision, raft_term: 9 });
         TxnResponse { header, succeeded, responses: vec![ResponseOp::default()] }.encode_to_vec()
+    }
+
+    /// The store compresses blocks of 4 KiB with Zstd's level 1. A checkpoint compresses much larger pieces.
+    #[test]
+    fn values_compress_three_to_four_times() {
+        for bytes in [256, 1024, 16 << 10] {
+            let values = sample_values((1 << 20) / bytes, bytes);
+            for block in [4 << 10, values.len()] {
+                let compressed = values.chunks(block).map(|block| zstd::bulk::compress(block, 1).unwrap().len());
+                let ratio = values.len() as f64 / compressed.sum::<usize>() as f64;
+                assert!((3.0..4.0).contains(&ratio), "values of {bytes} bytes in blocks of {block}: {ratio}");
+            }
+        }
     }
 
     #[test]
