@@ -86,6 +86,7 @@ impl WatchService {
         let stream = Stream {
             session: Session::open(&shared.replica.hub),
             watchers_memory: [&shared.memory.watchers, &shared.memory.watches].map(|pool| pool.count(0)),
+            root_memory: None,
             shared,
             outbound,
             watchers: BTreeMap::new(),
@@ -189,6 +190,8 @@ struct Stream {
     /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`, which counts only
     /// watchers, and `watches`, which counts watchers and events.
     watchers_memory: [PoolShare; 2],
+    /// The same memory in the pool `root_watchers`, if root created the stream's first watcher.
+    root_memory: Option<PoolShare>,
     /// Number of progress requests that still need an answer. Answering needs a check that all watchers of the stream
     /// are up to date, so the requests are collected and share one check.
     progress_requests: usize,
@@ -289,7 +292,7 @@ impl Stream {
                 // watcher may have the same id.
                 let was_there = self.session.cancel(request.watch_id);
                 if was_there && let Some(local) = self.watchers.remove(&request.watch_id) {
-                    self.watchers_memory.iter().for_each(|share| share.remove(local.bytes));
+                    self.watchers_memory.iter().chain(&self.root_memory).for_each(|share| share.remove(local.bytes));
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
@@ -317,7 +320,13 @@ impl Stream {
             return Ok(());
         }
         match self.may_watch(&request).await {
-            Ok(caller) => self.session.set_user(caller.user),
+            Ok(caller) => {
+                let is_root = |state: &State| !caller.user.is_empty() && state.auth().check_root(&caller).is_ok();
+                if self.watchers.is_empty() && self.shared.replica.view.with_state(is_root) {
+                    self.root_memory = Some(self.shared.memory.root_watchers.count(0));
+                }
+                self.session.set_user(caller.user);
+            }
             // The permission could not be checked right now. Fail the whole stream instead of refusing this watch,
             // because clients retry after a failed stream, but give up after a refused watch.
             Err(status) if status.code() == Code::Unavailable => return Err(End::Failed(status)),
@@ -335,7 +344,8 @@ impl Stream {
             return Ok(());
         };
         let bytes_of_all = self.watchers_memory[0].bytes() + bytes;
-        if bytes_of_all > FEW_WATCHERS_BYTES.max(self.shared.memory.watchers.share()) {
+        let root_share = self.root_memory.as_ref().map_or(0, |_| self.shared.memory.root_watchers.share());
+        if bytes_of_all > FEW_WATCHERS_BYTES.max(self.shared.memory.watchers.share()).max(root_share) {
             self.session.refuse(status::TOO_MANY_REQUESTS.1);
             return Ok(());
         }
@@ -352,7 +362,7 @@ impl Stream {
             CreateResult::Duplicate => self.session.refuse(DUPLICATE_ID),
             CreateResult::Watcher(id) => {
                 self.watchers.insert(id, Local { progress: request.progress_notify, sent: false, bytes });
-                self.watchers_memory.iter().for_each(|share| share.add(bytes));
+                self.watchers_memory.iter().chain(&self.root_memory).for_each(|share| share.add(bytes));
             }
         }
         Ok(())

@@ -41,6 +41,9 @@ pub struct Budget {
     /// The half of `watches` that watchers may use. A watcher counts in both pools, but is admitted by this one alone.
     /// This pool counts no events, so a client can still create a watcher while other clients' events fill `watches`.
     pub watchers: Arc<Pool>,
+    /// Root's watchers also count here, and get their share from whichever pool gives more. So tenants that fill
+    /// `watchers` cannot lock root out. At least a quarter of `watches` stays for events.
+    pub root_watchers: Arc<Pool>,
     /// Limits the encoded copies of large watch responses to an eighth of the budget. It admits them as `requests`
     /// admits messages. Its own pool is not reported, because the copies count as memory of their connections.
     pub watch_copies: RequestMemory,
@@ -56,6 +59,7 @@ impl Budget {
             answers: AnswerMemory::new(bytes_max - 2 * quarter),
             watches: Pool::new(quarter),
             watchers: Pool::new(quarter / 2),
+            root_watchers: Pool::new(quarter / 4),
             watch_copies: RequestMemory::new(Pool::new(quarter)),
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::auth::Credentials;
+use etcd_adapter::config::Config;
 use etcd_adapter::memory::Pool;
 use etcd_adapter::replica::watch::{CatchUpReader, Hub, Item, Keys, Session, WatchOptions};
 use etcd_state::mvcc::{At, Row};
@@ -19,7 +20,7 @@ use tonic::transport::Endpoint;
 use crate::faulty_journal::FaultyJournal;
 use crate::transport::{Authority, start_secured};
 use crate::users::{ANONYMOUS, CHEAP_BCRYPT, Client, DENIED, certified, connect};
-use crate::world::{World, bytes, config};
+use crate::world::{Watching, World, bytes, config, from};
 
 fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
@@ -48,6 +49,23 @@ async fn only_users_can_append_to_the_journal() {
     let nobody = certified(&adapter, &authority, "nobody").await;
     assert_eq!(nobody.error_of("KV/Txn", empty).await, DENIED);
     assert_eq!(nobody.error_of("Lease/LeaseGrant", LeaseGrantRequest { id: 0, ttl: 9 }).await, DENIED);
+}
+
+#[tokio::test]
+async fn the_watchers_of_tenants_leave_memory_for_those_of_root() {
+    let world = World::of(Config { memory_bytes: 32 << 20, ..config(&[CHEAP_BCRYPT], "http://127.0.0.1:0") }).await;
+    let (root, alice) = connect(&world.adapter).enable_auth().await;
+    let long = from(&format!("a/{}", "x".repeat(50 << 10)), 0);
+    let mut streams = Vec::new();
+    for _ in 0..20 {
+        let mut watching = Watching::with_token(&alice.channel, alice.token.as_deref()).await.unwrap();
+        while !watching.create(long.clone()).await.canceled {}
+        streams.push(watching);
+    }
+    let mut watching = Watching::with_token(&root.channel, root.token.as_deref()).await.unwrap();
+    for _ in 0..3 {
+        assert!(!watching.create(long.clone()).await.canceled);
+    }
 }
 
 #[tokio::test]
