@@ -23,9 +23,9 @@ use journal_client::{Description, Error, Journal, Registered, Tail, TailError};
 use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
-use super::find::{RESTORE, is_unused};
+use super::find::{RESTORE, is_unused, is_whole};
 use super::follow::SetAside;
-use super::load::{self, CheckpointError};
+use super::load::{self, CheckpointError, Mismatch};
 use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, Record, cluster_id, journal_key};
 use crate::process::store_space::StoreSpace;
 use crate::replica::boot::progress::{Loading, Progress, Step};
@@ -35,19 +35,6 @@ use crate::replica::store::{Origin, Store, StoreError};
 /// Maximum attempts to find a source in the journal before the start fails, and the pause between attempts.
 const TRIES_MAX: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
-
-/// Why an adapter cannot follow the journal from a given state.
-#[derive(Debug, thiserror::Error)]
-pub enum Mismatch {
-    #[error("it belongs to another journal")]
-    Foreign,
-    #[error("it ends at {applied}, and the journal begins at {start}")]
-    Behind { applied: Position, start: Position },
-    #[error("it has applied up to {applied}, and the journal ends at {tail}")]
-    Ahead { applied: Position, tail: Position },
-    #[error("its entry at {0} differs from the journal's entry")]
-    Differs(Position),
-}
 
 /// The condition of the local store at a start.
 enum Local {
@@ -63,11 +50,6 @@ pub async fn newest(journal: &dyn Journal) -> Result<Option<Position>, Error> {
     let newest = registered(journal.describe().await?).map(|(_, checkpoint)| checkpoint.position).max();
     let is_whole = is_whole(journal.check_tail().await?.start);
     Ok(newest.or(is_whole.then_some(Position::NONE)))
-}
-
-/// Whether a journal that begins at `start` has its first entry.
-pub(super) fn is_whole(start: Position) -> bool {
-    start <= State::new(0).applied()
 }
 
 fn registered(description: Description) -> impl Iterator<Item = (JournalId, Registered)> {

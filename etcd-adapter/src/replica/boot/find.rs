@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{
     Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, Reason, Settings, TailFrom, TcpConnector,
 };
-use proto::Trouble;
+use proto::{Position, Trouble};
 use tokio::time::sleep;
 
-use super::begin::is_whole;
 use super::progress::{Progress, Step};
 use super::{Record, data_directory};
 use crate::config::{self, Config, Source};
@@ -318,4 +318,9 @@ pub(super) async fn is_unused(journal: &dyn Journal) -> Result<bool, Error> {
     };
     let read = tokio::time::timeout(READ_MAX, read).await;
     read.ok().flatten().ok_or_else(|| Error::Unavailable("the journal's first entries cannot be read".into()))
+}
+
+/// Whether a journal that begins at `start` has its first entry.
+pub(super) fn is_whole(start: Position) -> bool {
+    start <= State::new(0).applied()
 }

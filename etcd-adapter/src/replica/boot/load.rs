@@ -25,7 +25,6 @@ use journal_client::{Error, Journal, Reason, Registered, TailError, TailStream};
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
-use super::begin::Mismatch;
 use crate::replica::apply::JournalSource;
 use crate::replica::boot::progress::Loading;
 use crate::replica::env::Drive;
@@ -60,6 +59,19 @@ pub enum CheckpointError {
     /// The checkpoint was read to its end and is whole, but writing it to the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+/// Why an adapter cannot follow the journal from a given state.
+#[derive(Debug, thiserror::Error)]
+pub enum Mismatch {
+    #[error("it belongs to another journal")]
+    Foreign,
+    #[error("it ends at {applied}, and the journal begins at {start}")]
+    Behind { applied: Position, start: Position },
+    #[error("it has applied up to {applied}, and the journal ends at {tail}")]
+    Ahead { applied: Position, tail: Position },
+    #[error("its entry at {0} differs from the journal's entry")]
+    Differs(Position),
 }
 
 /// Fills `store` from a checkpoint. The store must be empty, and nothing else may use it. `journal` is the hash that
