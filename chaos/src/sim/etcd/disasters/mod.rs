@@ -115,8 +115,7 @@ impl Disasters {
                 host: Host(FIRST_ADAPTER + number),
                 endpoints: nodes.endpoints(),
                 nearest: rng.random_bool(0.3),
-                // An adapter with this bug stays on a closed journal. That shows only if another one moves on.
-                bug: world.bug.filter(|bug| number == 0 || *bug != PlantedBug::UnaskedTail),
+                bug: world.bug,
                 uploads: Default::default(),
                 clock: Some(clock.clone()),
                 seed: rng.random(),
