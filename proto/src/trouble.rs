@@ -65,6 +65,7 @@ troubles! {
     NO_SPACE = "no-space",
     DISAGREES = "disagrees",
     NO_STANDBY = "no-standby",
+    TIER_USAGE = "tier-usage",
     SUPERVISOR_HANGS = "supervisor-hangs",
     RESTARTS = "restarts",
     ENDS_AT_ONE_POSITION = "ends-at-one-position",
