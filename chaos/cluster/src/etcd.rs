@@ -135,7 +135,7 @@ pub fn clients(repository: &Path) -> anyhow::Result<Option<PathBuf>> {
     run_build_script(&repository.join("chaos/peers/clients/build"))
 }
 
-fn run_build_script(script: &Path) -> anyhow::Result<Option<PathBuf>> {
+pub(crate) fn run_build_script(script: &Path) -> anyhow::Result<Option<PathBuf>> {
     let output = Command::new(script)
         .stderr(std::process::Stdio::inherit())
         .output()

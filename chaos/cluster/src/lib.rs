@@ -7,6 +7,8 @@
 //! [`Node`] and [`Adapter`] control one process each. [`proxy`] injects network faults, and [`SlowDiskLibrary`] disk
 //! faults. [`etcd`] and [`kubernetes`] start those programs beside a cluster, and [`procfs`] measures processes.
 //!
+//! [`members`] is a cluster of another kind: etcd members, each of which is stock etcd or our program `etcd`.
+//!
 //! This crate sends no Raft messages. It touches the files of a running node only if a test explicitly asks for that.
 
 mod adapter;
@@ -16,6 +18,7 @@ pub mod etcd;
 mod http;
 pub mod kubernetes;
 mod layout;
+pub mod members;
 mod node;
 mod ports;
 mod process;
