@@ -173,7 +173,7 @@ impl Cluster for ClusterService {
         if self.is_the_last(id) {
             return Err(status::NOT_ENOUGH_STARTED.into());
         }
-        let (_, members) = self.change(&client, Command::MemberRemove { id }, 0).await?;
+        let (_, members) = self.change(&client, Command::MemberRemove { id, node: None }, 0).await?;
         Ok(Response::new(MemberRemoveResponse { header: self.header(), members }))
     }
 

@@ -52,6 +52,7 @@ known! {
     LEARNER_NOT_READY = FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
     TOO_MANY_LEARNERS = FailedPrecondition, "etcdserver: too many learner members in cluster";
     NOT_ENOUGH_STARTED = Unknown, "etcdserver: re-configuration failed due to not enough started members";
+    UNHEALTHY = Unavailable, "etcdserver: unhealthy cluster";
     AUTH_NOT_ENABLED = FailedPrecondition, "etcdserver: authentication is not enabled";
     AUTH_FAILED = InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
     NO_PASSWORD_USER = Unknown, "auth: authentication failed, password was given for no password user";
@@ -177,7 +178,12 @@ pub(super) fn status_of_refusal(refusal: Refusal) -> Status {
         Refusal::NotLeader => NOT_LEADER,
         Refusal::DowngradeInProgress => DOWNGRADE_IN_PROGRESS,
         Refusal::Auth(refusal) => known_of_auth(refusal),
-        Refusal::HelloOutdated | Refusal::HelloRemoved | Refusal::Misplaced => {
+        Refusal::MemberHasNode => UNHEALTHY,
+        Refusal::HelloOutdated
+        | Refusal::HelloRemoved
+        | Refusal::HelloLostData(_)
+        | Refusal::HelloNotAdded
+        | Refusal::Misplaced => {
             return internal(&refusal.to_string());
         }
         Refusal::Panicked(what) => return internal(&what),

@@ -26,7 +26,7 @@ use journal_service::log::{Log, Output};
 pub use journal_service::settings::LoadError;
 use journal_service::settings::{GivenValues, environment};
 pub use peers::{Peers, Unsafe};
-use proto::{JournalName, Position};
+use proto::{JournalName, NodeId, Position};
 pub use tls::SelfSigned;
 pub use values::{Place, Reach, Url, url};
 
@@ -63,6 +63,8 @@ pub struct Config {
     pub source: Source,
     /// `--initial-cluster-state=existing`: the adapter must not begin an empty cluster.
     pub joins_existing: bool,
+    /// The journal node beside this adapter. There is no flag for it: the program `etcd` sets it.
+    pub node: Option<OwnNode>,
     pub listen_client: Vec<Url>,
     pub listen_metrics: Vec<Url>,
     pub client_urls: Vec<String>,
@@ -116,6 +118,15 @@ pub struct Config {
     pub ignored: Vec<String>,
     /// The text of the configuration file, if there is one.
     pub file: Option<String>,
+}
+
+/// The journal node that runs beside an adapter, and belongs to the same member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OwnNode {
+    pub id: NodeId,
+    /// The operator has named separate journal nodes. So this node is about to be removed, or was removed, and the
+    /// adapter never adds it to the journal.
+    pub is_retiring: bool,
 }
 
 /// Where the entries come from.
@@ -304,6 +315,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
                 _ => Err("write new or existing".into()),
             })
             .unwrap_or(false),
+        node: None,
         accept_replay: g.get("accept-replay", values::number).map(Position),
         prompt_progress,
         serving_threads: g.get("serving-threads", values::number).unwrap_or_else(threads_by_cores),

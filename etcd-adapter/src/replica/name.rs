@@ -158,7 +158,7 @@ mod tests {
             running.change_leader();
             sleep(SILENT_MAX).await;
             let (peer_urls, client_urls, replaces) = (Vec::new(), Vec::new(), Position(1));
-            let hello = Hello { name: "a".into(), peer_urls, client_urls, nonce: 1, replaces, level: 1 };
+            let hello = Hello { name: "a".into(), peer_urls, client_urls, nonce: 1, replaces, level: 1, node: None };
             let producer = running.append(Entry::new(command::encode(&EntryBody::hello(hello)))).await.unwrap();
             report(running, producer, true).await;
         });

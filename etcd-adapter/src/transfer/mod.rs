@@ -137,7 +137,7 @@ impl Content {
         let Content { state, store, .. } = self;
         let (name, replaces) = ("import".to_owned(), Position::NONE);
         let (peer_urls, client_urls) = (Vec::new(), Vec::new());
-        let hello = Hello { name, peer_urls, client_urls, nonce: 1, replaces, level: LEVEL };
+        let hello = Hello { name, peer_urls, client_urls, nonce: 1, replaces, level: LEVEL, node: None };
         let producer = state.applied();
         apply(state, producer, &EntryBody::hello(hello), store)?;
         let origin = Origin { journal: 0, entry: Position::NONE, checksum: 0, dispute: None };

@@ -206,6 +206,7 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
         nonce: 1,
         replaces: Position::NONE,
         level: 1,
+        node: None,
     };
     journal.append(Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap();
     for seq in 1..=3 {

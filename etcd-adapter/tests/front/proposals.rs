@@ -285,6 +285,7 @@ pub async fn report_false_hash(journal: &MemoryJournal, name: &str) {
         nonce: 4711,
         replaces: proto::Position::NONE,
         level: 1,
+        node: None,
     };
     let producer = journal.append(journal_client::Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap();
     let status_report = StatusReport {

@@ -186,7 +186,7 @@ pub fn any_command() -> impl Strategy<Value = Command> {
             learner,
             learners_max: 1
         }),
-        (0..4u64).prop_map(|id| Command::MemberRemove { id }),
+        (0..4u64).prop_map(|id| Command::MemberRemove { id, node: None }),
         (0..4u64, urls()).prop_map(|(id, peer_urls)| Command::MemberUpdate { id, peer_urls }),
         (0..3u32).prop_map(|level| Command::RaiseLevel { level }),
         proptest::option::of(Just("3.6.0".to_owned())).prop_map(|target| Command::Downgrade { target }),

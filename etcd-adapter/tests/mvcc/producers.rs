@@ -25,6 +25,7 @@ fn hello(name: &str, nonce: u64, replaces: Position) -> EntryBody {
         nonce,
         replaces,
         level: 1,
+        node: None,
     })
 }
 
@@ -363,7 +364,7 @@ fn apply_reports_the_producers_that_an_entry_ended() {
     assert_eq!(gone.ended, [producer]);
     let third = run(&mut state, &hello("a", 3, Position::NONE)).position;
     let id = state.member_named("a").unwrap().id;
-    assert_eq!(run(&mut state, &entry(third, 1, vec![Command::MemberRemove { id }])).ended, [third]);
+    assert_eq!(run(&mut state, &entry(third, 1, vec![Command::MemberRemove { id, node: None }])).ended, [third]);
 }
 
 // --- members ------------------------------------------------------------------------------------
@@ -420,8 +421,11 @@ fn a_removed_member_is_fenced_until_it_is_added_anew() {
     run(&mut state, &hello("one", 1, Position::NONE));
     let Ok(Answer::Hello { member }) = only(run(&mut state, &hello("two", 2, Position::NONE))) else { panic!() };
     let one = |seq, command| entry(Position(1), seq, vec![command]);
-    assert!(only(run(&mut state, &one(1, Command::MemberRemove { id: member }))).is_ok());
-    assert_eq!(only(run(&mut state, &one(2, Command::MemberRemove { id: member }))), Err(Refusal::MemberNotFound));
+    assert!(only(run(&mut state, &one(1, Command::MemberRemove { id: member, node: None }))).is_ok());
+    assert_eq!(
+        only(run(&mut state, &one(2, Command::MemberRemove { id: member, node: None }))),
+        Err(Refusal::MemberNotFound)
+    );
     assert_eq!(run(&mut state, &entry(Position(2), 1, vec![put(1)])).outcome, Outcome::Skipped(Skipped::NotLive));
     assert_eq!(only(run(&mut state, &hello("two", 3, Position::NONE))), Err(Refusal::HelloRemoved));
     let peer_urls = vec!["http://two:2380".to_owned()];

@@ -160,6 +160,7 @@ impl Recorder {
             nonce: 1000 + self.position.0,
             replaces: current.unwrap_or(Position::NONE),
             level: 1,
+            node: None,
         };
         self.append(encode(&EntryBody::hello(hello)));
         self.producers.insert(name, (self.position, 1));
@@ -232,7 +233,7 @@ fn members(recorder: &mut Recorder) {
     recorder.propose("one", vec![Command::MemberPromote { id: three }, Command::MoveLeader { target: three, term }]);
     recorder.propose("one", vec![Command::MemberUpdate { id: three, peer_urls: urls("five") }]);
     let (two, (producer, _)) = (recorder.member("two"), recorder.producers["three"]);
-    recorder.propose("one", vec![Command::MemberRemove { id: two }, Command::RaiseLevel { level: 2 }]);
+    recorder.propose("one", vec![Command::MemberRemove { id: two, node: None }, Command::RaiseLevel { level: 2 }]);
     recorder.hello("two");
     let last_entry = recorder.replica.state.read().producer(producer).unwrap().last_entry;
     recorder

@@ -36,6 +36,7 @@ pub fn entries(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<(Positio
         nonce: 1,
         replaces: Position::NONE,
         level: 1,
+        node: None,
     };
     let mut entries = vec![(Position(1), EntryBody::hello(hello))];
     for (i, commands) in commands.into_iter().enumerate() {

@@ -285,7 +285,7 @@ impl Content {
     fn follow<R: Read>(&mut self, tail: &mut Tail<R>) -> usize {
         let name = "importer".to_owned();
         let (peer_urls, client_urls, replaces) = (Vec::new(), Vec::new(), Position::NONE);
-        let hello = Hello { name, peer_urls, client_urls, nonce: 1, replaces, level: command::LEVEL };
+        let hello = Hello { name, peer_urls, client_urls, nonce: 1, replaces, level: command::LEVEL, node: None };
         let producer = self.state.applied();
         apply(&mut self.state, producer, &EntryBody::hello(hello), &self.rows).unwrap();
         let mut seq = 0;

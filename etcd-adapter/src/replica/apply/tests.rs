@@ -48,7 +48,8 @@ async fn read(journal: &MemoryJournal, from: Position, tail: Position) -> Run {
 /// The payloads of another adapter: its `Hello`, and an entry for each list of commands.
 fn payloads(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<Bytes> {
     let (peer_urls, client_urls) = (Vec::new(), Vec::new());
-    let hello = Hello { name: "b".into(), peer_urls, client_urls, nonce: 1, replaces: Position::NONE, level: 1 };
+    let hello =
+        Hello { name: "b".into(), peer_urls, client_urls, nonce: 1, replaces: Position::NONE, level: 1, node: None };
     let entry = |(commands, seq)| EntryBody {
         producer: Position(1),
         seq,
@@ -323,7 +324,7 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     let mut applier = applier(Arc::new(Memory::new()));
     let hello = |name: &str, nonce| {
         let (name, peer_urls, client_urls) = (name.to_owned(), Vec::new(), Vec::new());
-        let hello = Hello { name, peer_urls, client_urls, nonce, replaces: Position::NONE, level: 1 };
+        let hello = Hello { name, peer_urls, client_urls, nonce, replaces: Position::NONE, level: 1, node: None };
         command::encode(&EntryBody::hello(hello))
     };
     applier.apply(vec![run(Position(1), &[hello("one", 1), hello("two", 2), hello("three", 3)])]).unwrap();
@@ -428,7 +429,7 @@ async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     let notes = [Note::Marker { checkpoint: JournalId(7) }, Note::Content { marker, hash }];
     let (replaces, next) = (Position(1), Position(4));
     let (peer_urls, client_urls) = (Vec::new(), Vec::new());
-    let hello = Hello { name: "b".into(), peer_urls, client_urls, nonce: 2, replaces, level: 1 };
+    let hello = Hello { name: "b".into(), peer_urls, client_urls, nonce: 2, replaces, level: 1, node: None };
     let mut payloads = payloads(notes.map(|note| vec![note.command()]));
     payloads.push(command::encode(&EntryBody::hello(hello)));
     applier.apply(vec![run(Position(1), &payloads)]).unwrap();

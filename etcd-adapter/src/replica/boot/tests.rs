@@ -71,7 +71,7 @@ async fn append(journal: &MemoryJournal, name: &str, entries: u64) {
     for _ in 0..entries {
         let nonce = journal.check_tail().await.unwrap().tail.0;
         let (name, peer_urls, client_urls) = (format!("{name}{nonce}"), Vec::new(), Vec::new());
-        let hello = Hello { name, peer_urls, client_urls, nonce, replaces: Position::NONE, level: 1 };
+        let hello = Hello { name, peer_urls, client_urls, nonce, replaces: Position::NONE, level: 1, node: None };
         journal.append(Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap();
     }
 }

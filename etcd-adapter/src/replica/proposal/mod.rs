@@ -476,6 +476,7 @@ mod tests {
             nonce: u64::MAX,
             replaces: Position(u64::MAX),
             level: u32::MAX,
+            node: None,
         };
         let commands = [
             Command::Put(put.clone()),

@@ -366,6 +366,7 @@ impl Proposals {
             nonce,
             replaces: outbox.current(),
             level: command::LEVEL,
+            node: None,
         };
         tracing::info!(replaces = %hello.replaces, "sending Hello to begin a producer");
         self.hello = Some(Entry::urgent(command::encode(&EntryBody::hello(hello))));

@@ -44,7 +44,7 @@ impl World {
         let reader = CatchUpReader::new(hub.clone());
         let mut world = World { content, store, view, hub, reader, rows: Vec::new() };
         let (name, replaces) = ("one".into(), Position::NONE);
-        let hello = Hello { name, peer_urls: vec![], client_urls: vec![], nonce: 1, replaces, level: 1 };
+        let hello = Hello { name, peer_urls: vec![], client_urls: vec![], nonce: 1, replaces, level: 1, node: None };
         world.apply(EntryBody::hello(hello));
         world
     }

@@ -1,7 +1,7 @@
 //! The types of an entry and of its commands.
 
 use bytes::Bytes;
-use proto::Position;
+use proto::{NodeId, Position};
 
 use super::auth::{AuthCommand, Caller};
 
@@ -120,6 +120,9 @@ pub enum Command {
     },
     MemberRemove {
         id: u64,
+        /// The member's node, which the proposer has removed from the journal first. The command is refused if the
+        /// member has another node by now, because that node may vote.
+        node: Option<NodeId>,
     },
     MemberUpdate {
         id: u64,
@@ -151,7 +154,8 @@ pub enum Command {
     /// The journal was restored, and the newest entries of the old journal may be lost. So the revision rises by
     /// `raise`, above every revision that clients may have seen, and the history is compacted. Clients then list again
     /// instead of trusting their caches. The command also ends all producers, clears all alarms, renews all leases, and
-    /// removes the members that were not added by an operator.
+    /// removes the members that were not added by an operator. The other members lose their nodes, because the journal
+    /// may be on other nodes now.
     ///
     /// `generation` counts the restores of the journal. The command takes effect only if `generation` is above the
     /// state's generation, so it takes effect once, even if several adapters propose it. Allowed only as the single
@@ -175,7 +179,7 @@ pub enum Command {
 pub const NOTES: std::ops::RangeInclusive<u8> = 64..=127;
 
 /// Starts a producer. This is a compare-and-set: the `Hello` is accepted only if `replaces` is the current producer of
-/// the member `name`.
+/// the adapter's member, which is found by `node`, or else by `name`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     pub name: String,
@@ -190,6 +194,17 @@ pub struct Hello {
     pub replaces: Position,
     /// The highest feature level that this adapter understands.
     pub level: u32,
+    /// `None` for a plain adapter.
+    pub node: Option<HelloNode>,
+}
+
+/// The journal node that runs beside an adapter, in the program `etcd`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HelloNode {
+    pub id: NodeId,
+    /// Nodes that vote although the state may not list them, each with its peer URL. These are the nodes that formed
+    /// the cluster, or that a state was imported or restored into. Each becomes a member, unless it was removed.
+    pub founders: Vec<(NodeId, String)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

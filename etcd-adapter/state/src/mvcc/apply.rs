@@ -454,7 +454,7 @@ fn decide(
             registry.add(peer_urls, *learner, *learners_max, place.position, place.index)?
         }
         Command::MemberPromote { id } => registry.promote(*id)?,
-        Command::MemberRemove { id } => registry.remove(*id)?,
+        Command::MemberRemove { id, node } => registry.remove(*id, *node)?,
         Command::MemberUpdate { id, peer_urls } => registry.update(*id, peer_urls)?,
         Command::MoveLeader { target, term } => registry.move_leader(*target, *term)?,
     };

@@ -91,6 +91,7 @@ pub(super) fn of_member(id: u64, member: &Member) -> u128 {
         .uint(4, member.learner.into())
         .uint(5, member.added.into())
         .uint(6, member.producer.unwrap_or(Position::NONE).0)
+        .uint(7, member.node.unwrap_or_default().0)
         .hash()
 }
 
@@ -156,6 +157,7 @@ mod tests {
             client_urls: vec![],
             learner: true,
             added: false,
+            node: None,
             producer: Some(Position(4)),
         };
         let mut state = State::new(1);

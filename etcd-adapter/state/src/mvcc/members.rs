@@ -13,6 +13,10 @@
 //! added a member that was never started, a `Hello` with the same peer URLs takes over that member and its id. The name
 //! of a removed member is fenced: a `Hello` with this name is refused until the member is added again.
 //!
+//! A member may have a **node**: the journal node that the program `etcd` runs beside the adapter. Such a member is
+//! found by its node, and its name is only a label. Its `Hello` never creates it: an operator adds it, or it is a
+//! founder ([`HelloNode::founders`]). When it is removed, its node is fenced for ever.
+//!
 //! The **leader** is the producer that does the work which exactly one adapter must do. It leads until it ends or
 //! another producer is chosen. Each change of the leader begins a new **term**. A command that chooses a leader carries
 //! the term in which it was proposed, and is refused if that term has ended. So if several adapters notice that the
@@ -24,12 +28,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::Position;
+use proto::{NodeId, Position};
 
 use super::ids;
 pub use super::types::Member;
 use super::types::{Answer, Refusal};
-use crate::command::{Hello, StatusReport};
+use crate::command::{Hello, HelloNode, StatusReport};
 
 /// One adapter's session as a writer, from one `Hello` to the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,13 +60,17 @@ const NONCES_MAX: usize = 256;
 /// this limit, adapters whose names change at each start would fill the member list.
 const STOPPED_MAX: usize = 100;
 
+/// Limit on the founders that one `Hello` lists as members, far above the size of any cluster. It bounds the work of
+/// the command.
+const FOUNDERS_MAX: usize = 64;
+
 /// Producers, members, and the leader. Also holds the facts needed to refuse a `Hello` of a removed member, or a
 /// repeated `Hello`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Registry {
     pub members: BTreeMap<u64, Member>,
     pub producers: BTreeMap<Position, Producer>,
-    /// Names of removed members.
+    /// Removed members, each by its name or its node ([`fence_of`]).
     pub fenced: BTreeSet<String>,
     /// The nonces of past `Hello`s, by position.
     pub nonces: BTreeMap<Position, u64>,
@@ -85,6 +93,7 @@ pub(super) struct RegistryChange {
     pub leader: Option<Position>,
 }
 
+type MemberChanges = Vec<(u64, Option<Member>)>;
 type Decision = Result<(Answer, RegistryChange), Refusal>;
 
 impl Registry {
@@ -137,12 +146,81 @@ impl Registry {
         self.producers.get(&producer).map_or(0, |record| record.member)
     }
 
-    pub fn by_name(&self, name: &str) -> Option<&Member> {
-        self.members.values().find(|member| member.name == name)
+    /// The member with this node or, without a node, the plain adapter with this name.
+    pub fn find(&self, name: &str, node: Option<NodeId>) -> Option<&Member> {
+        let is_named = |member: &Member| member.name == name && !name.is_empty();
+        self.members.values().find(|member| member.node == node && (node.is_some() || is_named(member)))
+    }
+
+    /// The record that a `Hello` takes, and the changes that it makes to the records of founders.
+    pub fn claim(&self, hello: &Hello, cluster: u64) -> Result<(Member, MemberChanges), Refusal> {
+        let Some(node) = &hello.node else { return Ok((self.claim_by_name(hello, cluster)?, Vec::new())) };
+        if let Some(member) = self.find(&hello.name, Some(node.id)) {
+            return Ok((member.clone(), Vec::new()));
+        }
+        if self.fenced.contains(&fence_of(node.id)) {
+            return Err(Refusal::HelloRemoved);
+        }
+        let founded = self.with_founders(node, cluster);
+        let member = match founded.find(&hello.name, Some(node.id)).or_else(|| founded.at(&hello.peer_urls)) {
+            Some(member) if member.node == Some(node.id) => member.clone(),
+            Some(member) if member.node.is_some() => return Err(Refusal::HelloLostData(member.id)),
+            Some(member) if member.is_vacant() => Member { node: Some(node.id), ..member.clone() },
+            _ => return Err(Refusal::HelloNotAdded),
+        };
+        let ids: BTreeSet<u64> = self.members.keys().chain(founded.members.keys()).copied().collect();
+        let changed = ids.into_iter().filter(|id| *id != member.id && self.members.get(id) != founded.members.get(id));
+        let changes = changed.map(|id| (id, founded.members.get(&id).cloned())).collect();
+        Ok((member, changes))
+    }
+
+    fn claim_by_name(&self, hello: &Hello, cluster: u64) -> Result<Member, Refusal> {
+        if let Some(member) = self.find(&hello.name, None) {
+            return Ok(member.clone());
+        }
+        if let Some(member) = self.at(&hello.peer_urls).filter(|member| member.node.is_some()) {
+            return Err(Refusal::HelloLostData(member.id));
+        }
+        let urls = sorted(&hello.peer_urls);
+        match self.members.values().find(|m| m.name.is_empty() && !urls.is_empty() && sorted(&m.peer_urls) == urls) {
+            Some(unstarted) => Ok(unstarted.clone()),
+            None if self.fenced.contains(&hello.name) => Err(Refusal::HelloRemoved),
+            None => Ok(Member { id: self.free_id(&[ids::text(&hello.name), cluster]), ..Member::default() }),
+        }
+    }
+
+    /// A registry with only the members, after each founder has got its record.
+    fn with_founders(&self, node: &HelloNode, cluster: u64) -> Registry {
+        let mut founded = Registry { members: self.members.clone(), ..Registry::default() };
+        for (id, url) in node.founders.iter().take(FOUNDERS_MAX) {
+            if founded.find("", Some(*id)).is_some() || self.fenced.contains(&fence_of(*id)) {
+                continue;
+            }
+            let peer_urls = vec![url.clone()];
+            let member = match founded.at(&peer_urls) {
+                Some(member) if member.is_vacant() => member.clone(),
+                Some(member) if member.node.is_some() => continue,
+                _ => Member { id: founded.free_id(&[id.0, cluster]), peer_urls, added: true, ..Member::default() },
+            };
+            founded.members.insert(member.id, Member { node: Some(*id), learner: false, ..member });
+        }
+        // These are the first nodes of this state. So the members that got none belong to the cluster from before a
+        // restore, as after `--force-new-cluster`.
+        if !node.founders.is_empty() && self.members.values().all(|member| member.node.is_none()) {
+            founded.members.retain(|_, member| !member.is_vacant());
+        }
+        founded
+    }
+
+    /// A member that has the address of one of these peer URLs. One with a node comes first, then a vacant one.
+    fn at(&self, urls: &[String]) -> Option<&Member> {
+        let addresses: BTreeSet<&str> = urls.iter().map(|url| address_of(url)).collect();
+        let is_there = |member: &&Member| member.peer_urls.iter().any(|url| addresses.contains(address_of(url)));
+        self.members.values().filter(is_there).max_by_key(|member| (member.node.is_some(), member.is_vacant()))
     }
 
     pub fn hello(&self, hello: &Hello, position: Position, cluster: u64) -> Decision {
-        let existing = self.by_name(&hello.name);
+        let existing = self.find(&hello.name, hello.node.as_ref().map(|node| node.id));
         let current = existing.and_then(|member| member.producer).unwrap_or(Position::NONE);
         if hello.name.is_empty() {
             return Err(Refusal::Misplaced);
@@ -150,24 +228,13 @@ impl Registry {
         if current != hello.replaces || self.nonces.values().any(|nonce| *nonce == hello.nonce) {
             return Err(Refusal::HelloOutdated);
         }
-        let urls = sorted(&hello.peer_urls);
-        let unstarted_member =
-            || self.members.values().find(|m| m.name.is_empty() && !urls.is_empty() && sorted(&m.peer_urls) == urls);
-        let adopted = existing.or_else(unstarted_member).cloned();
-        if adopted.is_none() && self.fenced.contains(&hello.name) {
-            return Err(Refusal::HelloRemoved);
+        let (mut member, mut members) = self.claim(hello, cluster)?;
+        // As in etcd, only `MemberUpdate` changes the peer URLs of a member with a node once it has started, because
+        // the other nodes reach the node there.
+        if member.node.is_none() || member.name.is_empty() {
+            member.peer_urls.clone_from(&hello.peer_urls);
         }
-        let mut member = adopted.unwrap_or_else(|| Member {
-            id: self.free_id(&[ids::text(&hello.name), cluster]),
-            name: String::new(),
-            peer_urls: Vec::new(),
-            client_urls: Vec::new(),
-            learner: false,
-            added: false,
-            producer: None,
-        });
         member.name.clone_from(&hello.name);
-        member.peer_urls.clone_from(&hello.peer_urls);
         member.client_urls.clone_from(&hello.client_urls);
         member.producer = Some(position);
         let id = member.id;
@@ -179,10 +246,11 @@ impl Registry {
             level: hello.level,
             status_report: None,
         };
+        members.push((id, Some(member)));
         let mut change = RegistryChange {
-            members: vec![(id, Some(member))],
+            members,
             producers: vec![(position, Some(producer))],
-            unfence: Some(hello.name.clone()).filter(|name| self.fenced.contains(name)),
+            unfence: Some(hello.name.clone()).filter(|name| hello.node.is_none() && self.fenced.contains(name)),
             nonce: Some((position, hello.nonce)),
             ..RegistryChange::default()
         };
@@ -210,7 +278,7 @@ impl Registry {
 
     /// Returns the change that ends all producers and keeps only the members that an operator added.
     pub fn end_all(&self) -> RegistryChange {
-        let rest = |member: &Member| member.added.then(|| Member { producer: None, ..member.clone() });
+        let rest = |member: &Member| member.added.then(|| Member { producer: None, node: None, ..member.clone() });
         RegistryChange {
             members: self.members.iter().map(|(id, member)| (*id, rest(member))).collect(),
             producers: self.producers.keys().map(|producer| (*producer, None)).collect(),
@@ -228,12 +296,10 @@ impl Registry {
         }
         let member = Member {
             id: self.free_id(&[position.0, index as u64]),
-            name: String::new(),
             peer_urls: urls.to_vec(),
-            client_urls: Vec::new(),
             learner,
             added: true,
-            producer: None,
+            ..Member::default()
         };
         Ok(self.with_list(Some(member.clone()), vec![(member.id, Some(member))]))
     }
@@ -251,11 +317,14 @@ impl Registry {
         Ok(self.with_list(None, vec![(id, Some(Member { learner: false, ..member.clone() }))]))
     }
 
-    pub fn remove(&self, id: u64) -> Decision {
+    pub fn remove(&self, id: u64, node: Option<NodeId>) -> Decision {
         let member = self.members.get(&id).ok_or(Refusal::MemberNotFound)?;
+        if member.node.is_some() && member.node != node {
+            return Err(Refusal::MemberHasNode);
+        }
         let (answer, mut change) = self.with_list(None, vec![(id, None)]);
         change.producers = member.producer.map(|producer| (producer, None)).into_iter().collect();
-        change.fence = Some(member.name.clone()).filter(|name| !name.is_empty());
+        change.fence = member.node.map(fence_of).or_else(|| Some(member.name.clone()).filter(|name| !name.is_empty()));
         Ok((answer, change))
     }
 
@@ -317,6 +386,27 @@ impl Registry {
             seed.push(id);
         }
     }
+}
+
+impl Member {
+    /// Whether a node may take this record: an operator or an import made it, and no adapter runs under it.
+    fn is_vacant(&self) -> bool {
+        self.added && self.node.is_none() && self.producer.is_none()
+    }
+
+    /// The host and port at which the other nodes reach this member's node: those of its first peer URL.
+    pub fn address(&self) -> Option<&str> {
+        self.peer_urls.first().map(|url| address_of(url))
+    }
+}
+
+fn address_of(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, address)| address)
+}
+
+/// The text under which a removed member's node is fenced.
+fn fence_of(node: NodeId) -> String {
+    format!("node {node}")
 }
 
 fn sorted(urls: &[String]) -> Vec<&String> {

@@ -7,7 +7,7 @@
 //! `log`, the store's table of all versions.
 
 use bytes::Bytes;
-use proto::Position;
+use proto::{NodeId, Position};
 
 use super::auth::Auth;
 use super::hash;
@@ -42,6 +42,14 @@ impl State {
         (self.cluster, self.applied, self.registry) = (cluster, position.next(), Registry::default());
         self.leases.values_mut().for_each(|lease| lease.renewed_at = position);
         self.auth.log_out();
+        self.sum_records();
+    }
+
+    /// Lists the members of the etcd cluster that this state was imported from, so that they keep their ids. Call it
+    /// after [`State::move_to`]. The first `Hello` gives each of them the node at its peer URL.
+    pub fn keep_members(&mut self, members: impl IntoIterator<Item = Member>) {
+        let kept = |member: Member| (member.id, Member { added: true, producer: None, node: None, ..member });
+        self.registry.members.extend(members.into_iter().map(kept));
         self.sum_records();
     }
 
@@ -111,6 +119,7 @@ fn member_record(member: &Member) -> Vec<u8> {
     out.push(member.learner.into());
     out.push(member.added.into());
     put_uint(&mut out, member.producer.unwrap_or(Position::NONE).0);
+    put_uint(&mut out, member.node.unwrap_or_default().0);
     out
 }
 
@@ -316,6 +325,7 @@ fn member(id: u64, mut reader: FieldReader) -> Result<Member, Malformed> {
         learner: reader.bool()?,
         added: reader.bool()?,
         producer: Some(Position(reader.uint()?)).filter(|producer| *producer != Position::NONE),
+        node: Some(NodeId(reader.uint()?)).filter(|node| node.0 != 0),
     };
     reader.end()?;
     Ok(member)

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::Position;
+use proto::{NodeId, Position};
 
 use super::alarms::Alarms;
 use super::auth::Auth;
@@ -149,7 +149,17 @@ impl State {
     }
 
     pub fn member_named(&self, name: &str) -> Option<&Member> {
-        self.registry.by_name(name).filter(|member| !member.name.is_empty())
+        self.members().find(|member| member.name == name && !name.is_empty())
+    }
+
+    /// The member of an adapter that has run before: the one with its node or, for a plain adapter, with its name.
+    pub fn member_of(&self, name: &str, node: Option<NodeId>) -> Option<&Member> {
+        self.registry.find(name, node)
+    }
+
+    /// The member that this `Hello` would give its adapter, or the reason why apply would refuse the adapter.
+    pub fn member_for(&self, hello: &crate::command::Hello) -> Result<Member, super::types::Refusal> {
+        self.registry.claim(hello, self.cluster).map(|(member, _)| member)
     }
 
     /// Whether any member is a learner, which clients must not use yet.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use proto::Position;
+use proto::{NodeId, Position};
 
 use crate::command::{AlarmKind, Range};
 
@@ -276,6 +276,15 @@ pub enum Refusal {
     /// A `Hello` of a member that was removed.
     #[error("the member was removed")]
     HelloRemoved,
+    /// A `Hello` from the peer URL of this member, but without the member's node.
+    #[error("member {0:x} has lost its data: remove it and add it again")]
+    HelloLostData(u64),
+    /// A `Hello` with a node that no member has or waits for.
+    #[error("no member of the cluster has this peer URL: run `etcdctl member add` first")]
+    HelloNotAdded,
+    /// A `MemberRemove` that does not name the member's node.
+    #[error("the member has a node, which must be removed first")]
+    MemberHasNode,
     /// The Txn would visit too many keys: see `budget`.
     #[error("too many keys in the ranges of txn request")]
     TooManyKeys,
@@ -342,7 +351,7 @@ pub struct Lease {
 }
 
 /// One item of MemberList.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     pub id: u64,
     /// Empty until a process with this member's peer URLs has written a `Hello`.
@@ -350,8 +359,11 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
     pub learner: bool,
-    /// Whether an operator added the member. Such a member is never removed automatically.
+    /// Whether an operator added the member, or it is a founder. Such a member is never removed automatically.
     pub added: bool,
     /// Its current producer, if one is live.
     pub producer: Option<Position>,
+    /// The journal node in its data directory; `None` for a plain adapter, and before the member has started. The node
+    /// was added to the journal before it was recorded here. So if the journal does not list it, it was removed.
+    pub node: Option<NodeId>,
 }

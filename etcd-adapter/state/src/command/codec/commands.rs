@@ -1,6 +1,6 @@
 //! The encoding of a command: its tag, and its fields in a fixed order.
 
-use proto::Position;
+use proto::{NodeId, Position};
 
 use super::super::wire::{FieldReader, Malformed, put_bytes, put_int, put_texts, put_uint};
 use super::super::*;
@@ -27,7 +27,9 @@ mod tag {
     pub const RAISE_LEVEL: u8 = 17;
     pub const DOWNGRADE: u8 = 18;
     pub const RESTORED: u8 = 19;
-    // Tags 20..=32 belong to `auth`. Tags 33..=47 are reserved for future commands.
+    // Tags 20..=32 belong to `auth`. Tags 33..=45 are reserved for future commands.
+    pub const MEMBER_REMOVE_WITH_NODE: u8 = 46;
+    pub const HELLO_WITH_NODE: u8 = 47;
     pub const OP_RANGE: u8 = 48;
     pub const OP_EMPTY: u8 = 49;
     // Tags of notes (`NOTES`) in use: 64 for a checkpoint's position, 65 for its content hash.
@@ -76,9 +78,12 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
             out.push(tag::MEMBER_PROMOTE);
             put_uint(out, *id);
         }
-        Command::MemberRemove { id } => {
-            out.push(tag::MEMBER_REMOVE);
+        Command::MemberRemove { id, node } => {
+            out.push(if node.is_some() { tag::MEMBER_REMOVE_WITH_NODE } else { tag::MEMBER_REMOVE });
             put_uint(out, *id);
+            if let Some(node) = node {
+                put_uint(out, node.0);
+            }
         }
         Command::MemberUpdate { id, peer_urls } => {
             out.push(tag::MEMBER_UPDATE);
@@ -90,15 +95,7 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
             put_uint(out, *target);
             put_uint(out, *term);
         }
-        Command::Hello(hello) => {
-            out.push(tag::HELLO);
-            put_bytes(out, hello.name.as_bytes());
-            put_texts(out, &hello.peer_urls);
-            put_texts(out, &hello.client_urls);
-            put_uint(out, hello.nonce);
-            put_uint(out, hello.replaces.0);
-            put_uint(out, hello.level.into());
-        }
+        Command::Hello(hello) => put_hello(out, hello),
         Command::Gone { producer, last_entry } => {
             out.push(tag::GONE);
             put_uint(out, producer.0);
@@ -148,17 +145,11 @@ pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<Command, Malf
             Command::MemberAdd { peer_urls: reader.texts()?, learner: reader.bool()?, learners_max: reader.u32()? }
         }
         tag::MEMBER_PROMOTE => Command::MemberPromote { id: reader.uint()? },
-        tag::MEMBER_REMOVE => Command::MemberRemove { id: reader.uint()? },
+        tag::MEMBER_REMOVE => Command::MemberRemove { id: reader.uint()?, node: None },
+        tag::MEMBER_REMOVE_WITH_NODE => Command::MemberRemove { id: reader.uint()?, node: Some(node_id(reader)?) },
         tag::MEMBER_UPDATE => Command::MemberUpdate { id: reader.uint()?, peer_urls: reader.texts()? },
         tag::MOVE_LEADER => Command::MoveLeader { target: reader.uint()?, term: reader.uint()? },
-        tag::HELLO => Command::Hello(Hello {
-            name: reader.text()?,
-            peer_urls: reader.texts()?,
-            client_urls: reader.texts()?,
-            nonce: reader.uint()?,
-            replaces: Position(reader.uint()?),
-            level: reader.u32()?,
-        }),
+        tag::HELLO | tag::HELLO_WITH_NODE => Command::Hello(hello(reader, tag == tag::HELLO_WITH_NODE)?),
         tag::GONE => Command::Gone { producer: Position(reader.uint()?), last_entry: Position(reader.uint()?) },
         tag::RAISE_LEVEL => Command::RaiseLevel { level: reader.u32()? },
         tag::DOWNGRADE => Command::Downgrade { target: if reader.bool()? { Some(reader.text()?) } else { None } },
@@ -167,6 +158,47 @@ pub(super) fn command(tag: u8, reader: &mut FieldReader) -> Result<Command, Malf
         tag if NOTES.contains(&tag) => Command::Note { tag, body: reader.bytes()? },
         _ => return Err(Malformed::Unknown("command")),
     })
+}
+
+fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
+    out.push(if hello.node.is_some() { tag::HELLO_WITH_NODE } else { tag::HELLO });
+    put_bytes(out, hello.name.as_bytes());
+    put_texts(out, &hello.peer_urls);
+    put_texts(out, &hello.client_urls);
+    put_uint(out, hello.nonce);
+    put_uint(out, hello.replaces.0);
+    put_uint(out, hello.level.into());
+    if let Some(node) = &hello.node {
+        put_uint(out, node.id.0);
+        put_uint(out, node.founders.len() as u64);
+        for (id, url) in &node.founders {
+            put_uint(out, id.0);
+            put_bytes(out, url.as_bytes());
+        }
+    }
+}
+
+fn hello(reader: &mut FieldReader, has_node: bool) -> Result<Hello, Malformed> {
+    Ok(Hello {
+        name: reader.text()?,
+        peer_urls: reader.texts()?,
+        client_urls: reader.texts()?,
+        nonce: reader.uint()?,
+        replaces: Position(reader.uint()?),
+        level: reader.u32()?,
+        node: if has_node { Some(hello_node(reader)?) } else { None },
+    })
+}
+
+fn hello_node(reader: &mut FieldReader) -> Result<HelloNode, Malformed> {
+    let id = node_id(reader)?;
+    let founders = (0..reader.count()?).map(|_| Ok((node_id(reader)?, reader.text()?)));
+    Ok(HelloNode { id, founders: founders.collect::<Result<_, Malformed>>()? })
+}
+
+/// No node has the id 0, which stands for "no node" in a member's record.
+fn node_id(reader: &mut FieldReader) -> Result<NodeId, Malformed> {
+    Some(NodeId(reader.uint()?)).filter(|id| id.0 != 0).ok_or(Malformed::Unknown("node"))
 }
 
 pub(crate) fn alarm_byte(kind: AlarmKind) -> u8 {

@@ -117,12 +117,14 @@ fn a_command() -> impl Strategy<Value = Command> {
             learners_max
         }),
         any::<u64>().prop_map(|id| Command::MemberPromote { id }),
-        any::<u64>().prop_map(|id| Command::MemberRemove { id }),
+        (any::<u64>(), proptest::option::of(a_node())).prop_map(|(id, node)| Command::MemberRemove { id, node }),
         (any::<u64>(), texts()).prop_map(|(id, peer_urls)| Command::MemberUpdate { id, peer_urls }),
         any::<(u64, u64)>().prop_map(|(target, term)| Command::MoveLeader { target, term }),
-        ("[a-z]{0,4}", texts(), texts(), any::<(u64, u64, u32)>()).prop_map(|(name, peer_urls, client_urls, n)| {
-            Command::Hello(Hello { name, peer_urls, client_urls, nonce: n.0, replaces: Position(n.1), level: n.2 })
-        }),
+        ("[a-z]{0,4}", texts(), texts(), any::<(u64, u64, u32)>(), proptest::option::of(a_hello_node())).prop_map(
+            |(name, peer_urls, client_urls, (nonce, replaces, level), node)| {
+                Command::Hello(Hello { name, peer_urls, client_urls, nonce, replaces: Position(replaces), level, node })
+            }
+        ),
         any::<(u64, u64)>().prop_map(|(p, e)| Command::Gone { producer: Position(p), last_entry: Position(e) }),
         any::<u32>().prop_map(|level| Command::RaiseLevel { level }),
         proptest::option::of("[0-9.]{0,5}").prop_map(|target| Command::Downgrade { target }),
@@ -130,6 +132,14 @@ fn a_command() -> impl Strategy<Value = Command> {
         (NOTES, bytes()).prop_map(|(tag, body)| Command::Note { tag, body }),
         an_auth_command().prop_map(Command::Auth),
     ]
+}
+
+fn a_node() -> impl Strategy<Value = proto::NodeId> {
+    (1..=u64::MAX).prop_map(proto::NodeId)
+}
+
+fn a_hello_node() -> impl Strategy<Value = HelloNode> {
+    (a_node(), vec((a_node(), "[a-z]{0,4}"), 0..3)).prop_map(|(id, founders)| HelloNode { id, founders })
 }
 
 fn an_auth_command() -> impl Strategy<Value = AuthCommand> {

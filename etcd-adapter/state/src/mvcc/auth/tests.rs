@@ -124,7 +124,7 @@ fn maintenance_commands_need_the_root_role() {
     for command in [
         Command::Compact { revision: 1 },
         Command::Alarm { action: AlarmAction::Activate, member: 0, kind: AlarmKind::NoSpace },
-        Command::MemberRemove { id: 1 },
+        Command::MemberRemove { id: 1, node: None },
         Command::MoveLeader { target: 1, term: 1 },
         Command::Downgrade { target: None },
         Command::Auth(AuthCommand::Disable),
