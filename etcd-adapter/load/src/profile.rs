@@ -33,6 +33,9 @@ const OBJECTS_APART: u64 = 1_000_000;
 /// Size of the Lease object that a kubelet writes for its node. This is the object that Kubernetes writes most often.
 const LEASE_BYTES: usize = 579;
 
+/// In the profile `kubernetes`, the number of watchers of each kind that is written.
+pub const API_SERVERS: usize = 3;
+
 /// The operations of a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Profile {
@@ -56,6 +59,8 @@ pub enum Profile {
     Watch,
     /// The requests of a cluster with 100,000 nodes: leases, statuses, pods, events, reads
     Nodes,
+    /// The writes of `nodes`, with watchers: three API servers see each write, and the others watch quiet kinds
+    Kubernetes,
 }
 
 impl Profile {
@@ -143,12 +148,12 @@ impl Work {
     pub fn new(profile: Profile, clients: usize, keys: u64, value_bytes: usize, seed: u64) -> Work {
         let rng = SmallRng::seed_from_u64(seed);
         let run = rand::random::<u64>() >> 24;
-        let leases = if profile == Profile::Nodes { vec![0; 100_000] } else { Vec::new() };
+        let has_leases = matches!(profile, Profile::Nodes | Profile::Kubernetes);
+        let leases = if has_leases { vec![0; clients.max(100_000)] } else { Vec::new() };
         let mut clients = vec![Client::default(); clients];
-        let count = clients.len();
         for (number, client) in clients.iter_mut().enumerate() {
             client.object = number as u64;
-            client.lease = number * leases.len().max(1) / count.max(1);
+            client.lease = number;
         }
         Work { profile, keys, value_bytes, run, rng, clients, leases, key: String::new() }
     }
@@ -208,6 +213,8 @@ impl Work {
             }
             // The mix follows the load that the system is designed for. Per second, that is 10k updates of Lease
             // objects, 5k changes of pods and statuses, and 1.5k Kubernetes events, plus reads.
+            Profile::Kubernetes if self.rng.random_ratio(58, 90) => self.lease(client, request),
+            Profile::Kubernetes => self.object(client, self.value_bytes, request),
             Profile::Nodes => match self.rng.random_range(0..100) {
                 0..58 => self.lease(client, request),
                 58..90 => self.object(client, self.value_bytes, request),
@@ -225,13 +232,15 @@ impl Work {
     /// Processes the answer to a client's operation. Returns an error if the answer is not a success.
     pub fn answered(&mut self, client: usize, head: &[u8]) -> Result<(), &'static str> {
         let answer = Head::read(head);
-        let (profile, leases) = (self.profile, &mut self.leases);
+        let (profile, leases, clients) = (self.profile, &mut self.leases, self.clients.len());
         let client = &mut self.clients[client];
         let doing = client.doing.take();
         let compared = matches!(doing, Some(Kind::Create | Kind::Update | Kind::Delete));
         if compared && client.on_lease {
             leases[client.lease] = answer.revision;
-            client.lease = (client.lease + 1) % leases.len();
+            // Each client has Leases of its own, so that no comparison fails however far the clients drift apart.
+            let next = client.lease + clients;
+            client.lease = if next < leases.len() { next } else { next % clients };
         }
         if compared && !answer.succeeded {
             client.begin_another();
@@ -260,11 +269,19 @@ impl Work {
         self.clients[client].begin_another();
     }
 
-    /// Encodes a request to watch all keys that [`Profile::Watch`] writes.
-    pub fn watch(&self, request: &mut Vec<u8>) {
+    /// Encodes the request of a watcher. With [`Profile::Watch`], each watches all keys that are written.
+    pub fn watch(&self, watcher: usize, request: &mut Vec<u8>) {
+        let is_kubernetes = self.profile == Profile::Kubernetes;
+        let kind = match watcher / API_SERVERS {
+            _ if !is_kubernetes => "load".to_owned(),
+            0 => "leases".to_owned(),
+            1 => "pods".to_owned(),
+            quiet => format!("kind-{quiet}"),
+        };
         let create = WatchCreateRequest {
-            key: b"/registry/load/".as_slice().into(),
-            range_end: b"/registry/load0".as_slice().into(),
+            key: format!("/registry/{kind}/").into(),
+            range_end: format!("/registry/{kind}0").into(),
+            prev_kv: is_kubernetes,
             ..Default::default()
         };
         let request_union = Some(watch_request::RequestUnion::CreateRequest(create));
@@ -525,6 +542,19 @@ mod tests {
         assert_eq!(kinds, cycle);
         work.next(0, 0, &mut request);
         assert!(work.answered(0, &answer(30, false)).is_err(), "a failed comparison is not a success");
+    }
+
+    #[test]
+    fn no_two_clients_write_the_same_lease() {
+        let (mut work, mut request) = (Work::new(Profile::Kubernetes, 3000, 1, 100, 1), Vec::new());
+        let mut writers = std::collections::HashMap::new();
+        // Enough operations for each of these clients to come back to its first Lease.
+        for client in [0, 1, 2999].into_iter().cycle().take(600) {
+            work.next(client, 0, &mut request);
+            let key = TxnRequest::decode(&request[..]).unwrap().compare[0].key.clone();
+            assert_eq!(*writers.entry(key).or_insert(client), client);
+            work.answered(client, &answer(5, true)).unwrap();
+        }
     }
 
     #[test]

@@ -196,6 +196,7 @@ impl Counters {
         let servers: f64 = each_server.iter().sum();
         let has_servers = !self.pids.is_empty();
         let watched = self.events > 0;
+        let is_stamped = !self.event_latencies.is_empty();
         let kinds = KINDS.iter().zip(&self.kinds).filter(|(_, kind)| !kind.is_empty());
         let mut each_second = self.seconds;
         each_second.truncate(seconds as usize);
@@ -215,8 +216,8 @@ impl Counters {
             each_server_cpu_us: each_server.into_iter().map(|cpu| per(cpu, answers)).collect(),
             events_per_second: watched.then(|| self.events as f64 / seconds),
             server_cpu_us_per_event: (watched && has_servers).then(|| per(servers, self.events)),
-            event_latency: watched.then(|| latency(&self.event_latencies)),
-            event_lag: watched.then(|| latency(&self.event_lags)),
+            event_latency: is_stamped.then(|| latency(&self.event_latencies)),
+            event_lag: is_stamped.then(|| latency(&self.event_lags)),
             event_after_commit: (watched && plan.commits.is_some()).then(|| latency(&self.commit_lags)),
             each_second,
             all: latency(&all),

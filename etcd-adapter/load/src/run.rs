@@ -130,8 +130,9 @@ impl Driver {
     }
 
     fn load(&mut self, work: &mut Work, plan: &LoadPlan) -> anyhow::Result<Outcome> {
-        let watchers = if plan.profile == Profile::Watch { plan.watchers } else { 0 };
+        let watchers = if matches!(plan.profile, Profile::Watch | Profile::Kubernetes) { plan.watchers } else { 0 };
         self.watch(work, plan, watchers)?;
+        let is_stamped = plan.profile == Profile::Watch && watchers > 0;
         let begun = Instant::now();
         let (from, upto) = (begun + plan.warm_up, begun + plan.warm_up + plan.length);
         let mut counters = Counters::new(plan, from, upto);
@@ -192,7 +193,7 @@ impl Driver {
                 CallEvent::Failed { why, .. } => counters.watch_ended(why),
                 CallEvent::Message { message, .. } => {
                     let sample = counters.take_events(profile::events(message), now, SAMPLE_EVERY);
-                    if sample {
+                    if sample && is_stamped {
                         each_stamp(message, |stamp| {
                             let sent = origin + Duration::from_nanos(stamp);
                             let since = |at: Option<&Instant>| at.map_or(Duration::ZERO, |at| now.duration_since(*at));
@@ -210,7 +211,7 @@ impl Driver {
             })?;
             for (client, failure) in answered.drain(..) {
                 last_answer = now;
-                if watchers > 0 {
+                if is_stamped {
                     answers.insert(stamps[client], now);
                 }
                 let Call { kind, due } = self.calls[client];
@@ -238,8 +239,8 @@ impl Driver {
             self.full.push(false);
             self.register(first + number)?;
         }
-        work.watch(&mut self.request);
         for watcher in 0..watchers {
+            work.watch(watcher, &mut self.request);
             let number = first + watcher % count;
             self.connections[number].call(WATCHES + watcher as u64, profile::WATCH, &self.request, true)?;
         }
