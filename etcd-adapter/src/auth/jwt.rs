@@ -139,7 +139,7 @@ impl Jwt {
 
     /// Issues a token. `now` is in seconds since 1970.
     pub fn issue(&self, claims: &Claims, now: u64) -> Result<String, VerifyOnly> {
-        let Claims { caller: Caller { user, revision }, password } = claims;
+        let Claims { caller: Caller { user, revision, .. }, password } = claims;
         let ends = now.saturating_add(self.ttl.as_secs());
         let claims = json!({ "exp": ends, "revision": revision, "username": user, "password_id": password });
         let header = json!({ "alg": self.method, "typ": "JWT" });
@@ -174,8 +174,8 @@ impl Jwt {
         if now as f64 >= ends || (now as f64) < begins {
             return None;
         }
-        let user = claims.get("username")?.as_str()?.into();
-        let caller = Caller { user, revision: claims.get("revision")?.as_f64()? as u64 };
+        let user = claims.get("username")?.as_str()?;
+        let caller = Caller::new(user, claims.get("revision")?.as_f64()? as u64);
         Some(Claims { caller, password: claims.get("password_id").and_then(Value::as_str).map(str::to_owned) })
     }
 
@@ -264,7 +264,7 @@ mod tests {
     const NOW: u64 = 1_800_000_000;
 
     fn claims(user: &str, revision: u64) -> Claims {
-        Claims { caller: Caller { user: user.into(), revision }, password: Some("digest".into()) }
+        Claims { caller: Caller::new(user, revision), password: Some("digest".into()) }
     }
 
     fn options(method: &str, dir: &tempfile::TempDir) -> Options {

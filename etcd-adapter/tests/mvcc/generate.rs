@@ -147,7 +147,7 @@ fn name() -> impl Strategy<Value = String> {
 
 /// An anonymous or authenticated caller, with an auth revision that may be outdated.
 pub fn caller() -> impl Strategy<Value = Caller> {
-    prop_oneof![1 => Just(Caller::default()), 9 => (name(), 1..20u64).prop_map(|(user, revision)| Caller { user, revision })]
+    prop_oneof![1 => Just(Caller::default()), 9 => (name(), 1..20u64).prop_map(|(user, revision)| Caller::new(user, revision))]
 }
 
 pub fn auth_command() -> impl Strategy<Value = AuthCommand> {

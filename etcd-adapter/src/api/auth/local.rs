@@ -68,7 +68,7 @@ impl Shared {
         }
         let (is_enabled, revision, hash) = self.replica.view.with_state(|state| {
             let auth = state.auth();
-            let is_root = auth.check_root(&Caller { user: name.to_owned(), revision: auth.revision() }).is_ok();
+            let is_root = auth.check_root(&Caller::new(name, auth.revision())).is_ok();
             let hash = auth.users().get(name).filter(|_| is_root).and_then(|user| user.password.clone());
             (auth.is_enabled(), auth.revision(), hash)
         });

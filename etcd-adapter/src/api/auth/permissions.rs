@@ -25,10 +25,9 @@ impl Shared {
         }
         let caller = match (&client.token, &client.common_name.0) {
             (Some(token), _) => self.tokens.caller(self, token).await?.ok_or(status::INVALID_AUTH_TOKEN)?,
-            (None, Some(name)) if self.config.auth.by_certificate => Caller {
-                user: name.to_string(),
-                revision: self.replica.view.with_state(|state| state.auth().revision()),
-            },
+            (None, Some(name)) if self.config.auth.by_certificate => {
+                Caller::new(name.to_string(), self.replica.view.with_state(|state| state.auth().revision()))
+            }
             _ => return Ok(Caller::default()),
         };
         if let Some(charges) = client.charges.as_ref().filter(|charges| !charges.has_rank()) {

@@ -53,7 +53,7 @@ impl Tokens {
         let ttl = match &self.kind {
             config::Tokens::Signed(jwt) => {
                 let password = shared.replica.view.with_state(|state| password_digest(state.auth(), user));
-                let claims = Claims { caller: Caller { user: user.to_owned(), revision }, password };
+                let claims = Claims { caller: Caller::new(user, revision), password };
                 let token = jwt.issue(&claims, now / 1000).map_err(|why| Status::unknown(why.to_string()))?;
                 let is_current = shared.replica.view.with_state(|state| state.auth().revision() == revision);
                 return Ok(is_current.then_some(token));
@@ -90,7 +90,7 @@ impl Tokens {
             let newest_until = until(self.clock.now_ms(), ttl);
             shared.replica.view.with_state(|state| {
                 let login = state.auth().token(digest).filter(|login| !login.is_from_the_future(newest_until))?;
-                Some((Caller { user: login.user.clone(), revision: state.auth().revision() }, login.until))
+                Some((Caller::new(login.user.clone(), state.auth().revision()), login.until))
             })
         };
         let mut found = find();

@@ -13,6 +13,15 @@ pub struct Caller {
     /// the client presented a signed token, this is the auth revision that the token names. 0 if the client presented
     /// neither a token nor a certificate.
     pub revision: u64,
+    /// The adapter admitted the command as essential, so it passes the NOSPACE alarm. The entry carries this decision,
+    /// because apply never reads the partition table.
+    pub is_essential: bool,
+}
+
+impl Caller {
+    pub fn new(user: impl Into<String>, revision: u64) -> Caller {
+        Caller { user: user.into(), revision, is_essential: false }
+    }
 }
 
 /// Changes of users, roles and logins.

@@ -1,5 +1,5 @@
-//! Raised alarms and the writes that they block: `NOSPACE` blocks every write that may grow the store, `CORRUPT`
-//! blocks every write.
+//! Raised alarms and the writes that they block: `NOSPACE` blocks every write that may grow the store and is not
+//! essential, `CORRUPT` blocks every write.
 //!
 //! Alarms are part of the replicated state, so an alarm takes effect at the same position on all adapters.
 
@@ -11,7 +11,7 @@ use crate::command::{AlarmAction, AlarmKind, Command, quota_cost};
 pub(super) type Alarms = BTreeSet<Alarm>;
 
 /// Refuses the command if a raised alarm blocks it.
-pub(super) fn check(alarms: &Alarms, command: &Command) -> Result<(), Refusal> {
+pub(super) fn check(alarms: &Alarms, command: &Command, is_essential: bool) -> Result<(), Refusal> {
     if alarms.is_empty() {
         return Ok(());
     }
@@ -30,7 +30,7 @@ pub(super) fn check(alarms: &Alarms, command: &Command) -> Result<(), Refusal> {
         return Err(Refusal::Corrupt);
     }
     // A command can grow the store if and only if it has a quota cost.
-    if quota_cost(command) > 0 && raised(AlarmKind::NoSpace) {
+    if !is_essential && quota_cost(command) > 0 && raised(AlarmKind::NoSpace) {
         return Err(Refusal::NoSpace);
     }
     Ok(())

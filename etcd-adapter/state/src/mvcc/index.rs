@@ -24,15 +24,17 @@ use super::types::{At, Key, Revision, Version};
 struct Versions {
     latest: Version,
     older: Vec<Version>,
+    /// The logical size of all of them. Kept as a number, because a hot key has very many versions.
+    logical_bytes: u64,
 }
 
 impl Count for Versions {
     fn live(&self) -> Live {
-        let versions = 1 + self.older.len() as u64;
+        let (versions, logical_bytes) = (1 + self.older.len() as u64, self.logical_bytes);
         if self.is_live() {
-            Live { keys: 1, bytes: self.latest.size.into(), versions }
+            Live { keys: 1, bytes: self.latest.size.into(), versions, logical_bytes }
         } else {
-            Live { versions, ..Live::default() }
+            Live { versions, logical_bytes, ..Live::default() }
         }
     }
 }
@@ -156,12 +158,11 @@ const DELTAS_BYTES_MAX: usize = 32 << 20;
 const GROUPS_AT_ONCE: usize = 32;
 
 /// Bytes that a version counts against the quota, beside its key and value.
-const VERSION_BYTES: u64 = 64;
+pub const VERSION_BYTES: u64 = 64;
 
 #[derive(Clone, Debug, Default)]
 pub struct Index {
     tree: Tree<Versions>,
-    bytes: u64,
     /// The place of the newest version. A read at this bound or later sees exactly the keys that are live now.
     newest: At,
     deltas: VecDeque<Group>,
@@ -197,8 +198,8 @@ impl Index {
     }
 
     /// The logical size of all versions in the index, in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+    pub fn logical_bytes(&self) -> u64 {
+        self.tree.live().logical_bytes
     }
 
     /// A key's last version, which may be a tombstone.
@@ -281,8 +282,7 @@ impl Index {
         first
     }
 
-    /// Three totals for a range: the number of live keys, the length of their values, and the number of all versions.
-    /// Costs two lookups, however long the range is.
+    /// The totals for a range. Costs two lookups, however long the range is.
     pub fn live_in(&self, range: &KeyRange) -> Live {
         let end = match &range.to {
             To::Itself => return self.tree.get(&range.from).map_or(Live::default(), |(_, versions)| versions.live()),
@@ -367,6 +367,7 @@ impl Index {
     pub(super) fn insert(&mut self, key: &Key, version: Version) -> Option<Version> {
         let mut replaced = None;
         let mut was_prunable = false;
+        let logical_bytes = cost(key, &version);
         let existed = self.tree.update(key, |versions| {
             debug_assert!(versions.latest.at < version.at, "versions come in order");
             replaced = versions.is_live().then_some(versions.latest);
@@ -376,9 +377,10 @@ impl Index {
                 versions.older.reserve_exact(1);
             }
             versions.older.push(std::mem::replace(&mut versions.latest, version));
+            versions.logical_bytes += logical_bytes;
         });
         if !existed {
-            self.tree.insert(key.clone(), Versions { latest: version, older: Vec::new() });
+            self.tree.insert(key.clone(), Versions { latest: version, older: Vec::new(), logical_bytes });
         }
         if !was_prunable && (existed || version.is_tombstone()) {
             self.prunable.push_back(key.clone());
@@ -387,7 +389,6 @@ impl Index {
         if replaced.is_some() != is_live {
             self.record_delta(Delta { at: version.at, key: key.clone(), created: is_live });
         }
-        self.bytes += cost(key, &version);
         self.newest = self.newest.max(version.at);
         replaced
     }
@@ -476,21 +477,19 @@ impl Index {
 
     /// Drops a key's versions that are superseded at `floor`. Returns whether the key is still prunable.
     fn prune(&mut self, key: &Key, floor: Revision) -> bool {
-        let mut dropped: Vec<Version> = Vec::new();
         let mut is_prunable = false;
         let mut empty = false;
         self.tree.update(key, |versions| {
             let keep_from = versions.visible_from(floor);
             let superseded = versions.older.partition_point(|version| version.at < keep_from);
-            dropped.extend(versions.older.drain(..superseded));
+            versions.logical_bytes -= versions.older.drain(..superseded).map(|old| cost(key, &old)).sum::<u64>();
             versions.older.shrink_to_fit();
             empty = versions.older.is_empty() && versions.latest.at < keep_from;
             is_prunable = versions.is_prunable();
         });
         if empty {
-            dropped.extend(self.tree.remove(key).map(|versions| versions.latest));
+            self.tree.remove(key);
         }
-        self.bytes -= dropped.iter().map(|version| cost(key, version)).sum::<u64>();
         is_prunable && !empty
     }
 }

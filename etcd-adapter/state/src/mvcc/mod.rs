@@ -46,7 +46,7 @@ pub use auth::{Auth, AuthRefusal, Role, Token, User};
 pub use compare::Comparison;
 pub use content::ContentHash;
 pub use hashkv::{HashKv, KvHash};
-pub use index::Index;
+pub use index::{Index, VERSION_BYTES};
 pub use key_range::KeyRange;
 pub use members::{Member, Producer};
 pub use meta::{Imported, MetaKey, Restore, Unusable, read_scalars};

@@ -9,7 +9,7 @@ impl State {
     /// The state machine calls this for each command. The proposing adapter also calls it beforehand, to keep
     /// unauthorized clients from filling the journal.
     pub fn check_command(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Refusal> {
-        alarms::check(&self.alarms, command)?;
+        alarms::check(&self.alarms, command, caller.is_some_and(|caller| caller.is_essential))?;
         match caller {
             Some(caller) if self.auth.is_enabled() => Ok(self.check_caller(caller, command)?),
             _ => Ok(()),

@@ -213,7 +213,7 @@ impl State {
     /// The bytes of all versions that the index knows, keys included, plus a fixed amount for each lease. The quota
     /// limits this size.
     pub fn logical_bytes(&self) -> u64 {
-        self.index.bytes() + LEASE_BYTES * self.leases.len() as u64
+        self.index.logical_bytes() + LEASE_BYTES * self.leases.len() as u64
     }
 
     /// Whether the index still holds compacted versions. [`State::logical_bytes`] will shrink when the index forgets

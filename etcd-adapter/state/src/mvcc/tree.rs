@@ -13,20 +13,26 @@ use std::ops::{Add, Sub};
 use super::heads::Heads;
 use super::types::Key;
 
-/// Totals over a set of keys: the number of live keys, the bytes of their values, and the number of versions of all
-/// keys, including deleted keys.
+/// Totals over a set of keys: the number of live keys, the bytes of their values, and the number and the logical
+/// size of the versions of all keys, including deleted keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Live {
     pub keys: u64,
     pub bytes: u64,
     pub versions: u64,
+    pub logical_bytes: u64,
 }
 
 impl Add for Live {
     type Output = Live;
 
     fn add(self, other: Live) -> Live {
-        Live { keys: self.keys + other.keys, bytes: self.bytes + other.bytes, versions: self.versions + other.versions }
+        Live {
+            keys: self.keys + other.keys,
+            bytes: self.bytes + other.bytes,
+            versions: self.versions + other.versions,
+            logical_bytes: self.logical_bytes + other.logical_bytes,
+        }
     }
 }
 
@@ -34,7 +40,12 @@ impl Sub for Live {
     type Output = Live;
 
     fn sub(self, other: Live) -> Live {
-        Live { keys: self.keys - other.keys, bytes: self.bytes - other.bytes, versions: self.versions - other.versions }
+        Live {
+            keys: self.keys - other.keys,
+            bytes: self.bytes - other.bytes,
+            versions: self.versions - other.versions,
+            logical_bytes: self.logical_bytes - other.logical_bytes,
+        }
     }
 }
 
@@ -353,7 +364,7 @@ mod tests {
 
     impl Count for bool {
         fn live(&self) -> Live {
-            Live { keys: u64::from(*self), bytes: 3 * u64::from(*self), versions: 1 }
+            Live { keys: u64::from(*self), bytes: 3 * u64::from(*self), versions: 1, logical_bytes: 5 }
         }
     }
 

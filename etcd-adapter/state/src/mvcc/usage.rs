@@ -29,7 +29,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    fn of(part: Bytes, Live { keys, bytes, versions }: Live) -> Usage {
+    fn of(part: Bytes, Live { keys, bytes, versions, .. }: Live) -> Usage {
         Usage { part, keys, bytes, versions }
     }
 }

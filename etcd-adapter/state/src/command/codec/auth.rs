@@ -26,7 +26,7 @@ pub(super) fn put_caller(out: &mut Vec<u8>, caller: &Caller) {
 }
 
 pub(super) fn caller(reader: &mut FieldReader) -> Result<Caller, Malformed> {
-    Ok(Caller { user: reader.text()?, revision: reader.uint()? })
+    Ok(Caller::new(reader.text()?, reader.uint()?))
 }
 
 pub(super) fn put_command(out: &mut Vec<u8>, command: &AuthCommand) {

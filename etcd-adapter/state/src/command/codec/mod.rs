@@ -4,7 +4,7 @@
 //! entry   = format:1 = 1, level, producer, seq, flags:1 (1 = report), [report], count, command*
 //! report  = applied, hash:16, revision, time_ms, flushed, level, flags:1 (1 = ready, 2 = listens)
 //! command = [caller], tag:1, fields
-//! caller  = 128, user, revision of users and roles
+//! caller  = 128 or 129 (the command is essential), user, revision of users and roles
 //! ```
 //!
 //! `:n` marks a field of exactly n bytes, and `[report]` is present if `flags` is 1. Other numbers are varints (signed
@@ -43,6 +43,8 @@ const FORMAT: u8 = 1;
 const FLAG_REPORT: u8 = 1;
 /// The tag that precedes the caller of a command. No command has this tag.
 const CALLER: u8 = 128;
+/// Stands in the place of [`CALLER`] if the command is essential.
+const ESSENTIAL_CALLER: u8 = 129;
 
 /// Why an entry could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,7 +71,7 @@ pub fn encode(body: &EntryBody) -> Bytes {
     put_uint(&mut out, body.commands.len() as u64);
     for (i, command) in body.commands.iter().enumerate() {
         if let Some(caller) = body.caller(i) {
-            out.push(CALLER);
+            out.push(if caller.is_essential { ESSENTIAL_CALLER } else { CALLER });
             auth::put_caller(&mut out, caller);
         }
         put_command(&mut out, command);
@@ -109,9 +111,9 @@ pub fn decode(payload: Bytes) -> Result<EntryBody, DecodeError> {
     let mut callers: Vec<Option<Caller>> = Vec::new();
     for i in 0..count {
         let mut tag = reader.byte()?;
-        if tag == CALLER {
+        if matches!(tag, CALLER | ESSENTIAL_CALLER) {
             callers.resize(i, None);
-            callers.push(Some(auth::caller(&mut reader)?));
+            callers.push(Some(Caller { is_essential: tag == ESSENTIAL_CALLER, ..auth::caller(&mut reader)? }));
             tag = reader.byte()?;
         }
         commands.push(command(tag, &mut reader)?);

@@ -180,7 +180,11 @@ fn an_entry() -> impl Strategy<Value = EntryBody> {
             ready: b.6,
             listens: b.7,
         }));
-    let caller = ("[a-z]{0,4}", any::<u64>()).prop_map(|(user, revision)| Caller { user, revision });
+    let caller = ("[a-z]{0,4}", any::<u64>(), any::<bool>()).prop_map(|(user, revision, is_essential)| Caller {
+        user,
+        revision,
+        is_essential,
+    });
     let commands = vec((proptest::option::of(caller), a_command()), 0..6);
     (any::<(u64, u64)>(), 0..=LEVEL, status_report, commands).prop_map(|(n, level, status_report, commands)| {
         let (mut callers, commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
@@ -243,7 +247,7 @@ fn the_encoding_of_an_entry_is_stable() {
         listens: false,
     };
     let commands = vec![Command::Txn(txn), Command::KeepAlive { id: 64 }];
-    let callers = vec![None, Some(Caller { user: "root".into(), revision: 9 })];
+    let callers = vec![None, Some(Caller::new("root", 9))];
     let entry =
         EntryBody { producer: Position(200), seq: 7, level: 1, status_report: Some(status_report), commands, callers };
     let head = [1, 1, 0xc8, 0x01, 7, 1];

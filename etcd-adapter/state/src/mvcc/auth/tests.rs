@@ -56,7 +56,7 @@ fn state(permissions: &[(Access, Keys)]) -> State {
 }
 
 fn as_user(state: &State, user: &str) -> Caller {
-    Caller { user: user.into(), revision: state.auth.revision() }
+    Caller::new(user, state.auth.revision())
 }
 
 /// The result of the permission check for a command from `alice`.
@@ -118,9 +118,7 @@ fn permission_for_one_key_does_not_cover_later_keys() {
 #[test]
 fn maintenance_commands_need_the_root_role() {
     let state = state(&[(ReadWrite, ("\0", "\0"))]);
-    let by = |user: &str, revision, command: &Command| {
-        state.check_command(Some(&Caller { user: user.into(), revision }), command)
-    };
+    let by = |user: &str, revision, command: &Command| state.check_command(Some(&Caller::new(user, revision)), command);
     for command in [
         Command::Compact { revision: 1 },
         Command::Alarm { action: AlarmAction::Activate, member: 0, kind: AlarmKind::NoSpace },

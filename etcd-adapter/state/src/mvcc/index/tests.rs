@@ -107,7 +107,7 @@ fn forgetting_gives_the_same_result_for_any_step_size() {
         rounds += 1;
     }
     assert!(rounds > 10);
-    assert_eq!((large.versions(), large.bytes()), (small.versions(), small.bytes()));
+    assert_eq!((large.versions(), large.logical_bytes()), (small.versions(), small.logical_bytes()));
     for revision in 150..200 {
         assert_eq!(keys_at(&large, revision), keys_at(&small, revision));
         assert_eq!(keys_at(&large, revision), keys_at(&build(), revision));
