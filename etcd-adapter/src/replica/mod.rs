@@ -5,7 +5,8 @@
 //!
 //! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the [`store`]. Reads use
 //! the [`view`]. A [`linearizable`] read first waits until this adapter has applied the journal up to its tail.
-//! Watchers get their changes from [`watch`]. Long readers hold a [`snapshot`].
+//! Watchers get their changes from [`watch`]. Long readers hold a [`snapshot`]. [`partitions`] give sets of keys quotas
+//! of their own.
 //!
 //! In the background, [`lease_clock`] decides when leases expire, [`auto_compaction`] when to compact, [`checkpoint`]
 //! writes checkpoints, and [`divergence`] compares state hashes. `periodic_tasks` drives lease expiry,
@@ -20,6 +21,7 @@ pub mod env;
 pub mod lease_clock;
 pub mod linearizable;
 pub mod name;
+pub mod partitions;
 mod periodic_tasks;
 pub mod proposal;
 mod readiness;
@@ -45,6 +47,7 @@ use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::Alarm;
 use lease_clock::LeaseClock;
 use linearizable::ReadConfirmation;
+use partitions::Partitions;
 use proposal::Proposer;
 use snapshot::Snapshots;
 use view::{ReadError, View};
@@ -70,6 +73,7 @@ pub struct Replica {
     pub member_id: OnceLock<u64>,
     pub view: View,
     pub proposer: Proposer,
+    pub partitions: Partitions,
     pub(crate) reads: ReadConfirmation,
     pub(crate) hub: Hub,
     pub snapshots: Snapshots,

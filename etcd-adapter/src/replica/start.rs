@@ -21,6 +21,7 @@ use super::env::{Drive, Env, Worker};
 use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
+use super::partitions::Partitions;
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied, watch_journal,
     watch_store_space,
@@ -197,6 +198,7 @@ impl Replica {
             hub: Hub::new(view.clone(), memory.watches.clone()),
             view,
             proposer,
+            partitions: Partitions::default(),
             snapshots: applier.snapshots.clone(),
             checkpoints: Arc::default(),
             leases: Arc::new(Mutex::new(LeaseClock::new(Instant::now(), config.silence))),

@@ -1,0 +1,249 @@
+//! The table in force at this adapter, with each partition's quota, size and counters.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use etcd_state::command::{Command, DeleteRange, Op, Put, Txn};
+use etcd_state::mvcc::{KeyRange, Revision};
+use parking_lot::{Mutex, RwLock};
+
+use super::lookup::Lookup;
+use super::table::{COMPACTOR_KEY, Definition, EVENTS, InvalidTable, OTHER, Quota, SYSTEM, TABLE_KEY, Table};
+
+/// The least quota of `system`, in bytes: a million leases. A small default quota must not keep an API server from
+/// getting a lease.
+const SYSTEM_QUOTA_MIN: u64 = 64 << 20;
+
+/// The handle to the table in force. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Partitions(Arc<RwLock<Option<Arc<InForce>>>>);
+
+impl Partitions {
+    /// `None` if the store has no partitions, and so behaves as etcd does.
+    pub fn in_force(&self) -> Option<Arc<InForce>> {
+        self.0.read().clone()
+    }
+
+    pub fn set(&self, in_force: Option<Arc<InForce>>) {
+        *self.0.write() = in_force;
+    }
+}
+
+/// Where the table in force comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// The table's key is absent, and the store holds a Kubernetes cluster.
+    BuiltIn,
+    /// The table's key, as this revision wrote it.
+    Key(Revision),
+    /// The table's key holds no table, so the built-in one is in force. Admission refuses such a value, so it came by
+    /// an import or from another release.
+    Invalid(InvalidTable),
+}
+
+/// What a table leaves to the adapter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Defaults {
+    /// `--quota-backend-bytes`. `None`: no limit.
+    pub quota: Option<u64>,
+    /// The size of the store's file system, if the store has a directory.
+    pub file_system_bytes: Option<u64>,
+}
+
+/// A table, ready for lookups. A change of the table makes a new one.
+pub struct InForce {
+    /// If the table's key names only a tier, this has the built-in partitions filled in.
+    pub table: Table,
+    pub origin: Origin,
+    /// The quota that `default` means. `None`: no limit.
+    pub default_quota: Option<u64>,
+    /// `system`, the table's partitions in its order, and `other`.
+    partitions: Vec<Partition>,
+    lookup: Lookup,
+}
+
+pub struct Partition {
+    pub name: Arc<str>,
+    /// In bytes. `None`: no limit.
+    pub quota: Option<u64>,
+    pub is_essential: bool,
+    /// Empty for `system` and `other`.
+    pub prefixes: Vec<String>,
+    /// The keys that belong to it.
+    pub ranges: Vec<KeyRange>,
+    size: Mutex<Size>,
+    /// Shared with the partition of the same name in earlier tables, so that a change of the table resets no counter.
+    counters: Arc<Counters>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// The logical size of all versions, which the quota limits.
+    pub bytes: u64,
+    /// Live keys.
+    pub keys: u64,
+    /// The revision at which the size was measured.
+    pub revision: Revision,
+}
+
+#[derive(Default)]
+struct Counters {
+    writes: AtomicU64,
+    refusals: AtomicU64,
+}
+
+impl InForce {
+    /// Returns `None` for the empty table. All sizes are 0 until they are measured. `earlier` is the table that this
+    /// one replaces.
+    pub fn new(mut table: Table, origin: Origin, defaults: Defaults, earlier: Option<&InForce>) -> Option<InForce> {
+        let is_built_in = table.partitions.is_empty() || !matches!(origin, Origin::Key(_));
+        if table.partitions.is_empty() {
+            table = Table { tier: Some(table.tier?), ..Table::built_in() };
+        }
+        let default_quota = table.tier.map(|tier| tier.bytes).or(defaults.quota);
+        let quota = |definition: &Definition| match (definition.quota, defaults.file_system_bytes) {
+            (Quota::Bytes(bytes), _) => Some(bytes),
+            _ if definition.name == SYSTEM => default_quota.map(|quota| quota.max(SYSTEM_QUOTA_MIN)),
+            // The store is often on a tmpfs that is smaller than the quota, and events must not be able to fill it.
+            (_, Some(total)) if is_built_in && definition.name == EVENTS => {
+                Some(default_quota.unwrap_or(u64::MAX).min(total / 4))
+            }
+            _ => default_quota,
+        };
+        let fixed = |name: &str, is_essential| Definition {
+            name: name.into(),
+            quota: Quota::Default,
+            is_essential,
+            prefixes: Vec::new(),
+        };
+        let (system, other) = (fixed(SYSTEM, true), fixed(OTHER, false));
+        let other = table.partitions.iter().find(|it| it.name == OTHER).unwrap_or(&other);
+        let named = table.partitions.iter().filter(|it| it.name != OTHER);
+        let definitions: Vec<&Definition> = [&system].into_iter().chain(named).chain([other]).collect();
+
+        let prefixes = (0..).zip(&definitions).flat_map(|(i, it)| it.prefixes.iter().map(move |it| (it.as_str(), i)));
+        let lookup = Lookup::new(prefixes.collect(), &[(TABLE_KEY, 0), (COMPACTOR_KEY, 0)], definitions.len() - 1);
+        let counters: BTreeMap<&str, &Arc<Counters>> =
+            earlier.into_iter().flat_map(InForce::all).map(|it| (&*it.name, &it.counters)).collect();
+        let partition = |definition: &Definition| Partition {
+            name: definition.name.as_str().into(),
+            quota: quota(definition),
+            is_essential: definition.is_essential,
+            prefixes: definition.prefixes.clone(),
+            ranges: Vec::new(),
+            size: Mutex::default(),
+            counters: counters.get(definition.name.as_str()).copied().cloned().unwrap_or_default(),
+        };
+        let mut partitions: Vec<Partition> = definitions.into_iter().map(partition).collect();
+        lookup.ranges().for_each(|(range, owner)| partitions[owner].ranges.push(range));
+        Some(InForce { table, origin, default_quota, partitions, lookup })
+    }
+
+    /// `system`, the table's partitions in its order, and `other`.
+    pub fn all(&self) -> &[Partition] {
+        &self.partitions
+    }
+
+    pub fn system(&self) -> &Partition {
+        &self.partitions[0]
+    }
+
+    pub fn of_key(&self, key: &[u8]) -> &Partition {
+        &self.partitions[self.lookup.owner(key)]
+    }
+
+    /// The partition whose share of the write path a command uses, and whose writes it counts among: the first one that
+    /// it writes to. A partition that is not essential is preferred, so that an essential key in a Txn gains the other
+    /// keys nothing. A Txn that writes nothing belongs to `other`, and a command without a key to `system`.
+    pub fn of_command(&self, command: &Command) -> &Partition {
+        let mut found: Option<&Partition> = None;
+        writes(command, &mut |write| {
+            let partition = self.of_key(write.key());
+            if found.is_none_or(|found| found.is_essential && !partition.is_essential) {
+                found = Some(partition);
+            }
+        });
+        let keyless = if matches!(command, Command::Txn(_)) { self.partitions.len() - 1 } else { 0 };
+        found.unwrap_or(&self.partitions[keyless])
+    }
+}
+
+impl Partition {
+    pub fn size(&self) -> Size {
+        *self.size.lock()
+    }
+
+    pub fn set_size(&self, size: Size) {
+        *self.size.lock() = size;
+    }
+
+    /// Adds a version that this adapter wrote at `revision`, unless the last measurement has counted it. So the size
+    /// does not lag behind this adapter's own writes.
+    pub fn grow(&self, bytes: u64, revision: Revision) {
+        let mut size = self.size.lock();
+        if revision > size.revision {
+            size.bytes += bytes;
+        }
+    }
+
+    /// Whether it has reached its quota, and refuses to create keys.
+    pub fn is_full(&self) -> bool {
+        self.quota.is_some_and(|quota| self.size().bytes >= quota)
+    }
+
+    /// Puts, deletes and Txns that went through this adapter and were applied.
+    pub fn writes(&self) -> u64 {
+        self.counters.writes.load(Ordering::Relaxed)
+    }
+
+    /// Commands that this adapter refused because the partition was full.
+    pub fn refusals(&self) -> u64 {
+        self.counters.refusals.load(Ordering::Relaxed)
+    }
+
+    pub fn count_write(&self) {
+        self.counters.writes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn count_refusal(&self) {
+        self.counters.refusals.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// An operation that changes keys.
+#[derive(Clone, Copy)]
+pub enum Write<'a> {
+    Put(&'a Put),
+    Delete(&'a DeleteRange),
+}
+
+impl<'a> Write<'a> {
+    /// The key, or the first key of the range.
+    pub fn key(self) -> &'a [u8] {
+        match self {
+            Write::Put(put) => &put.key,
+            Write::Delete(delete) => &delete.key,
+        }
+    }
+}
+
+/// Visits every write that a command may make: those of both branches of a Txn, and of nested Txns.
+pub fn writes<'a>(command: &'a Command, visitor: &mut dyn FnMut(Write<'a>)) {
+    fn of_txn<'a>(txn: &'a Txn, visitor: &mut dyn FnMut(Write<'a>)) {
+        for op in txn.success.iter().chain(&txn.failure) {
+            match op {
+                Op::Put(put) => visitor(Write::Put(put)),
+                Op::DeleteRange(delete) => visitor(Write::Delete(delete)),
+                Op::Txn(txn) => of_txn(txn, visitor),
+                Op::Range(_) | Op::Empty => {}
+            }
+        }
+    }
+    match command {
+        Command::Put(put) => visitor(Write::Put(put)),
+        Command::DeleteRange(delete) => visitor(Write::Delete(delete)),
+        Command::Txn(txn) => of_txn(txn, visitor),
+        _ => {}
+    }
+}

@@ -1,0 +1,19 @@
+//! Partitions: named sets of key prefixes, each with its own quota, inside the one journal and revision order.
+//!
+//! The [`Table`] that defines them is the value of the ordinary key [`TABLE_KEY`]. Apply never reads it. Only admission
+//! does, before a command is proposed, so the rules can change without changing a replay (ADR 33). A store without
+//! that key has the built-in table if it holds a Kubernetes cluster, and otherwise no partitions.
+//!
+//! [`Partitions`] is the handle. It gives the table [`InForce`], with each [`Partition`]'s quota, size and counters.
+
+mod in_force;
+mod lookup;
+mod table;
+mod tier;
+
+pub use in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Write, writes};
+pub use table::{
+    COMPACTOR_KEY, Definition, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX, PREFIXES_MAX, Quota, SYSTEM,
+    TABLE_BYTES_MAX, TABLE_KEY, Table,
+};
+pub use tier::{TIERS, Tier};
