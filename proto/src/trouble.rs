@@ -62,6 +62,8 @@ troubles! {
     CANNOT_CONTINUE = "cannot-continue",
     STALE = "stale",
     QUOTA = "quota",
+    PARTITION_FULL = "partition-full",
+    PARTITION_TABLE = "partition-table",
     NO_SPACE = "no-space",
     DISAGREES = "disagrees",
     NO_STANDBY = "no-standby",
