@@ -14,7 +14,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use etcd_state::command::{AlarmKind, PasswordHash, convert};
-use etcd_state::mvcc::{self, Alarm, At, Auth, Imported, Key, Revision, Row};
+use etcd_state::mvcc::{self, Alarm, At, Auth, Imported, Key, Member, Revision, Row};
 use proto::etcd::{AlarmMember, AlarmType};
 use proto::mvccpb::KeyValue;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
@@ -38,10 +38,12 @@ pub struct Reader<F> {
     /// The source of the file, if an adapter wrote it and no etcd has changed a key since.
     pub stamp: Option<Stamp>,
     /// The Raft index of the last log entry that etcd applied to this database.
-    pub(crate) index: u64,
+    pub index: u64,
     database: Database<F>,
     rows: Cursor,
     last: At,
+    /// See [`Reader::end_after`].
+    bytes_max: u64,
 }
 
 impl Reader<File> {
@@ -88,7 +90,18 @@ impl<F: Read + Seek> Reader<F> {
         let imported = Imported { revision, compact_revision, leases, alarms, auth };
         let stamp = get(&mut database, META, STAMP)?.and_then(|value| Stamp::decode(&value));
         let stamp = stamp.filter(|stamp| stamp.revision == revision);
-        Ok(Reader { imported, stamp, index, database, rows, last: At::default() })
+        Ok(Reader { imported, stamp, index, database, rows, last: At::default(), bytes_max: u64::MAX })
+    }
+
+    /// The members of etcd's cluster, as of [`Reader::index`].
+    pub fn members(&mut self) -> Result<Vec<Member>, Unreadable> {
+        all(&mut self.database, MEMBERS, |item| member(&item.value).ok_or(Unreadable::Malformed("member")))
+    }
+
+    /// Makes the rows end once this many bytes of pages have been read. The result is a sample for measurements, and
+    /// not the database's state.
+    pub fn end_after(&mut self, bytes: u64) {
+        self.bytes_max = bytes;
     }
 
     /// The next rows, in revision order. They may include rows that the last compaction made unreadable, but that etcd
@@ -97,6 +110,7 @@ impl<F: Read + Seek> Reader<F> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         while rows.len() < PIECE_ROWS
             && bytes < PIECE_BYTES
+            && self.rows.visited_bytes(&self.database) < self.bytes_max
             && let Some(item) = self.rows.next(&mut self.database)?
         {
             bytes += item.value.len();
@@ -221,6 +235,22 @@ fn role(item: Item) -> Option<(String, mvcc::Role)> {
     (item.key == name.as_bytes()).then(|| (name, mvcc::Role::new(permissions)))
 }
 
+fn member(json: &[u8]) -> Option<Member> {
+    let record: serde_json::Value = serde_json::from_slice(json).ok()?;
+    // etcd leaves out the fields that are empty or false.
+    let urls = |field: &str| -> Option<Vec<String>> {
+        record[field].as_array().into_iter().flatten().map(|url| url.as_str().map(String::from)).collect()
+    };
+    Some(Member {
+        id: record["id"].as_u64()?,
+        name: record["name"].as_str().unwrap_or_default().to_owned(),
+        peer_urls: urls("peerURLs")?,
+        client_urls: urls("clientURLs")?,
+        learner: record["isLearner"].as_bool().unwrap_or(false),
+        ..Member::default()
+    })
+}
+
 fn alarm(key: Bytes) -> Option<Alarm> {
     let AlarmMember { member_id: member, alarm } = decode_lossless(key)?;
     let kind = match AlarmType::try_from(alarm).ok()? {
@@ -274,6 +304,17 @@ mod tests {
             Writer::new(&State::new(1), 2, Some(stamp), std::iter::empty(), &mut file).finish(&mut file).unwrap();
             assert_eq!(Reader::new(Cursor::new(file)).unwrap().stamp, is_valid.then_some(stamp));
         }
+    }
+
+    #[test]
+    fn members_are_read_as_they_were_written() {
+        let urls = |url: &str| vec![url.to_owned()];
+        let (peer_urls, client_urls) = (urls("http://a:2380"), urls("http://a:2379"));
+        let member = Member { id: u64::MAX, name: "a".into(), peer_urls, client_urls, ..Member::default() };
+        let (mut state, mut file) = (State::new(1), Vec::new());
+        state.keep_members([member.clone()]);
+        Writer::new(&state, 2, None, std::iter::empty(), &mut file).finish(&mut file).unwrap();
+        assert_eq!(Reader::new(Cursor::new(file)).unwrap().members().unwrap(), [member]);
     }
 
     /// A database with these values in `meta`.

@@ -23,7 +23,9 @@ use bytes::Bytes;
 use etcd_file::{LogEnd, Reader, Stamp, Tail, Writer};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::command::{EntryBody, Hello, LEVEL};
-use etcd_state::mvcc::{At, ContentHash, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row};
+use etcd_state::mvcc::{
+    At, ContentHash, HashKv, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row,
+};
 use journal_client::{Description, Entry, Journal, JournalIdentity, Registered};
 use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
@@ -71,13 +73,15 @@ pub struct Content {
     pub source: Option<Source>,
     /// The highest generation that the reader of the source has seen. A restore gets a higher one.
     pub generation_above: u64,
+    /// The members that the new journal begins with. There are none, unless the caller adds them.
+    pub members: Vec<Member>,
 }
 
 impl Content {
     /// The state of a store, which was filled from this journal.
     pub fn of_store(journal: JournalIdentity, store: Store, state: State) -> Content {
         let source = Some(Source { journal, position: state.applied() });
-        Content { state, store, log_end: None, source, generation_above: journal.generation }
+        Content { state, store, log_end: None, source, generation_above: journal.generation, members: Vec::new() }
     }
 
     /// Reads an etcd database. If it comes from a member's data directory, also applies the newer entries of that
@@ -108,7 +112,8 @@ impl Content {
             }
             yield_now().await;
         }
-        let mut content = Content { state: restore.finish()?, store, log_end: None, source: None, generation_above: 0 };
+        let (state, members) = (restore.finish()?, Vec::new());
+        let mut content = Content { state, store, log_end: None, source: None, generation_above: 0, members };
         if let Some(mut log) = log {
             content.follow(&mut log, done, progress).await?;
             content.log_end = Some(log.log_end());
@@ -196,6 +201,15 @@ impl Content {
         Ok(Some(rows))
     }
 
+    /// etcd's `HashKV` at a revision that is readable.
+    pub fn hash_kv(&self, revision: Revision) -> anyhow::Result<KvHash> {
+        let (mut hash, mut from) = (HashKv::new(revision, self.state.compact_revision()), At::default());
+        while let Some(rows) = self.rows(&mut from)? {
+            rows.iter().for_each(|row| hash.row(self.state.index(), row));
+        }
+        Ok(hash.finish())
+    }
+
     /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because the first pages of
     /// the file depend on the lengths of all rows.
     pub fn write_file(&self, file: &mut impl Write, progress: Progress<'_>) -> anyhow::Result<()> {
@@ -234,10 +248,14 @@ impl Content {
         let description = journal.describe().await?;
         let position = Position(FIRST.0 - 1);
         self.state.move_to(cluster_id(&description), position);
+        self.state.keep_members(self.members.clone());
         let state = &self.state;
 
         let mut encoder = Encoder::with_pieces_of(description.entry_bytes_max.try_into().unwrap_or(usize::MAX))?;
-        for key in state.leases().keys().map(|id| MetaKey::Lease(*id)).chain([MetaKey::Auth, MetaKey::Scalars]) {
+        let members = state.members().map(|member| MetaKey::Member(member.id));
+        for key in
+            state.leases().keys().map(|id| MetaKey::Lease(*id)).chain(members).chain([MetaKey::Auth, MetaKey::Scalars])
+        {
             encoder.record(key, &state.record(key).context("a record is missing")?)?;
         }
         let id = journal.begin_checkpoint(None, bytes_max(state)).await?;

@@ -176,6 +176,11 @@ impl Cursor {
         Ok(None)
     }
 
+    /// The bytes of the pages that this cursor has visited.
+    pub fn visited_bytes<F>(&self, database: &Database<F>) -> u64 {
+        (database.pages - self.left) * database.page_bytes
+    }
+
     /// The last item of the bucket. Call it only on a cursor that has not been advanced.
     pub fn last<F: Read + Seek>(mut self, database: &mut Database<F>) -> Result<Option<Item>, Unreadable> {
         while let Some((page, next)) = self.path.last_mut()
