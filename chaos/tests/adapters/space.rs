@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_adapter::replica::store::{Batch, KnownRows, Origin, RocksOptions, Store};
+use etcd_adapter::replica::store::{Batch, Depth, KnownRows, Origin, RocksOptions, Store, row_bytes};
 use etcd_state::mvcc::{At, Revision, Row, State};
 use local_cluster::Options;
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
@@ -72,12 +72,15 @@ async fn deletes_free_a_disk_that_filled_before_a_checkpoint_was_due() {
     fill_and_delete(1 << 30, 0).await;
 }
 
+const REVISIONS: Revision = 32_000;
+
 /// An index that has forgotten every fourth revision.
 struct ThreeOfFour;
 
 impl KnownRows for ThreeOfFour {
-    fn known(&self, floor: Revision) -> Vec<At> {
-        (1..=floor).filter(|revision| revision % 4 > 0).map(At::start_of).collect()
+    fn each(&self, visitor: &mut dyn FnMut(At, u64)) {
+        let known = (1..=REVISIONS).filter(|revision| revision % 4 > 0);
+        known.for_each(|revision| visitor(At::start_of(revision), row_bytes(1, 20 << 10)));
     }
 }
 
@@ -89,7 +92,6 @@ fn mebibytes_in(dir: &Path) -> u64 {
 /// A store of 625 MiB, with objects of 20 KiB. The reserve of its file system is four files of 64 MiB.
 #[test]
 fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
-    const REVISIONS: Revision = 32_000;
     let dir = tempfile::tempdir().unwrap();
     let store = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
     store.attach(Arc::new(ThreeOfFour));
@@ -107,7 +109,7 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
     let before = mebibytes_in(dir.path());
     let mut peak = before;
     std::thread::scope(|scope| {
-        let sweep = scope.spawn(|| while store.sweep(REVISIONS).unwrap() {});
+        let sweep = scope.spawn(|| while store.sweep(REVISIONS, Depth::Full).unwrap() {});
         while !sweep.is_finished() {
             peak = peak.max(mebibytes_in(dir.path()));
             std::thread::sleep(Duration::from_millis(2));

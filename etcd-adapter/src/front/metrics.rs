@@ -175,6 +175,7 @@ fn store(page: &mut Page, shared: &Shared) {
     page.one(etcd_debugging_mvcc_db_compaction_total_duration_milliseconds, &m.compaction);
     page.one(adapter_versions, versions);
     page.one(adapter_swept_revision, shared.replica.view.store().swept());
+    page.one(adapter_store_examined_rows_total, shared.replica.view.store().examined_rows());
 }
 
 fn watchers_and_leases(page: &mut Page, shared: &Shared) {

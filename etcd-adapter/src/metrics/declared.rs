@@ -37,7 +37,8 @@ proto::declare_metrics! {
     Counter adapter_client_written_bytes_total(client) "Length of the requests that changed keys";
     Gauge adapter_versions "Versions of keys in the index";
     Gauge adapter_leases "Leases";
-    Gauge adapter_swept_revision "Compacted revisions up to this one are gone from the store";
+    Gauge adapter_swept_revision "The compact revision for which the store was last swept";
+    Counter adapter_store_examined_rows_total "Rows that the store has read in order to copy or drop them";
     Histogram adapter_flush_duration_seconds "One flush of the store";
     Gauge adapter_checkpoint_bytes "Size of the checkpoint that a starting adapter loads";
     Gauge adapter_checkpoint_loaded_bytes "Bytes of the checkpoint that a starting adapter has loaded";

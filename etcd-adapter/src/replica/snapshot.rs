@@ -4,9 +4,8 @@
 //! and hashes, and makes the store keep its present rows, even if they are deleted later. A walk of the index then
 //! lists the versions that belong to the snapshot. The list is exact although apply continues, because the walk ignores
 //! newer versions, and the index drops no compacted versions during a walk. The walk ends before the reader gets the
-//! snapshot, so a slow reader cannot delay the index's cleanup. No sweep (deletion of compacted rows) begins while a
-//! snapshot is open, because a sweep rewrites the store's files, and the snapshot would keep the old files on disk
-//! beside the new ones.
+//! snapshot, so a slow reader cannot delay the index's cleanup. Sweeps (deletions of compacted rows) go on while a
+//! snapshot is open. They copy few live rows then, because the snapshot keeps the old files beside the new ones.
 //!
 //! An open snapshot keeps disk space in use. So when the store runs short of space, the oldest snapshot is revoked
 //! (closed), and its reader gets an error. Short reads and watchers never hold a snapshot.
@@ -150,9 +149,9 @@ impl Snapshots {
         Arc::strong_count(&self.0.lock().walks.0) == 1
     }
 
-    /// Whether a sweep of the store may begin.
-    pub fn may_sweep(&self) -> bool {
-        self.0.lock().open.is_empty()
+    /// Whether any snapshot is open.
+    pub fn any_open(&self) -> bool {
+        !self.0.lock().open.is_empty()
     }
 
     /// Closes the oldest snapshot, whose reader gets an error. Returns whether there was one.

@@ -212,7 +212,7 @@ impl View {
 
     /// Whether everything that compactions made unreadable is deleted, in the index and in the store.
     pub fn is_swept(&self) -> bool {
-        self.store().swept() >= self.compact_revision()
+        self.store().fully_swept() >= self.compact_revision()
     }
 
     /// The term of the adapters. It rises with each change of their leader.

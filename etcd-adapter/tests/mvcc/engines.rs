@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_adapter::memory::Claim;
-use etcd_adapter::replica::store::{Batch, Memory, RocksOptions, Store, StoreError};
+use etcd_adapter::replica::store::{Batch, Depth, Memory, RocksOptions, Store, StoreError};
 use etcd_adapter::replica::view::{ReadError, View};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Put};
 use etcd_state::mvcc::{Answer, At, Revision, Row};
@@ -237,7 +237,7 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
             file.write_all(&[0; 100]).unwrap();
         }
     }
-    assert!(!replica.store.sweep(90).unwrap());
+    assert!(!replica.store.sweep(90, Depth::Normal).unwrap());
     assert_eq!(replica.store.swept(), 0);
 }
 
@@ -375,6 +375,7 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         let mut again = Replica::open(rocks(dir.path()));
         let before = again.kv_hash(again.state.read().revision());
         again.forget(usize::MAX);
+        while again.store.sweep(compacted, Depth::Full).unwrap() {}
         let left = all_rows(&again.store);
         assert!(left.iter().all(|row| again.state.read().index().knows(&row.key, row.at)));
         let late = left.iter().filter(|row| row.at.main <= compacted).count();

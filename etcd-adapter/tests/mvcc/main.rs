@@ -13,3 +13,4 @@ mod model;
 mod producers;
 mod recorded;
 mod replica;
+mod sweeps;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcd_adapter::memory::Claim;
-use etcd_adapter::replica::store::{Batch, Memory, Origin, Staged, Store};
+use etcd_adapter::replica::store::{Batch, Depth, Memory, Origin, Staged, Store};
 use etcd_adapter::replica::view::{ReadError, TxnRead, View};
 use etcd_state::command::{Command, EntryBody, Hello, Range, Txn};
 use etcd_state::mvcc::*;
@@ -126,7 +126,7 @@ impl Replica {
         let Some(flushed) = self.store.flushed().unwrap() else { return };
         let floor = flushed.compact_revision;
         if self.state.write().forget(floor, steps) < steps {
-            while self.store.sweep(floor).unwrap() {}
+            while self.store.sweep(floor, Depth::Normal).unwrap() {}
         }
     }
 

@@ -400,5 +400,10 @@ fn config(name: &str, host: Host, endpoints: &[String], nearest: bool) -> Config
         .unwrap_or_else(|error| panic!("the simulation's flags are invalid: {error}"));
     // Another adapter takes over an upload that has been idle for `checkpoint_idle`. Keep that time short, so that the
     // takeover happens while faults are still being injected.
-    Config { checkpoint_every: Duration::from_secs(1), checkpoint_idle: Duration::from_secs(10), ..config }
+    Config {
+        forget_after: Duration::from_secs(1),
+        checkpoint_every: Duration::from_secs(1),
+        checkpoint_idle: Duration::from_secs(10),
+        ..config
+    }
 }

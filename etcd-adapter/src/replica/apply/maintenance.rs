@@ -5,8 +5,8 @@
 //! 1. The index forgets them, which frees memory. This begins 10 s after the compaction (`FORGET_AFTER` in `config/`),
 //!    so that reads under way can finish, and only once the compaction is flushed. Forgetting pauses while another task
 //!    reads through the whole index, for a snapshot or a content hash.
-//! 2. A sweep deletes their rows, which frees space in the store. No sweep begins while a snapshot is open, so a
-//!    checkpoint or a backup delays this step until it ends.
+//! 2. A sweep deletes their rows, which frees space in the store. It skips the parts of the store that hold little
+//!    garbage, unless the store is short of space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Applier, Fatal};
 use crate::metrics::Metrics;
 use crate::replica::env::Drive;
-use crate::replica::store::StoreError;
+use crate::replica::store::{Depth, StoreError};
 use crate::replica::view::{ReadError, View};
 use etcd_state::mvcc::State;
 
@@ -38,7 +38,7 @@ const FORGET_SHARE: u32 = 8;
 /// once. Without entries there is no write to delay, so a round locks the index repeatedly until this time is up.
 const FORGET_AT_ONCE: Duration = Duration::from_millis(2);
 /// During a replay, compacted data is dropped each time that the store has grown by this many bytes and also by half of
-/// its size. The second condition makes drops rarer in a large store, because each drop reads the whole store.
+/// its size. The second condition makes drops rarer in a large store, because each drop walks the whole index.
 /// While the free space is below the reserve, the data is dropped after every compaction.
 const GROWN_BYTES: u64 = 64 << 20;
 /// Shortest pause between two pieces of a sweep.
@@ -49,18 +49,19 @@ pub(super) const REST_MIN: Duration = Duration::from_millis(1);
 const REST_MAX: Duration = Duration::from_secs(1);
 
 impl Applier {
-    /// Immediately drops all data that compactions made unreadable. Call only before the adapter serves clients,
-    /// because afterwards a client might still be reading that data.
+    /// Immediately forgets and sweeps the data that compactions made unreadable. Call only before the adapter serves
+    /// clients, because afterwards a client might still be reading that data.
     pub async fn clear(&mut self) -> Result<(), Fatal> {
         let Some((_, floor)) = self.compactions.drain(..).next_back() else { return Ok(()) };
         let (state, store, metrics) = (self.state.clone(), self.store.clone(), self.metrics.clone());
+        let depth = if self.is_short_of_space() { Depth::Full } else { Depth::Normal };
         self.view.will_forget(floor);
         let cleared = self.drive.run(move || {
             // Flush first, so that the compaction is durable before its rows are deleted. Otherwise a crash could undo
             // the compaction, and leave revisions readable whose rows are gone.
             store.flush()?;
             metrics.forgotten.add(state.write().forget(floor, usize::MAX) as u64);
-            while store.sweep(floor)? {}
+            while store.sweep(floor, depth)? {}
             Ok::<_, StoreError>(())
         });
         cleared.await.unwrap_or(Ok(()))?;
@@ -72,10 +73,13 @@ impl Applier {
     /// clients, so a long replay could otherwise fill the disk.
     pub(super) fn needs_clearing(&self) -> bool {
         let grown = self.view.logical_bytes().saturating_sub(self.cleared);
-        let is_short = || self.store_space.as_ref().is_some_and(|space| space.falls_short(1).unwrap_or(false));
         self.subscribers.is_none()
             && !self.compactions.is_empty()
-            && (grown > GROWN_BYTES.max(self.cleared / 2) || is_short())
+            && (grown > GROWN_BYTES.max(self.cleared / 2) || self.is_short_of_space())
+    }
+
+    fn is_short_of_space(&self) -> bool {
+        self.store_space.as_ref().is_some_and(|space| space.falls_short(1).unwrap_or(false))
     }
 
     /// Background maintenance in small steps: flushes, forgets and sweeps.
@@ -113,13 +117,33 @@ impl Applier {
         }
         // Only one sweep runs at a time. Versions that the index forgets during a sweep wait for the next one.
         if self.sweep.as_ref().is_none_or(|sweep| sweep.is_finished())
-            && self.snapshots.may_sweep()
-            && let Some((since, floor)) = self.forgotten.take()
+            && let Some((since, floor, depth)) = self.next_sweep()
         {
-            let sweep = sweep(self.view.clone(), floor, since, self.flushing.clone(), self.metrics.clone(), self.drive);
+            let (flushing, metrics) = (self.flushing.clone(), self.metrics.clone());
+            let sweep = sweep(self.view.clone(), (floor, depth), since, flushing, metrics, self.drive);
             self.sweep = Some(AbortOnDropHandle::new(tokio::spawn(sweep)));
         }
         Ok(())
+    }
+
+    /// The sweep that should begin now, if any: when the work for it began, its floor, and its depth.
+    fn next_sweep(&mut self) -> Option<(Instant, i64, Depth)> {
+        let depth = if self.snapshots.any_open() {
+            Depth::Shallow
+        } else if self.store_space.as_ref().is_some_and(|space| space.is_below_reserve()) {
+            Depth::Full
+        } else {
+            Depth::Normal
+        };
+        // A store that runs short of space does not wait for the next compaction to drop the garbage that sweeps have
+        // skipped. It tries once for each floor, because the sweep may fail for lack of space.
+        let swept = self.store.swept();
+        let repeats = depth == Depth::Full && swept > self.store.fully_swept().max(self.full_sweep_floor);
+        let (since, floor) = self.forgotten.take().or_else(|| repeats.then(|| (Instant::now(), swept)))?;
+        if depth == Depth::Full {
+            self.full_sweep_floor = floor;
+        }
+        Some((since, floor, depth))
     }
 
     /// Lets the index forget some of the revisions that a compaction made unreadable.
@@ -162,14 +186,21 @@ impl Applier {
 /// Deletes compacted rows from the store, piece by piece. After each piece it pauses for as long as the piece took. It
 /// starts no piece during a flush, because the piece would slow the flush down, and writes may be waiting for the
 /// flush.
-async fn sweep(view: View, floor: i64, since: Instant, flushing: Arc<AtomicBool>, metrics: Arc<Metrics>, drive: Drive) {
+async fn sweep(
+    view: View,
+    (floor, depth): (i64, Depth),
+    since: Instant,
+    flushing: Arc<AtomicBool>,
+    metrics: Arc<Metrics>,
+    drive: Drive,
+) {
     loop {
         while flushing.load(Ordering::Acquire) {
             sleep(FORGET_EVERY).await;
         }
         let began = Instant::now();
         let piece = view.store().clone();
-        let swept = drive.run(move || piece.sweep(floor)).await;
+        let swept = drive.run(move || piece.sweep(floor, depth)).await;
         metrics.compaction_pause.observe_millis(began.elapsed());
         match swept {
             // At least `REST_MIN`, because a sleep of zero would be no pause.

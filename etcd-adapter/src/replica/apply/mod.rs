@@ -172,6 +172,8 @@ pub struct Applier {
     forgotten: Option<(Instant, Revision)>,
     /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store open.
     sweep: Option<AbortOnDropHandle<()>>,
+    /// The floor of the last sweep that began for lack of space.
+    full_sweep_floor: Revision,
     /// The state's logical size in bytes after the last [`Applier::clear`].
     cleared: u64,
     /// The disk space of the store. `None` if the store is not in a data directory.
@@ -227,6 +229,7 @@ impl Applier {
             forget_next: Instant::now(),
             forgotten: None,
             sweep: None,
+            full_sweep_floor: 0,
             cleared,
             store_space: None,
         }
@@ -249,7 +252,7 @@ impl Applier {
             self.follow(journal, Some(target)).await?;
         }
         // A long replay calls `clear` from time to time, which leaves the store's swept revision above 0. In that case,
-        // call `clear` once more, so that the adapter begins to serve with no compacted data left in its store.
+        // call `clear` once more, so that the adapter begins to serve with little compacted data in its store.
         if self.store.swept() > 0 {
             self.clear().await?;
         }

@@ -87,7 +87,7 @@ async fn a_large_run_of_entries_is_written_in_parts() {
     assert_eq!((memory.len(), applier.metrics.commit.count()), (40, 5));
 }
 
-/// One sweep should cover all compactions that are due, because each sweep reads the whole store.
+/// One sweep should cover all compactions that are due, because each sweep walks the whole index.
 #[tokio::test(start_paused = true)]
 async fn compactions_due_together_are_swept_once() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("sweeping")));
@@ -183,7 +183,9 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
         let mut applier = Applier::new(State::new(1), store, 1, Drive::Tasks);
         applier.notify(subscribers(&proposer));
         applier.forget_after = Duration::ZERO;
-        let puts = (0..KEYS).map(|n| Command::Put(Put { key: format!("k{n}").into(), ..Default::default() }));
+        let puts = (0..KEYS).map(|n| {
+            Command::Put(Put { key: format!("k{n}").into(), value: vec![0; 200].into(), ..Default::default() })
+        });
         let delete = DeleteRange { key: "k".into(), range_end: "l".into(), ..Default::default() };
         let compact = Command::Compact { revision: KEYS as i64 + 2 };
         let payloads = payloads([puts.collect(), vec![Command::DeleteRange(delete), compact]]);
@@ -204,14 +206,24 @@ async fn a_snapshot_shows_one_position_until_it_is_revoked() {
             applier.maintain().unwrap();
             sleep(REST_MIN).await;
         }
+        // The open snapshot does not block the sweep. Only the tombstones stay in the store.
+        for _ in 0..100 {
+            applier.maintain().unwrap();
+            sleep(FORGET_EVERY).await;
+        }
+        let stored = applier
+            .store
+            .scan(Default::default(), etcd_state::mvcc::At::end_of(i64::MAX), usize::MAX, usize::MAX)
+            .unwrap();
+        assert!(stored.len() == KEYS && stored.iter().all(|row| row.is_tombstone()));
         let mut rows = Vec::new();
         while let Some(some) = Some(snapshot.rows().unwrap()).filter(|some| !some.is_empty()) {
             rows.extend(some);
         }
         assert!(rows.len() == KEYS && rows.iter().all(|row| !row.is_tombstone()));
         assert!(!snapshot.records().unwrap().is_empty());
-        assert!(!applier.snapshots.may_sweep() && applier.snapshots.revoke_oldest());
-        assert!(matches!(snapshot.records(), Err(Closed::Revoked)) && applier.snapshots.may_sweep());
+        assert!(applier.snapshots.any_open() && applier.snapshots.revoke_oldest());
+        assert!(matches!(snapshot.records(), Err(Closed::Revoked)) && !applier.snapshots.any_open());
     }
 }
 

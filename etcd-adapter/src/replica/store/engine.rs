@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::sweep::Sweeps;
+use super::segments::row_bytes;
+use super::sweep::{KnownRows, Sweeps};
 use etcd_state::command::wire::Malformed;
 use etcd_state::mvcc::{At, Key, Revision, Row, RowRef, State, Unusable};
 
@@ -49,23 +50,17 @@ impl StoreError {
 /// lock.
 const KEYS_AT_ONCE: usize = 256;
 
-/// The store's view of the index, which lists the versions of each key. The store must keep every row that the index
-/// knows.
-pub trait KnownRows: Send + Sync {
-    /// The places (revision and sub-revision) of all versions in the index up to `floor`, in any order. The result
-    /// stays safe to use later: new versions are added only above `floor`, so up to `floor` the index never gains a
-    /// place that the result lacks.
-    fn known(&self, floor: Revision) -> Vec<At>;
-}
-
 impl KnownRows for parking_lot::RwLock<State> {
-    fn known(&self, floor: Revision) -> Vec<At> {
-        let mut places = Vec::new();
+    fn each(&self, visitor: &mut dyn FnMut(At, u64)) {
+        let mut versions = Vec::new();
         let mut next = Some(Key::from([]));
         while let Some(from) = next {
-            next = self.read().index().known(&from, floor, KEYS_AT_ONCE, &mut places);
+            // With a floor of 0, the content includes the compacted versions that are not forgotten yet.
+            next = self.read().index().content(&from, 0, At::end_of(Revision::MAX), KEYS_AT_ONCE, &mut |key, it| {
+                versions.push((it.at, row_bytes(key.len(), it.size as usize)));
+            });
+            versions.drain(..).for_each(|(at, bytes)| visitor(at, bytes));
         }
-        places
     }
 }
 

@@ -10,7 +10,7 @@
 //! The index, which is in memory, lists the places of each key's versions. Values are read by place, so the store must
 //! hold every version that the index knows. At a restart, the index is rebuilt from `log`.
 //!
-//! Rows that the index no longer knows are dropped when the engine compacts. A tombstone is kept until a complete sweep
+//! Rows that the index no longer knows are dropped when the engine compacts. A tombstone is kept until a full sweep
 //! (a compaction of `log` from its start) has dropped the older versions of its key, because a rebuilt index would
 //! otherwise contain the deleted key again ([`Store::sweep`]).
 //!
@@ -21,6 +21,7 @@ mod engine;
 mod memory;
 mod rocks;
 mod row;
+mod segments;
 mod sweep;
 
 use std::collections::BTreeSet;
@@ -29,14 +30,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proto::Position;
 
-pub use engine::{EngineSnapshot, KnownRows, StoreError};
+pub use engine::{EngineSnapshot, StoreError};
 pub use memory::Memory;
 pub use rocks::{Rocks, RocksOptions};
+pub use segments::{Depth, row_bytes};
+pub use sweep::KnownRows;
 
 use crate::replica::divergence::history::Dispute;
 use engine::{Engine, Record};
 use etcd_state::command::wire::{FieldReader, Malformed, put_uint};
 use etcd_state::mvcc::{At, MetaKey, Restore, Revision, Row, RowRef, State, ValueLost, Values};
+use segments::Segments;
 use sweep::Sweeps;
 
 /// Which journal a store was filled from, and up to which entry. Both are checked when the store is reopened.
@@ -151,18 +155,18 @@ impl EncodedBatch {
 impl Store {
     /// A store in memory: for simulation, tests and ephemeral adapters.
     pub fn memory(engine: Arc<Memory>) -> Store {
-        Store { sweeps: Arc::new(Sweeps::new()), engine }
+        Store { sweeps: Arc::new(Sweeps::default()), engine }
     }
 
     /// A store in a directory, which should be on tmpfs.
     pub fn rocks(dir: &std::path::Path, options: &RocksOptions) -> Result<Store, StoreError> {
-        let sweeps = Arc::new(Sweeps::new());
+        let sweeps = Arc::new(Sweeps::default());
         Ok(Store { engine: Arc::new(Rocks::open(dir, options, sweeps.clone())?), sweeps })
     }
 
     /// A store in a directory that no adapter uses. Nothing there is changed.
     pub fn rocks_read_only(dir: &std::path::Path) -> Result<Store, StoreError> {
-        Ok(Store { engine: Arc::new(Rocks::open_read_only(dir)?), sweeps: Arc::new(Sweeps::new()) })
+        Ok(Store { engine: Arc::new(Rocks::open_read_only(dir)?), sweeps: Arc::new(Sweeps::default()) })
     }
 
     /// Rebuilds the state that was last flushed (or last written, if this process wrote it). `None` if the store is
@@ -180,7 +184,7 @@ impl Store {
         // Skip the rows above the revision that the records name. They belong to a batch whose records were lost, so
         // that batch never took effect.
         let end = At::end_of(restore.revision());
-        let mut from = At::default();
+        let (mut from, mut segments) = (At::default(), Segments::default());
         loop {
             let rows = self.scan(from, end, 4096, 4 << 20)?;
             let Some(last) = rows.last() else { break };
@@ -188,7 +192,9 @@ impl Store {
             for row in &rows {
                 restore.row(row)?;
             }
+            segments.add(&rows);
         }
+        self.sweeps.loaded(segments);
         Ok(Some((origin, restore.finish()?)))
     }
 
@@ -207,12 +213,14 @@ impl Store {
     /// Writes a part of a batch atomically. Do not hold the state's lock meanwhile, because a write may have to wait
     /// for a compaction.
     pub fn write_part(&self, part: Part<'_>) -> Result<(), StoreError> {
+        self.sweeps.written(part.rows);
         self.engine.write(part.rows, part.records)
     }
 
     /// Writes rows in bulk. They must be sorted by place, and come after all stored rows. Only for a store that is not
     /// in use yet.
     pub fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
+        self.sweeps.written(&rows);
         if rows.is_empty() { Ok(()) } else { self.engine.append(rows) }
     }
 
@@ -272,19 +280,18 @@ impl Store {
     }
 
     /// Allows the engine to drop the rows up to `floor` that the index has forgotten (no longer knows) by now. The
-    /// engine drops them whenever it compacts. The permission lasts until the end of a sweep. Each sweep calls this
-    /// function when it begins.
+    /// engine drops them whenever it compacts. The permission lasts until the next sweep begins or ends.
     pub fn forgot(&self, floor: Revision) {
-        self.sweeps.forgot(floor);
+        self.sweeps.forgot(std::iter::once(0..floor + 1).collect());
     }
 
-    /// Does one step of a sweep, which compacts `log` piece by piece from its start up to `floor` to drop the forgotten
+    /// Does one step of a sweep, which compacts parts of `log` up to `floor`, piece by piece, to drop the forgotten
     /// rows. Begins a sweep if none is running. Returns whether there is more to do. When a sweep begins, the index
-    /// must already have forgotten all obsolete versions up to `floor`. A higher floor that is passed during a sweep
-    /// takes effect only in the next sweep. If a piece cannot be compacted, the sweep stops there, and a later call
-    /// tries that piece again.
-    pub fn sweep(&self, floor: Revision) -> Result<bool, StoreError> {
-        let Some(piece) = self.sweeps.next(floor, |from, end| self.engine.piece_end(from, end)) else {
+    /// must already have forgotten all obsolete versions up to `floor`. Another floor or depth that is passed during a
+    /// sweep takes effect only in the next sweep. If a piece cannot be compacted, the sweep stops there, and a later
+    /// call tries that piece again.
+    pub fn sweep(&self, floor: Revision, depth: Depth) -> Result<bool, StoreError> {
+        let Some(piece) = self.sweeps.next(floor, depth, |from, end| self.engine.piece_end(from, end)) else {
             return Ok(false);
         };
         if !self.engine.compact(piece.from, piece.to, &self.sweeps)? {
@@ -292,13 +299,23 @@ impl Store {
             return Ok(false);
         }
         self.sweeps.done(piece);
-        Ok(self.sweeps.swept() < floor)
+        Ok(self.sweeps.is_due(floor, depth))
     }
 
-    /// The floor of the last complete sweep. Up to this revision, that sweep has dropped all values that the index had
-    /// forgotten before the sweep began.
+    /// The floor of the last sweep that has ended. That sweep may have left some garbage: see [`Depth`].
     pub fn swept(&self) -> Revision {
         self.sweeps.swept()
+    }
+
+    /// The floor of the last sweep that skipped nothing. Up to this revision, that sweep has dropped all values that
+    /// the index had forgotten before the sweep began.
+    pub fn fully_swept(&self) -> Revision {
+        self.sweeps.fully_swept()
+    }
+
+    /// Number of rows that sweeps and the engine's own compactions have read, to copy or to drop them.
+    pub fn examined_rows(&self) -> u64 {
+        self.sweeps.examined()
     }
 }
 

@@ -219,11 +219,12 @@ fn log_options(options: &RocksOptions, sweeps: Arc<Sweeps>) -> Options {
 fn log_files() -> Options {
     let mut log = Options::default();
     log.set_block_based_table_factory(&table());
-    // Level 0 is not compressed, because it holds the newest rows, which are read most and dropped soonest. The levels
-    // below it use LZ4, and the last one uses the stronger Zstd.
-    let mut levels = vec![DBCompressionType::Lz4; 7];
+    // Level 0 is not compressed, because it holds the newest rows, which are read most and dropped soonest. All levels
+    // below it use the same compression, because RocksDB then moves a file down without rewriting it.
+    let mut levels = vec![DBCompressionType::Zstd; 7];
     levels[0] = DBCompressionType::None;
     log.set_compression_per_level(&levels);
+    log.set_compression_options(-14, 1, 0, 0);
     log.set_bottommost_compression_type(DBCompressionType::Zstd);
     log.set_bottommost_compression_options(-14, 1, 0, 0, true);
     log
@@ -452,7 +453,7 @@ mod tests {
     #[test]
     fn a_sparse_range_is_one_piece_of_a_sweep() {
         let dir = tempfile::tempdir().unwrap();
-        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::new(Sweeps::new())).unwrap();
+        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
         let row = |main: Revision, bytes| Row {
             at: At::start_of(main),
             key: "k".as_bytes().into(),
@@ -474,7 +475,7 @@ mod tests {
     fn a_piece_of_a_sweep_is_limited_in_bytes() {
         const VALUE_BYTES: u64 = 4 << 20;
         let dir = tempfile::tempdir().unwrap();
-        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::new(Sweeps::new())).unwrap();
+        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
         let noise = (0..VALUE_BYTES / 8).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
         let value: Bytes = noise.collect();
         let revisions = (PIECE_BYTES / VALUE_BYTES) as Revision;
@@ -491,7 +492,7 @@ mod tests {
     #[test]
     fn damage_is_reported_with_its_file() {
         let dir = tempfile::tempdir().unwrap();
-        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::new(Sweeps::new())).unwrap();
+        let rocks = Rocks::open(dir.path(), &RocksOptions::default(), Arc::default()).unwrap();
         let torn = put_place(At { main: 7, sub: 9 });
         let mut options = WriteOptions::default();
         options.disable_wal(true);

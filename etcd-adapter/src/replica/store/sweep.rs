@@ -1,94 +1,146 @@
 //! Garbage collection of `log`: which rows may be dropped, and the sweeps that drop them.
 //!
-//! A sweep compacts `log` piece by piece, from its start up to a revision called the floor. It begins after the index
-//! has forgotten (removed) all obsolete versions up to that floor. The sweep asks the index once for all places up to
-//! the floor that the index still knows. Every other row up to the floor may be dropped. The engine's compaction
-//! threads check rows against this list of places. They never read the index itself, because a thread that is preempted
-//! while it holds the index lock would block apply.
+//! A sweep compacts parts of `log` piece by piece, up to a revision called the floor. It begins after the index has
+//! forgotten (removed) all obsolete versions up to that floor. It rewrites only the ranges of revisions that hold much
+//! garbage ([`super::segments`]), so its cost follows the changes and not the size of the store. The sweep asks the
+//! index once for all places in these ranges that the index still knows. Every other row in them may be dropped. The
+//! engine's compaction threads check rows against this list of places. They never read the index itself, because a
+//! thread that is preempted while it holds the index lock would block apply.
 //!
-//! The row of a value may be dropped at once. A tombstone may not: if it were dropped while a value that it hides is
-//! still in some file, an index rebuilt from `log` would show the deleted key again. So a forgotten tombstone is kept
-//! until a whole sweep has passed over the part of `log` below the tombstone. That sweep must have begun after the
-//! index forgot the values that the tombstone hides.
+//! # Safety
+//!
+//! After a crash at any moment, the index that is rebuilt from `log` must answer as before.
+//!
+//! - No row that a read needs is dropped. The list covers exactly the ranges in which rows are dropped. These end at
+//!   the floor, and the index gains versions only above the floor.
+//! - A forgotten value may be dropped at once, or stay for any time. It was forgotten because a later row of its key
+//!   lies at or below a flushed compact revision. The last such row is still stored, so a rebuilt index forgets the
+//!   value again.
+//! - That last row may be a forgotten tombstone. If it were dropped while a value that it hides is still in some file,
+//!   the deleted key would return. So a tombstone is kept until a *full* sweep, one that skipped nothing from revision
+//!   0 on, has passed it. That sweep began after the index forgot the values that the tombstone hides. A sweep that
+//!   skips anything proves nothing about tombstones, and neither does a sweep before the last start.
+//! - An open snapshot is not affected, because the engine keeps the snapshot's files (`Engine::hold`).
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::engine::KnownRows;
-use etcd_state::mvcc::{At, Revision};
+use super::segments::{Depth, Segments, Selection};
+use etcd_state::mvcc::{At, Revision, Row};
 
+/// The store's view of the index, which lists the versions of each key. The store must keep every row that the index
+/// knows.
+pub trait KnownRows: Send + Sync {
+    /// Calls `visitor` for each version in the index, in any order, with its place (revision and sub-revision) and its
+    /// [`row_bytes`](super::row_bytes). Versions that are added or forgotten during the call may be left out.
+    fn each(&self, visitor: &mut dyn FnMut(At, u64));
+}
+
+#[derive(Default)]
 pub(super) struct Sweeps {
     index: RwLock<Option<Arc<dyn KnownRows>>>,
+    /// Every write locks this, so it is never held for long.
+    segments: Mutex<Segments>,
     /// Set by [`Sweeps::forgot`], and cleared at the end of a sweep.
     known: RwLock<Option<Known>>,
-    /// The floor of the last complete sweep. Forgotten tombstones up to this revision may be dropped, because that
-    /// sweep has dropped the values that they hid.
+    /// The floor of the last sweep that has ended.
     swept: AtomicI64,
+    /// The floor of the last full sweep. Forgotten tombstones up to this revision may be dropped, because that sweep
+    /// has dropped the values that they hid.
+    fully_swept: AtomicI64,
+    /// Number of sweeps that have begun.
+    begun: AtomicU64,
+    /// Number of rows that the engine's compactions have read.
+    examined: AtomicU64,
     running: Mutex<Option<Sweep>>,
 }
 
-/// The places that the index knows, up to `floor`, sorted. The list stays safe to use while apply continues, because
-/// new versions are added only above `floor`.
+/// The places that the index knows in `ranges`. Both lists are sorted.
 struct Known {
-    floor: Revision,
+    ranges: Vec<Range<Revision>>,
     places: Vec<At>,
 }
 
-#[derive(Clone, Copy)]
 struct Sweep {
+    number: u64,
     floor: Revision,
+    selection: Selection,
     /// The first revision that is not swept yet.
     next: Revision,
     /// End of the piece that begins at `next`. Equal to `next` until a caller asks for that piece.
     to: Revision,
 }
 
-/// One piece of one sweep. `floor` identifies the sweep, because every sweep has a higher floor than the one before.
+/// One piece of one sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Piece {
-    floor: Revision,
+    sweep: u64,
     pub from: At,
     pub to: At,
 }
 
 impl Sweep {
     fn piece(&self) -> Piece {
-        Piece { floor: self.floor, from: At::start_of(self.next), to: At::start_of(self.to) }
+        Piece { sweep: self.number, from: At::start_of(self.next), to: At::start_of(self.to) }
+    }
+
+    /// The part of the first range that is not swept yet.
+    fn rest(&self) -> Option<Range<Revision>> {
+        let range = self.selection.ranges.iter().find(|range| range.end > self.next)?;
+        Some(range.start.max(self.next)..range.end)
     }
 }
 
-impl Sweeps {
-    pub fn new() -> Sweeps {
-        Sweeps {
-            index: RwLock::new(None),
-            known: RwLock::new(None),
-            swept: AtomicI64::new(0),
-            running: Mutex::new(None),
-        }
-    }
+fn contains(ranges: &[Range<Revision>], revision: Revision) -> bool {
+    let first = ranges.partition_point(|range| range.end <= revision);
+    ranges.get(first).is_some_and(|range| range.start <= revision)
+}
 
+impl Sweeps {
     pub fn attach(&self, index: Arc<dyn KnownRows>) {
         *self.index.write() = Some(index);
     }
 
-    /// Records which places up to `floor` the index still knows. This allows the engine to drop the other rows up to
-    /// `floor`. Returns `false` if no index is attached.
-    pub fn forgot(&self, floor: Revision) -> bool {
-        let Some(index) = self.index.read().clone() else { return false };
-        let mut places = index.known(floor);
+    /// Counts rows that were written.
+    pub fn written(&self, rows: &[Row]) {
+        self.segments.lock().add(rows);
+    }
+
+    /// Replaces the counts with those of all rows in the store.
+    pub fn loaded(&self, segments: Segments) {
+        *self.segments.lock() = segments;
+    }
+
+    /// Records which places in `ranges` the index still knows. This allows the engine to drop the other rows there.
+    pub fn forgot(&self, ranges: Vec<Range<Revision>>) {
+        let Some(index) = self.index.read().clone() else { return };
+        let mut places = Vec::new();
+        if !ranges.is_empty() {
+            index.each(&mut |at, _| {
+                if contains(&ranges, at.main) {
+                    places.push(at);
+                }
+            });
+        }
         places.sort_unstable();
-        *self.known.write() = Some(Known { floor, places });
-        true
+        *self.known.write() = Some(Known { ranges, places });
     }
 
     /// Whether a row may be dropped.
     pub fn drops(&self, at: At, tombstone: bool) -> bool {
+        self.examined.fetch_add(1, Ordering::Relaxed);
         let known = self.known.read();
-        let Some(Known { floor, places }) = &*known else { return false };
-        let swept = if tombstone { self.swept.load(Ordering::Acquire) } else { Revision::MAX };
-        at.main <= swept.min(*floor) && places.binary_search(&at).is_err()
+        let Some(Known { ranges, places }) = &*known else { return false };
+        let may_hide_a_value = tombstone && at.main > self.fully_swept();
+        !may_hide_a_value && contains(ranges, at.main) && places.binary_search(&at).is_err()
+    }
+
+    /// Whether a sweep with this floor and depth is still to be done.
+    pub fn is_due(&self, floor: Revision, depth: Depth) -> bool {
+        floor > if depth == Depth::Full { self.fully_swept() } else { self.swept() }
     }
 
     /// The next piece of the running sweep, or of a new one up to `floor`. All callers get the same piece until it is
@@ -96,22 +148,68 @@ impl Sweeps {
     ///
     /// Pieces vary in their number of revisions, because old revisions have few rows left, and a piece of a fixed
     /// length would be almost empty there.
-    pub fn next(&self, floor: Revision, piece_end: impl Fn(Revision, Revision) -> Revision) -> Option<Piece> {
+    pub fn next(
+        &self,
+        floor: Revision,
+        depth: Depth,
+        piece_end: impl Fn(Revision, Revision) -> Revision,
+    ) -> Option<Piece> {
         let mut running = self.running.lock();
-        if running.is_none() && floor > self.swept.load(Ordering::Acquire) && self.forgot(floor) {
-            *running = Some(Sweep { floor, next: 0, to: 0 });
+        if running.is_none() && self.is_due(floor, depth) {
+            *running = self.begin(floor, depth);
         }
         let sweep = running.as_mut()?;
+        let Some(rest) = sweep.rest() else {
+            self.end(&mut running);
+            return None;
+        };
         if sweep.to == sweep.next {
-            sweep.to = piece_end(sweep.next, sweep.floor + 1);
+            (sweep.next, sweep.to) = (rest.start, piece_end(rest.start, rest.end));
         }
         Some(sweep.piece())
     }
 
-    /// The floor of the last complete sweep. Up to this revision, that sweep has dropped all values that the index had
-    /// forgotten before the sweep began.
+    /// Chooses the ranges of a new sweep. `None` if no index is attached.
+    fn begin(&self, floor: Revision, depth: Depth) -> Option<Sweep> {
+        let index = self.index.read().clone()?;
+        let segments = self.segments.lock().seal();
+        let mut known = vec![0; segments.count()];
+        index.each(&mut |at, bytes| {
+            if let Some(number) = segments.number_of(at.main) {
+                known[number] += bytes;
+            }
+        });
+        let selection = segments.select(&known, floor, depth);
+        assert!(selection.ranges.iter().all(|range| range.end <= floor + 1), "a sweep stays below its floor");
+        self.forgot(selection.ranges.clone());
+        Some(Sweep { number: self.begun.fetch_add(1, Ordering::Relaxed), floor, selection, next: 0, to: 0 })
+    }
+
+    /// Ends a sweep whose pieces are all done.
+    fn end(&self, running: &mut Option<Sweep>) {
+        let Some(Sweep { floor, selection, .. }) = running.take() else { return };
+        *self.known.write() = None;
+        self.segments.lock().swept(&selection, floor, self.fully_swept());
+        // Only the ranges that were really compacted count here, whatever the reason for which they were chosen.
+        if selection.ranges.first() == Some(&(0..floor + 1)) {
+            self.fully_swept.fetch_max(floor, Ordering::AcqRel);
+        }
+        self.swept.fetch_max(floor, Ordering::AcqRel);
+    }
+
+    /// The floor of the last sweep that has ended.
     pub fn swept(&self) -> Revision {
         self.swept.load(Ordering::Acquire)
+    }
+
+    /// The floor of the last full sweep. Up to this revision, that sweep has dropped all values that the index had
+    /// forgotten before the sweep began.
+    pub fn fully_swept(&self) -> Revision {
+        self.fully_swept.load(Ordering::Acquire)
+    }
+
+    pub fn examined(&self) -> u64 {
+        self.examined.load(Ordering::Relaxed)
     }
 
     /// Marks a piece as done. Ignores any piece but the current one of the running sweep, because two tasks may get the
@@ -120,10 +218,8 @@ impl Sweeps {
         let mut running = self.running.lock();
         let Some(sweep) = running.as_mut().filter(|sweep| sweep.piece() == piece) else { return };
         sweep.next = piece.to.main;
-        if sweep.next > sweep.floor {
-            self.swept.store(sweep.floor, Ordering::Release);
-            *self.known.write() = None;
-            *running = None;
+        if sweep.rest().is_none() {
+            self.end(&mut running);
         }
     }
 }
@@ -135,19 +231,17 @@ mod tests {
     struct Nothing;
 
     impl KnownRows for Nothing {
-        fn known(&self, _floor: Revision) -> Vec<At> {
-            Vec::new()
-        }
+        fn each(&self, _visitor: &mut dyn FnMut(At, u64)) {}
     }
 
     /// Two tasks get the same piece, and one reports it late. If that report advanced the sweep, another piece could be
     /// skipped. A tombstone would then be dropped while the values that it hides remain in the skipped piece.
     #[test]
     fn a_late_piece_counts_once_and_only_for_its_sweep() {
-        let sweeps = Sweeps::new();
+        let sweeps = Sweeps::default();
         sweeps.attach(Arc::new(Nothing));
         let piece_end = |from: Revision, end: Revision| (from + 100).min(end);
-        let next = |floor| sweeps.next(floor, piece_end);
+        let next = |floor| sweeps.next(floor, Depth::Full, piece_end);
         let (floor, higher) = (200, 400);
         let (first, late) = (next(floor).unwrap(), next(floor).unwrap());
         assert_eq!(first, late);
@@ -158,12 +252,12 @@ mod tests {
         while let Some(piece) = next(floor) {
             sweeps.done(piece);
         }
-        assert_eq!(sweeps.swept(), floor);
+        assert_eq!(sweeps.fully_swept(), floor);
 
         let first = next(higher).unwrap();
         for old in [late, second] {
             sweeps.done(old);
-            assert_eq!((next(higher), sweeps.swept()), (Some(first), floor));
+            assert_eq!((next(higher), sweeps.fully_swept()), (Some(first), floor));
         }
     }
 }

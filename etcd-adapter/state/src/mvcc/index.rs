@@ -223,27 +223,6 @@ impl Index {
         self.at(key, at).is_some_and(|version| version.at == at)
     }
 
-    /// Visits up to `keys_max` keys, starting at `from`. Appends to `places` the place of each version at or below
-    /// `floor` that the index still holds. Returns the key at which to continue.
-    ///
-    /// Once all keys have been visited, the store may drop each row up to `floor` whose place was not appended. But it
-    /// must keep a tombstone until the older values of that key are gone (see `replica/store` of the adapter).
-    pub fn known(&self, from: &[u8], floor: Revision, keys_max: usize, places: &mut Vec<At>) -> Option<Key> {
-        let mut left = keys_max;
-        let mut next = None;
-        self.tree.walk(from, &mut |key, versions| {
-            if left == 0 {
-                next = Some(key.clone());
-                return false;
-            }
-            left -= 1;
-            let all = versions.older.iter().chain([&versions.latest]);
-            places.extend(all.map(|version| version.at).take_while(|at| at.main <= floor));
-            true
-        });
-        next
-    }
-
     /// Visits up to `keys_max` keys, starting at `from`. Calls `visitor` with each version that a read or a watch at or
     /// above `floor` can see, except for versions after `bound`. Returns the key at which to continue. Garbage
     /// collection up to `floor` leaves the result unchanged.

@@ -1,0 +1,204 @@
+//! Bookkeeping of where the garbage in `log` is, so that a sweep can leave the rest alone.
+//!
+//! `log` is divided into segments: ranges of revisions with about the same number of bytes. A segment's garbage is the
+//! difference between the bytes that were written to it and the bytes that the index still knows of it. These numbers
+//! only choose what a sweep rewrites. They never decide whether a row may be dropped, so a wrong number can waste time
+//! or space, but cannot lose data. They are not stored, because loading a store reads all rows anyway.
+
+use std::ops::Range;
+
+use etcd_state::mvcc::{Revision, Row};
+
+/// A segment ends once its rows have this many bytes before compression. Smaller segments would gain nothing, because
+/// the engine rewrites whole files.
+const SEGMENT_BYTES: u64 = 64 << 20;
+/// Bytes that a row counts beside its key and value, so that empty rows count too.
+const ROW_BYTES: u64 = 32;
+/// A segment is rewritten once this percentage of it is garbage. So a sweep copies at most four live bytes for each
+/// byte that it frees, and leaves less than a fifth of the store as garbage. Tombstones have the same limit.
+const GARBAGE_PERCENT: u64 = 20;
+/// Replaces [`GARBAGE_PERCENT`] for [`Depth::Shallow`]. The copies then take at most a third of the garbage's space.
+const SHALLOW_PERCENT: u64 = 75;
+
+/// How much of `log` a sweep rewrites.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Depth {
+    /// Only the segments that are mostly garbage. For sweeps beside an open snapshot: the snapshot keeps the old files,
+    /// so every live row that is copied takes its space twice.
+    Shallow,
+    /// The segments with enough garbage to be worth it, or everything if many tombstones wait for a full sweep.
+    Normal,
+    /// Everything up to the floor. For a store that is short of space.
+    Full,
+}
+
+/// The bytes that a row counts.
+pub fn row_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
+    ROW_BYTES + key_bytes as u64 + value_bytes as u64
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Segment {
+    /// The segment reaches from this revision to the next segment.
+    first: Revision,
+    /// Bytes written, minus the garbage that sweeps have found.
+    bytes: u64,
+    /// Bytes of the tombstones that are still stored. They are counted separately, because a sweep that finds them
+    /// forgotten may have to keep them.
+    tombstones: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Segments {
+    /// In the order of revisions. The first one begins at revision 0.
+    all: Vec<Segment>,
+    /// The revision after the newest row.
+    end: Revision,
+    /// Whether the next revision begins a new segment.
+    is_sealed: bool,
+}
+
+/// What one sweep rewrites.
+#[derive(Debug, Default)]
+pub(super) struct Selection {
+    /// Sorted, not adjacent, and not above the floor.
+    pub ranges: Vec<Range<Revision>>,
+    /// The first revision and the garbage of each selected segment that lies wholly at or below the floor.
+    garbage: Vec<(Revision, u64)>,
+}
+
+impl Segments {
+    /// Counts rows that were written. They must not be older than those counted before.
+    pub fn add(&mut self, rows: &[Row]) {
+        for row in rows {
+            let begins = |last: &Segment| row.at.main >= self.end && (self.is_sealed || last.bytes >= SEGMENT_BYTES);
+            if self.all.last().is_none_or(begins) {
+                self.all.push(Segment { first: self.end, ..Segment::default() });
+                self.is_sealed = false;
+            }
+            self.end = self.end.max(row.at.main.saturating_add(1));
+            let Some(last) = self.all.last_mut() else { continue };
+            let bytes = row_bytes(row.key.len(), row.value.len());
+            last.bytes += bytes;
+            last.tombstones += if row.is_tombstone() { bytes } else { 0 };
+        }
+    }
+
+    /// Ends the last segment, and returns a copy that later writes do not change.
+    pub fn seal(&mut self) -> Segments {
+        self.is_sealed = true;
+        self.clone()
+    }
+
+    pub fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    /// The number of the segment that holds a revision.
+    pub fn number_of(&self, revision: Revision) -> Option<usize> {
+        let after = self.all.partition_point(|segment| segment.first <= revision);
+        after.checked_sub(1).filter(|_| revision < self.end)
+    }
+
+    fn end_of(&self, number: usize) -> Revision {
+        self.all.get(number + 1).map_or(self.end, |next| next.first)
+    }
+
+    /// Chooses what a sweep up to `floor` rewrites. `known` has, for each segment, the bytes that the index knows.
+    pub fn select(&self, known: &[u64], floor: Revision, depth: Depth) -> Selection {
+        let is_below = |number: usize| self.end_of(number) <= floor + 1;
+        let tombstones: u64 = (0..self.count()).filter(|n| is_below(*n)).map(|n| self.all[n].tombstones).sum();
+        let is_much = |part: u64, whole: u64, percent: u64| part > 0 && part * 100 >= whole * percent;
+        let many_tombstones = is_much(tombstones, tombstones + known.iter().sum::<u64>(), GARBAGE_PERCENT);
+        let is_full = depth == Depth::Full || (depth == Depth::Normal && many_tombstones);
+        let percent = if depth == Depth::Shallow { SHALLOW_PERCENT } else { GARBAGE_PERCENT };
+        let mut selection = Selection::default();
+        for (number, (segment, known)) in self.all.iter().zip(known).enumerate() {
+            let garbage = segment.bytes.saturating_sub(*known);
+            // Tombstones that an earlier sweep had to keep no longer count in `bytes`, but would be copied again.
+            let size = segment.bytes.max(segment.tombstones);
+            if segment.first > floor || !(is_full || is_much(garbage, size, percent)) {
+                continue;
+            }
+            // The last segment is extended to the floor, which changes nothing, because no rows lie between.
+            let end = if number + 1 == self.count() { floor + 1 } else { self.end_of(number).min(floor + 1) };
+            match selection.ranges.last_mut().filter(|last| last.end == segment.first) {
+                Some(last) => last.end = end,
+                None => selection.ranges.push(segment.first..end),
+            }
+            // A segment that reaches above the floor keeps its count, because some of its garbage may lie there.
+            if is_below(number) {
+                selection.garbage.push((segment.first, garbage));
+            }
+        }
+        if is_full {
+            selection.ranges = std::iter::once(0..floor + 1).collect();
+        }
+        selection
+    }
+
+    /// Records that a sweep up to `floor` has rewritten `selection`, and could drop tombstones up to `tombstones_to`.
+    pub fn swept(&mut self, selection: &Selection, floor: Revision, tombstones_to: Revision) {
+        for (first, garbage) in &selection.garbage {
+            let Some(number) = self.number_of(*first) else { continue };
+            let end = self.end_of(number);
+            let segment = &mut self.all[number];
+            segment.bytes = segment.bytes.saturating_sub(*garbage);
+            if end <= tombstones_to + 1 {
+                segment.tombstones = 0;
+            }
+        }
+        // Merge small neighbours below the floor, so that the number of segments depends on the store's size and not on
+        // its age. Tombstones that the next sweep may drop stay apart from those that it must keep.
+        let below = (0..self.count()).take_while(|number| self.end_of(*number) <= floor + 1).count();
+        let above = self.all.split_off(below);
+        self.all.dedup_by(|right, left| {
+            let are_alike = left.first > tombstones_to || left.tombstones + right.tombstones == 0;
+            let merges = are_alike && left.bytes + right.bytes <= SEGMENT_BYTES;
+            if merges {
+                left.bytes += right.bytes;
+                left.tombstones += right.tombstones;
+            }
+            merges
+        });
+        self.all.extend(above);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use etcd_state::mvcc::At;
+
+    use super::*;
+
+    fn row(main: Revision, value: &Bytes) -> Row {
+        Row { at: At::start_of(main), key: [].into(), value: value.clone(), create: 1, version: 1, lease: 0 }
+    }
+
+    #[test]
+    fn the_depth_decides_which_segments_are_rewritten() {
+        let value = Bytes::from(vec![0; (SEGMENT_BYTES / 16 - ROW_BYTES) as usize]);
+        let mut segments = Segments::default();
+        segments.add(&(1..=80).map(|main| row(main, &value)).collect::<Vec<_>>());
+        let known = [16, 12, 2, 15, 0].map(|rows| rows * SEGMENT_BYTES / 16);
+        let ranges = |depth| {
+            let ranges = segments.select(&known, 70, depth).ranges;
+            ranges.into_iter().map(|range| (range.start, range.end)).collect::<Vec<_>>()
+        };
+        assert_eq!(ranges(Depth::Shallow), [(33, 49), (65, 71)]);
+        assert_eq!(ranges(Depth::Normal), [(17, 49), (65, 71)]);
+        assert_eq!(ranges(Depth::Full), [(0, 71)]);
+    }
+
+    #[test]
+    fn segments_do_not_pile_up_with_the_number_of_sweeps() {
+        let mut segments = Segments::default();
+        for main in 1..1000 {
+            segments.add(&[row(main, &Bytes::new())]);
+            let selection = segments.seal().select(&vec![0; segments.count()], main, Depth::Normal);
+            segments.swept(&selection, main, 0);
+        }
+        assert_eq!(segments.count(), 1);
+    }
+}
