@@ -58,6 +58,9 @@ const DENSE: usize = 4;
 /// Maximum number of rows in one lookup, because all of them are in memory at once. RocksDB uses the same batch size
 /// internally.
 const LOOKUPS: usize = 32;
+/// Bytes of a block in the files of a bulk load, before compression. Every lookup decompresses one block. With LZ4, a
+/// block of this size takes about as long as the 4 KiB of the other files take with Zstd.
+const APPENDED_BLOCK_BYTES: usize = 16 << 10;
 
 pub struct Rocks {
     db: DB,
@@ -230,6 +233,16 @@ fn log_files() -> Options {
     log
 }
 
+/// How the files of a bulk load are written. Compression is the largest part of a start from a checkpoint. LZ4 with
+/// large blocks is several times faster than Zstd with small ones, and makes files of about the same size.
+fn appended_files() -> Options {
+    let (mut files, mut table) = (Options::default(), table());
+    table.set_block_size(APPENDED_BLOCK_BYTES);
+    files.set_block_based_table_factory(&table);
+    files.set_compression_type(DBCompressionType::Lz4);
+    files
+}
+
 fn meta_options() -> Options {
     let mut meta = Options::default();
     meta.set_write_buffer_size(16 << 20);
@@ -267,7 +280,7 @@ impl Engine for Rocks {
 
     /// Writes the rows into a new file and adds that file to the last level, so that it needs no further compaction.
     fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
-        let (path, options) = (self.db.path().join("appended.sst"), log_files());
+        let (path, options) = (self.db.path().join("appended.sst"), appended_files());
         let mut file = SstFileWriter::create(&options);
         file.open(&path).map_err(engine)?;
         let mut value = Vec::new();

@@ -444,6 +444,11 @@ impl Index {
         visited
     }
 
+    /// The place of the newest version.
+    pub(super) fn newest(&self) -> At {
+        self.newest
+    }
+
     /// The floor of the last garbage collection. Versions that only a read below the floor could see may be gone.
     pub(super) fn floor(&self) -> Revision {
         self.floor

@@ -247,7 +247,9 @@ impl Restore {
             return Err(Unusable::Row(row.at));
         }
         let version = Version::of(row);
-        if self.state.index.latest(&row.key).is_some_and(|latest| latest.at >= row.at) {
+        // A row after all others needs no lookup, which would be a third of the index's work for it.
+        let index = &self.state.index;
+        if row.at <= index.newest() && index.latest(&row.key).is_some_and(|latest| latest.at >= row.at) {
             return Err(Unusable::Row(row.at));
         }
         self.state.index.insert(&row.key, version);
