@@ -299,13 +299,18 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
 }
 
 /// The upload of a checkpoint leaves three quarters of the journal's disk time to clients, whatever the speed of the
-/// disks.
+/// disks. After a minute it leaves half.
 #[tokio::test(start_paused = true)]
 async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
-    const PIECE: Duration = Duration::from_secs(1);
+    let (short, long) = (upload_share(Duration::from_millis(250)).await, upload_share(Duration::from_secs(1)).await);
+    assert!((0.2..=0.25).contains(&short) && (0.3..=0.5).contains(&long), "{short}, {long}");
+}
+
+/// The part of an upload's time in which the disks are busy, if each of its some 30 pieces takes this long.
+async fn upload_share(piece: Duration) -> f64 {
     let journal = MemoryJournal::new("checkpoints");
     let one = Simulated::start(&journal, "one", Arc::default()).await;
-    one.faulty.slow_down(PIECE);
+    one.faulty.slow_down(piece);
     one.faulty.hold_at(Step::Piece);
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
@@ -315,8 +320,7 @@ async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
     one.faulty.hold(false);
     until("the checkpoint is registered", async || !registered(&journal).await.is_empty()).await;
     let pieces = (registered(&journal).await[0].end.0 - 1) as u32;
-    let share = (PIECE * pieces).as_secs_f64() / began.elapsed().as_secs_f64();
-    assert!(pieces > 2 && (0.2..=0.25).contains(&share), "{share} for {pieces} pieces");
+    (piece * pieces).as_secs_f64() / began.elapsed().as_secs_f64()
 }
 
 /// While writes are refused, the entries after the last checkpoint never become as large as that checkpoint.

@@ -9,10 +9,10 @@
 //! rules may never apply. A checkpoint is then also due if it would free space, as it does after data has been deleted
 //! and compacted.
 //!
-//! After a checkpoint has been uploaded, the next one waits three times as long as the upload took. Each new checkpoint
-//! lets the journal be trimmed further. So without the pause, a starting adapter might load a checkpoint and then find
-//! the entries after it trimmed. The pause avoids having to track which adapters are loading. There is no pause while
-//! the journal's disks are full.
+//! After a checkpoint has been uploaded, the next one waits three times as long as the upload took, and five minutes at
+//! most. Each new checkpoint lets the journal be trimmed further. So without the pause, a starting adapter might load a
+//! checkpoint and then find the entries after it trimmed. The pause avoids having to track which adapters are loading.
+//! There is no pause while the journal's disks are full.
 //!
 //! Waiting times are measured by this adapter, because clocks may be wrong. Only at its first check does an adapter use
 //! the nodes' timestamps, to count the time before its start. Otherwise adapters that restart every minute would never
@@ -40,9 +40,9 @@ const FULL_PART: u64 = 8;
 const FREED_BYTES_MIN: u64 = 1 << 20;
 /// The pause after an upload, or after an attempt that failed, in multiples of its duration.
 const PAUSE_FACTOR: u32 = 3;
-/// Upper limit on the upload duration from which the pause is computed. The duration needs a limit because it comes
-/// from the clocks of two nodes, which may be wrong.
-const UPLOAD_MAX: Duration = Duration::from_secs(3600);
+/// Upper limit on the upload duration from which the pause is computed, because the journal grows during the pause. A
+/// large checkpoint needs no longer pause, because it is loaded faster than the next one is uploaded.
+const UPLOAD_MAX: Duration = Duration::from_secs(100);
 /// An old unfinished checkpoint that an adapter finds at its start needs to be idle for only this part of the usual
 /// time. That is still longer than a writer's rest between two pieces.
 const OLD_IDLE_PART: u32 = 3;
@@ -176,9 +176,8 @@ impl Schedule {
                 Some((begun, before)) if begun == newest => before,
                 _ => self.last_check,
             };
-            // `since.upload` comes from the clocks of two nodes, which may differ by hours. During a pause of hours,
-            // the journal would fill the disks. So cap the duration at the time since `before`, this adapter's last
-            // check before the upload began.
+            // `since.upload` comes from the clocks of two nodes, which may differ by hours. So cap the duration at the
+            // time since `before`, this adapter's last check before the upload began.
             let upload = before.map_or(since.upload, |before| since.upload.min(now - before));
             let passed = if self.last_check.is_none() { since.newest_age } else { Duration::ZERO };
             self.newest = Some((newest, now + (PAUSE_FACTOR * upload).saturating_sub(passed)));
@@ -318,13 +317,13 @@ mod tests {
                 SinceCheckpoint { newest, unfinished, upload: UPLOAD_MAX, bytes: 100, ..SinceCheckpoint::default() };
             schedule.is_due(&tail, false, began + Duration::from_secs(seconds))
         };
-        assert!(!is_due(1, None, 0) && !is_due(1, None, 10_000), "only UPLOAD_MAX limits the first pause");
-        // Checkpoint 2 began after the check at 10,000 s and was registered by 10,020 s. So its upload took at most 20
+        assert!(!is_due(1, None, 0) && !is_due(1, None, 200), "only UPLOAD_MAX limits the first pause");
+        // Checkpoint 2 began after the check at 200 s and was registered by 220 s. So its upload took at most 20
         // s, and the pause is 60 s.
-        assert!(!is_due(1, Some(2), 10_005) && !is_due(1, Some(2), 10_010) && !is_due(2, None, 10_020));
-        assert!(!is_due(2, None, 10_079) && is_due(2, None, 10_080));
+        assert!(!is_due(1, Some(2), 205) && !is_due(1, Some(2), 210) && !is_due(2, None, 220));
+        assert!(!is_due(2, None, 279) && is_due(2, None, 280));
         // Checkpoint 3 began and was registered between two checks that are 5 s apart, so the pause is 15 s.
-        assert!(!is_due(3, None, 10_085) && !is_due(3, None, 10_099) && is_due(3, None, 10_100));
+        assert!(!is_due(3, None, 285) && !is_due(3, None, 299) && is_due(3, None, 300));
     }
 
     #[tokio::test(start_paused = true)]

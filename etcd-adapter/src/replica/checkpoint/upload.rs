@@ -3,7 +3,8 @@
 //! An upload must not slow down clients. So the threads that serve clients do none of the reading and compressing.
 //! Pieces are appended one at a time, and after each step of work the task rests three times as long as the step took.
 //! So a checkpoint uses at most a quarter of the disks' time and of one core, however fast the disks are. This limits
-//! the rate without any setting.
+//! the rate without any setting. After a minute, the share rises to a half, because the journal grows until the
+//! checkpoint is registered, and the snapshot keeps compacted rows in the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,8 @@ use etcd_state::mvcc::{ContentHash, Restore, Unusable};
 
 /// After each step of work, the task rests this many times as long as the step took.
 const REST_FACTOR: u32 = 3;
+/// Once an upload has taken this long, each rest is only as long as its step.
+const HURRY_AFTER: Duration = Duration::from_secs(60);
 /// The longest rest. Other adapters treat a checkpoint as abandoned if it gets no new piece for a long time, so this
 /// limit is far below that time.
 const REST_MAX: Duration = Duration::from_secs(10);
@@ -101,13 +104,14 @@ pub struct Upload {
     /// The position after the last piece.
     pub end: Position,
     pub rested: Duration,
+    began: Instant,
     logged: Instant,
 }
 
 impl Upload {
     pub fn new(journal: Arc<dyn Journal>, drive: Drive, progress: Arc<Mutex<Progress>>) -> Upload {
         let (end, rested, logged) = (Position::NONE, Duration::ZERO, Instant::now());
-        Upload { journal, drive, progress, bytes: 0, end, rested, logged }
+        Upload { journal, drive, progress, bytes: 0, end, rested, began: logged, logged }
     }
 
     /// Appends all pieces. Returns the content hash of the rows in them.
@@ -152,7 +156,8 @@ impl Upload {
 
     /// Rests after a step of work that began at this time.
     async fn rest(&mut self, began: Instant) {
-        let rest = (REST_FACTOR * began.elapsed()).min(REST_MAX);
+        let factor = if self.began.elapsed() < HURRY_AFTER { REST_FACTOR } else { 1 };
+        let rest = (factor * began.elapsed()).min(REST_MAX);
         self.rested += rest;
         sleep(rest).await;
     }
