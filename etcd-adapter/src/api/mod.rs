@@ -41,7 +41,7 @@ use crate::process::drain::Drain;
 use crate::replica::Replica;
 use crate::replica::env::{Drive, Env, Random};
 use crate::replica::linearizable::Unconfirmed;
-use crate::replica::proposal::ProposeError;
+use crate::replica::proposal::{ProposeError, Share};
 use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{Reply, Revision};
 use status::{answer_of, status_of_invalid, status_of_refusal, unexpected};
@@ -155,7 +155,11 @@ impl Shared {
         let is_limited =
             |caller: &Caller| view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err());
         let is_limited = caller.as_ref().is_some_and(is_limited);
-        let outcome = self.replica.proposer.propose_for(command, caller, is_limited).await;
+        let share = self.replica.partitions.in_force().map(|in_force| {
+            let partition = in_force.of_command(&command);
+            Share { name: partition.name.clone(), is_essential: partition.is_essential }
+        });
+        let outcome = self.replica.proposer.propose_for(command, caller, is_limited, share).await;
         if let Some(kind) = kind {
             self.metrics.request(kind, outcome.is_ok(), began.elapsed(), &key);
         }

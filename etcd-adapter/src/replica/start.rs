@@ -179,8 +179,16 @@ impl Replica {
         };
         let random = env.random.clone();
         let nonce = move || random.next();
-        let (proposer, mut proposals) =
-            Proposals::new(journal.clone(), self_description, current, timeout, status_report, nonce);
+        let request_memory_bytes = memory.connections.bytes_max();
+        let (proposer, mut proposals) = Proposals::new(
+            journal.clone(),
+            self_description,
+            current,
+            timeout,
+            request_memory_bytes,
+            status_report,
+            nonce,
+        );
         proposals.fit_into(description.entry_bytes_max);
         {
             // A rise of the journal's term above `last_term` counts as an interruption (a time in which lease renewals

@@ -33,6 +33,7 @@ mod peers;
 mod process;
 mod proposals;
 mod requests;
+mod shares;
 mod space;
 mod starts;
 mod strangers;

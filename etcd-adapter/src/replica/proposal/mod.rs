@@ -8,8 +8,13 @@
 //! Backpressure: commands that wait for their replies share a budget of 64 MiB. Up to 256 MiB of further commands queue
 //! for that budget. A command that finds the queue full, or whose request timeout ends in the queue, is refused with
 //! [`ProposeError::TooMany`]. Before that, a user without the role `root` must stay within a limit of its own.
+//!
+//! If the store has partitions, a client's command uses its partition's share of the write path instead of that budget
+//! (`shares.rs`), and is refused in the same way.
 
 mod outbox;
+mod queues;
+mod shares;
 mod task;
 mod users;
 
@@ -20,11 +25,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto::Position;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 pub use outbox::AppliedEntry;
 use outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
+use queues::{Offered, Queues};
+pub use shares::Share;
 use task::BATCH_BYTES_MAX;
 pub use task::{EndReason, Proposals, SelfDescription};
 use users::Users;
@@ -38,6 +45,11 @@ use etcd_state::mvcc::Reply;
 const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Bytes of commands that may queue for that budget. Limited, because each command is held in memory meanwhile.
 const QUEUED_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
+/// The queues of the ordinary partitions may hold the memory for requests divided by this number, and so may those of
+/// the essential ones. A queued command keeps its request's memory. One flood then takes a sixteenth of that memory,
+/// which is well below the share of its connection (a fifth), so the connection still accepts other requests. That
+/// matters because an API server sends the Leases of all namespaces over one connection.
+const REQUEST_MEMORY_PER_QUEUES: usize = 8;
 /// Time after which a command from [`Proposer::submit`] is dropped if it is not sent yet.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long [`Proposer::is_out_of_space`] stays true after a refusal for lack of space. It turns false earlier if the
@@ -79,11 +91,13 @@ struct Shared {
     inbox: Mutex<Inbox>,
     outbox: Mutex<Outbox>,
     /// Wakes the task.
-    wake: Notify,
+    wake: Arc<Notify>,
     budget: Arc<Semaphore>,
     /// Limits the commands that queue for `budget`. One permit stands for one byte.
     queue: Semaphore,
     users: Users,
+    /// Commands enter and are admitted only under the lock of `inbox`, so none slips past a stop or a failover.
+    partitions: Queues<PendingCommand>,
     /// Length of the longest command that fits into an entry.
     command_bytes_max: AtomicUsize,
     timeout: Duration,
@@ -95,6 +109,17 @@ impl Shared {
     fn fits(&self, command: &Command, caller: Option<&Caller>, bytes: usize) -> bool {
         let bytes_max = self.command_bytes_max.load(Ordering::Relaxed);
         bytes <= bytes_max || encoded_len(command) + caller.map_or(0, of_caller) <= bytes_max
+    }
+
+    /// Waits for a part of the budget of the commands without a partition.
+    async fn take_budget(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, ProposeError> {
+        let permits = u32::try_from(bytes.min(WAITING_BYTES_MAX)).expect("capped");
+        if let Ok(permit) = self.budget.try_acquire_many(permits) {
+            return Ok(permit);
+        }
+        let _place = self.queue.try_acquire_many(permits).map_err(|_| ProposeError::TooMany)?;
+        let permit = timeout_at(deadline, self.budget.acquire_many(permits)).await;
+        permit.ok().and_then(Result::ok).ok_or(ProposeError::TooMany)
     }
 }
 
@@ -121,23 +146,35 @@ struct Inbox {
     leaving: bool,
 }
 
+impl Inbox {
+    fn lacks_space_for(&self, command: &Command) -> bool {
+        self.out_of_space_until.is_some_and(|until| until > Instant::now()) && !is_urgent(command)
+    }
+}
+
 impl Proposer {
     /// Proposes a command, and waits until this adapter has applied it, for at most the request timeout. `caller` is
     /// the client that sent it, or `None` for a command of the adapter's own.
     pub async fn propose(&self, command: Command, caller: Option<Caller>) -> ProposeResult {
-        self.propose_for(command, caller, false).await
+        self.propose_for(command, caller, false, None).await
     }
 
     /// Like [`Proposer::propose`]. If `is_limited`, the command first waits until its caller has few enough commands
-    /// under way, so that users take turns.
-    pub async fn propose_for(&self, command: Command, caller: Option<Caller>, is_limited: bool) -> ProposeResult {
-        self.ask(command, caller, is_limited, Waiter::WaitsUntil).await
+    /// under way, so that users take turns. With a `share`, it then waits for its partition's turn.
+    pub async fn propose_for(
+        &self,
+        command: Command,
+        caller: Option<Caller>,
+        is_limited: bool,
+        share: Option<Share>,
+    ) -> ProposeResult {
+        self.ask(command, caller, is_limited, share, Waiter::WaitsUntil).await
     }
 
     /// Like [`Proposer::propose`], for a command that the adapter itself issues. It is sent even during a failover,
     /// when another adapter serves the clients and this one refuses their commands.
     pub async fn propose_here(&self, command: Command) -> ProposeResult {
-        self.ask(command, None, false, Waiter::StaysUntil).await
+        self.ask(command, None, false, None, Waiter::StaysUntil).await
     }
 
     async fn ask(
@@ -145,6 +182,7 @@ impl Proposer {
         command: Command,
         caller: Option<Caller>,
         is_limited: bool,
+        share: Option<Share>,
         waiter: fn(Instant, oneshot::Sender<ProposeResult>) -> Waiter,
     ) -> ProposeResult {
         let deadline = Instant::now() + self.shared.timeout;
@@ -153,22 +191,15 @@ impl Proposer {
             return Err(ProposeError::TooLarge);
         }
         let user_permit = match &caller {
-            Some(caller) if is_limited => Some(self.shared.users.admit(&caller.user, &command, bytes, deadline).await?),
+            Some(caller) if is_limited => {
+                Some(self.shared.users.admit(&caller.user, share.as_ref(), &command, bytes, deadline).await?)
+            }
             _ => None,
         };
-        let permits = u32::try_from(bytes.min(WAITING_BYTES_MAX)).expect("capped");
-        let _permit = match self.shared.budget.try_acquire_many(permits) {
-            Ok(permit) => permit,
-            Err(_) => {
-                let _place = self.shared.queue.try_acquire_many(permits).map_err(|_| ProposeError::TooMany)?;
-                match timeout_at(deadline, self.shared.budget.acquire_many(permits)).await {
-                    Ok(Ok(permit)) => permit,
-                    Ok(Err(_)) | Err(_) => return Err(ProposeError::TooMany),
-                }
-            }
-        };
+        let _permit = if share.is_none() { Some(self.shared.take_budget(bytes, deadline).await?) } else { None };
         let (answer, outcome) = oneshot::channel();
         let waiter = waiter(deadline, answer);
+        let mut place = None;
         {
             let mut inbox = self.shared.inbox.lock();
             if inbox.stopped {
@@ -177,16 +208,29 @@ impl Proposer {
             if inbox.failed_over && matches!(waiter, Waiter::WaitsUntil(..)) {
                 return Err(ProposeError::FailedOver);
             }
-            if inbox.out_of_space_until.is_some_and(|until| until > Instant::now()) && !is_urgent(&command) {
+            if inbox.lacks_space_for(&command) {
                 return Err(ProposeError::OutOfSpace);
             }
-            inbox.waiting.push_back(PendingCommand { command, caller, bytes, waiter, user_permit });
+            let pending = PendingCommand { command, caller, bytes, waiter, user_permit, share_permit: None };
+            match share {
+                None => inbox.waiting.push_back(pending),
+                Some(share) => match self.shared.partitions.offer(share, bytes, pending) {
+                    Offered::Admitted(pending, permit) => {
+                        inbox.waiting.push_back(PendingCommand { share_permit: Some(permit), ..pending });
+                    }
+                    Offered::Queued(queued) => place = Some(queued),
+                    Offered::Refused => return Err(ProposeError::TooMany),
+                },
+            }
         }
-        self.shared.wake.notify_one();
+        if place.is_none() {
+            self.shared.wake.notify_one();
+        }
         match timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
             // The command was dropped without a reply. Before the deadline, that happens only when this adapter stops.
             Ok(Err(_)) if Instant::now() < deadline => Err(ProposeError::Stopped),
+            Err(_) if place.as_ref().is_some_and(|place| place.withdraw()) => Err(ProposeError::TooMany),
             Ok(Err(_)) | Err(_) => Err(ProposeError::Timeout),
         }
     }
@@ -198,7 +242,7 @@ impl Proposer {
     pub fn submit(&self, command: Command) {
         let bytes = size_of(&command);
         let waiter = Waiter::DropAfter(Instant::now() + SUBMIT_TIMEOUT);
-        let pending = PendingCommand { command, caller: None, bytes, waiter, user_permit: None };
+        let pending = PendingCommand { command, caller: None, bytes, waiter, user_permit: None, share_permit: None };
         self.shared.inbox.lock().waiting.push_back(pending);
         self.shared.wake.notify_one();
     }
@@ -315,7 +359,8 @@ impl Proposer {
     /// Returns the number of entries that were sent but are not applied yet, and the number of commands that wait to be
     /// sent.
     pub fn depth(&self) -> (usize, usize) {
-        (self.shared.outbox.lock().unresolved.len(), self.shared.inbox.lock().waiting.len())
+        let queued = self.shared.partitions.queued_commands();
+        (self.shared.outbox.lock().unresolved.len(), self.shared.inbox.lock().waiting.len() + queued)
     }
 
     /// Refuses new commands and drops the waiting ones. Called once apply has stopped, because this adapter could never
@@ -323,6 +368,7 @@ impl Proposer {
     pub fn refuse(&self) {
         let mut inbox = self.shared.inbox.lock();
         inbox.stopped = true;
+        self.shared.partitions.withdraw_all();
         inbox.waiting.clear();
         inbox.readers.clear();
     }
@@ -335,7 +381,7 @@ impl Proposer {
         if !failed_over {
             return;
         }
-        for pending in std::mem::take(&mut inbox.waiting) {
+        for pending in std::mem::take(&mut inbox.waiting).into_iter().chain(self.shared.partitions.withdraw_all()) {
             match pending.waiter {
                 Waiter::WaitsUntil(_, answer) => drop(answer.send(Err(ProposeError::FailedOver))),
                 waiter => inbox.waiting.push_back(PendingCommand { waiter, ..pending }),
@@ -445,6 +491,29 @@ mod tests {
 
     fn txn(compare: Vec<Compare>, ops: Vec<Op>) -> Txn {
         Txn { compare, success: ops.clone(), failure: ops }
+    }
+
+    /// Each of these errors promises that the command was not sent, so the command must have left the queue.
+    #[tokio::test(start_paused = true)]
+    async fn a_queued_command_ends_with_a_timeout_a_failover_or_a_stop() {
+        for error in [ProposeError::TooMany, ProposeError::FailedOver, ProposeError::Stopped] {
+            let (proposer, _proposals) = Proposals::for_tests(Arc::new(journal_client::MemoryJournal::new("shares")));
+            let put = || {
+                let put = Command::Put(Put { value: vec![7; 1 << 20].into(), ..Default::default() });
+                let share = Share { name: "events".into(), is_essential: false };
+                Box::pin(proposer.propose_for(put, None, false, Some(share)))
+            };
+            let (mut admitted, mut queued) = (put(), put());
+            assert!(futures::poll!(&mut admitted).is_pending() && futures::poll!(&mut queued).is_pending());
+            assert_eq!(proposer.shared.partitions.queued_commands(), 1);
+            match error {
+                ProposeError::FailedOver => proposer.set_failed_over(true),
+                ProposeError::Stopped => proposer.refuse(),
+                _ => {}
+            }
+            assert_eq!(queued.await, Err(error));
+            assert_eq!(proposer.shared.partitions.queued_commands(), 0);
+        }
     }
 
     /// If a command's size were underestimated, the command could be packed into an entry that is too long for the

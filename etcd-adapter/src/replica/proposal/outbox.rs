@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::ProposeResult;
+use super::queues::SharePermit;
 use crate::replica::name::Identity;
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::Reply;
@@ -33,6 +34,8 @@ pub struct PendingCommand {
     pub waiter: Waiter,
     /// Counts the command against its user's limit, until the command is applied or dropped.
     pub user_permit: Option<OwnedSemaphorePermit>,
+    /// The same for its partition's share. `None` while the command waits in the partition's queue.
+    pub share_permit: Option<SharePermit<PendingCommand>>,
 }
 
 pub enum Waiter {

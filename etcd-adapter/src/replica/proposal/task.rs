@@ -16,7 +16,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
-use super::{Inbox, ProposeError, Proposer, QUEUED_BYTES_MAX, Shared, WAITING_BYTES_MAX, is_urgent};
+use super::queues::Queues;
+use super::users::Users;
+use super::{
+    Inbox, ProposeError, Proposer, QUEUED_BYTES_MAX, REQUEST_MEMORY_PER_QUEUES, Shared, WAITING_BYTES_MAX, is_urgent,
+};
 use crate::metrics::Metrics;
 use crate::replica::name::Identity;
 use etcd_state::command::{self, EntryBody, Hello, StatusReport};
@@ -96,22 +100,26 @@ enum Break {
 
 impl Proposals {
     /// `current` is the producer that the store has for this name. `status_report` makes a status report, and `nonce`
-    /// draws a random number.
+    /// draws a random number. `request_memory_bytes` is the memory for all requests of clients.
     pub fn new(
         journal: Arc<dyn Journal>,
         description: SelfDescription,
         current: Position,
         timeout: Duration,
+        request_memory_bytes: usize,
         status_report: impl Fn() -> StatusReport + Send + Sync + 'static,
         nonce: impl FnMut() -> u64 + Send + Sync + 'static,
     ) -> (Proposer, Proposals) {
+        let wake = Arc::new(tokio::sync::Notify::new());
+        let queued_bytes_max = QUEUED_BYTES_MAX.min(request_memory_bytes / REQUEST_MEMORY_PER_QUEUES);
         let shared = Arc::new(Shared {
             inbox: parking_lot::Mutex::new(Inbox { report_due: true, ..Inbox::default() }),
             outbox: parking_lot::Mutex::new(Outbox::new(current, description.identity)),
-            wake: tokio::sync::Notify::new(),
+            partitions: Queues::new(queued_bytes_max, wake.clone()),
+            wake,
             budget: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
             queue: Semaphore::new(QUEUED_BYTES_MAX),
-            users: Default::default(),
+            users: Users::new(queued_bytes_max / 2),
             command_bytes_max: AtomicUsize::new(usize::MAX),
             timeout,
         });
@@ -151,7 +159,7 @@ impl Proposals {
             nonces += 1;
             nonces
         };
-        Proposals::new(journal, description, Position::NONE, Duration::from_secs(7), status_report, nonce)
+        Proposals::new(journal, description, Position::NONE, Duration::from_secs(7), 1 << 30, status_report, nonce)
     }
 
     /// Limits batches and commands to what an entry of the journal can hold, because an entry that the journal never
@@ -402,12 +410,27 @@ impl Proposals {
         }
     }
 
+    /// Moves the commands whose partitions have their turn to those that wait to be sent.
+    fn admit_queued(&self, inbox: &mut Inbox) {
+        for (pending, permit) in self.shared.partitions.admit() {
+            // The journal would refuse the command, and with it the urgent commands in the same entry.
+            if inbox.lacks_space_for(&pending.command) {
+                if let Waiter::WaitsUntil(_, answer) = pending.waiter {
+                    let _ = answer.send(Err(ProposeError::OutOfSpace));
+                }
+            } else {
+                inbox.waiting.push_back(PendingCommand { share_permit: Some(permit), ..pending });
+            }
+        }
+    }
+
     /// Packs waiting commands into the next entry. Returns `None` if there is nothing to send.
     fn next_entry(&mut self) -> Option<(u64, Entry)> {
         let mut outbox = self.shared.outbox.lock();
         let producer = outbox.ready_producer()?;
         let (batch, readers, reports) = {
             let mut inbox = self.shared.inbox.lock();
+            self.admit_queued(&mut inbox);
             // Sent commands stay in the outbox until they are applied, even if their callers give up. While the outbox
             // is full, only status reports are sent.
             let batch = if outbox.bytes() >= WAITING_BYTES_MAX || inbox.stopped {
@@ -427,20 +450,21 @@ impl Proposals {
         let (commands, callers) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         let mut body = EntryBody { producer, seq, level: COMMANDS_LEVEL, status_report, commands, callers };
         let mut waiters = Vec::with_capacity(batch.len());
-        for PendingCommand { command, caller, bytes, waiter, user_permit } in batch {
+        for PendingCommand { command, caller, bytes, waiter, user_permit, share_permit } in batch {
             body.commands.push(command);
             body.callers.push(caller);
-            waiters.push((bytes, waiter, user_permit));
+            waiters.push((bytes, waiter, user_permit, share_permit));
         }
         let payload = command::encode(&body);
         let batch = body.commands.into_iter().zip(body.callers).zip(waiters);
         let batch = batch
-            .map(|((command, caller), (bytes, waiter, user_permit))| PendingCommand {
+            .map(|((command, caller), (bytes, waiter, user_permit, share_permit))| PendingCommand {
                 command,
                 caller,
                 bytes,
                 waiter,
                 user_permit,
+                share_permit,
             })
             .collect();
         let entry = if urgent { Entry::urgent(payload) } else { Entry::new(payload) };

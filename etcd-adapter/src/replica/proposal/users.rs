@@ -3,11 +3,17 @@
 //! Commands are sent and applied in order, so a command waits for all that were proposed before it. Each user without
 //! the role `root` may have only [`USER_BYTES_MAX`] of commands in that queue. The user's further commands wait here,
 //! where they delay no other user.
+//!
+//! With partitions, a user has that limit in each partition. Otherwise the events of an API server, which keep their
+//! permits while they wait for their partition, would hold up its node leases here.
+
+use std::borrow::Cow;
 
 use etcd_state::command::Command;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
+use super::shares::Share;
 use super::{ProposeError, QUEUED_BYTES_MAX};
 use crate::process::per_client::PerClient;
 
@@ -24,20 +30,26 @@ pub struct Users {
     proposed: PerClient,
     /// Limits the bytes of the commands that wait for `proposed`.
     queued: PerClient,
-}
-
-impl Default for Users {
-    fn default() -> Users {
-        Users { proposed: PerClient::new(USER_BYTES_MAX), queued: PerClient::new(QUEUED_BYTES_MAX) }
-    }
+    /// The same for commands with a partition.
+    queued_in_partition: PerClient,
 }
 
 impl Users {
+    /// `partition_queue_bytes_max` is what the queue of one partition can hold.
+    pub fn new(partition_queue_bytes_max: usize) -> Users {
+        Users {
+            proposed: PerClient::new(USER_BYTES_MAX),
+            queued: PerClient::new(QUEUED_BYTES_MAX),
+            queued_in_partition: PerClient::new(partition_queue_bytes_max.max(USER_BYTES_MAX)),
+        }
+    }
+
     /// Waits until the user may propose a command of `bytes`. The permit must stay with the command until it is applied
     /// or dropped. If the caller held it, a client could free it early by canceling its call.
     pub async fn admit(
         &self,
         user: &str,
+        share: Option<&Share>,
         command: &Command,
         bytes: usize,
         deadline: Instant,
@@ -49,11 +61,17 @@ impl Users {
         };
         let bytes = bytes.min(USER_BYTES_MAX) as u32;
         let weight = if has_variable_cost { bytes.max(VARIABLE_COST_BYTES as u32) } else { bytes };
-        let proposed = self.proposed.of(user);
+        // Commands of variable cost have one limit for all partitions, because a share counts only their bytes.
+        let client = match share {
+            Some(share) if !has_variable_cost => Cow::Owned(format!("{}\0{user}", share.name)),
+            _ => Cow::Borrowed(user),
+        };
+        let proposed = self.proposed.of(&client);
         if let Ok(permit) = proposed.clone().try_acquire_many_owned(weight) {
             return Ok(permit);
         }
-        let _place = self.queued.of(user).try_acquire_many_owned(bytes).map_err(|_| ProposeError::TooMany)?;
+        let queued = if share.is_some() { &self.queued_in_partition } else { &self.queued };
+        let _place = queued.of(&client).try_acquire_many_owned(bytes).map_err(|_| ProposeError::TooMany)?;
         let permit = timeout_at(deadline, proposed.acquire_many_owned(weight)).await;
         permit.ok().and_then(Result::ok).ok_or(ProposeError::TooMany)
     }
