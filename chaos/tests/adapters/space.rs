@@ -3,14 +3,16 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use etcd_adapter::replica::partitions::TABLE_KEY;
 use etcd_adapter::replica::store::{Batch, Depth, KnownRows, Origin, RocksOptions, Store, row_bytes};
 use etcd_state::mvcc::{At, Revision, Row, State};
 use local_cluster::Options;
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 
-use crate::support::{Deployment, metric_value, wait_until};
+use crate::support::{Client, Deployment, metric_value, wait_until};
 
 /// A disk on which about 13 MiB of entries fit, and 4 MiB of a checkpoint beside them.
 const NODE_FLAGS: [&str; 7] = [
@@ -73,6 +75,53 @@ async fn deletes_free_a_disk_that_filled_before_a_checkpoint_was_due() {
 }
 
 const REVISIONS: Revision = 32_000;
+
+/// Essential commands are not urgent for the journal. If they were, renewals would use up the space that is kept for
+/// the checkpoint, and the journal could never be trimmed.
+#[tokio::test]
+async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
+    let options = Options { nodes: Some(1), flags: NODE_FLAGS.map(str::to_owned).to_vec(), ..Options::default() };
+    // Only the full disk makes a checkpoint due.
+    let flags = vec!["--checkpoint-tail-bytes=1073741824".to_owned(), "--max-request-bytes=150000".to_owned()];
+    let deployment = Deployment::on(options, 1, |_| flags.clone()).await;
+    let mut client = deployment.client(0);
+    let table = "leases default essential /registry/leases/kube-node-lease/";
+    client.put(TABLE_KEY, table).await.unwrap();
+    // Adapters read the table ten times a second.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+
+    let (refused, renewed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let renew = async |node: usize, mut client: Client| {
+        loop {
+            match client.put(&format!("/registry/leases/kube-node-lease/{node}"), vec![7; 20_000]).await {
+                Ok(_) => _ = renewed.fetch_add(1, Ordering::Relaxed),
+                Err(status) => {
+                    assert_eq!(status.message(), "etcdserver: mvcc: database space exceeded");
+                    refused.fetch_add(1, Ordering::Relaxed);
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+            }
+        }
+    };
+    let check = async {
+        wait_until("the disk is full", async || refused.load(Ordering::Relaxed) > 0).await;
+        wait_until("the compaction succeeds", async || {
+            let Ok(Some((_, revision))) = client.get("/registry/leases/kube-node-lease/0").await else { return false };
+            client.kv.compact(CompactionRequest { revision, physical: false }).await.is_ok()
+        })
+        .await;
+        let journal = deployment.cluster.as_ref().unwrap().journal("kubernetes").await.unwrap();
+        let start = async || journal_client::Journal::describe(&journal).await.unwrap().start.0;
+        wait_until("the journal is trimmed", async || start().await > 1).await;
+        let before = renewed.load(Ordering::Relaxed);
+        wait_until("renewals succeed again", async || renewed.load(Ordering::Relaxed) > before).await;
+    };
+    tokio::select! {
+        _ = futures::future::join_all((0..8).map(|node| renew(node, deployment.client(0)))) => {}
+        () = check => {}
+    }
+    deployment.stop().await;
+}
 
 /// An index that has forgotten every fourth revision.
 struct ThreeOfFour;
