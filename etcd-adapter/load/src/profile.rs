@@ -61,6 +61,10 @@ pub enum Profile {
     Nodes,
     /// The writes of `nodes`, with watchers: three API servers see each write, and the others watch quiet kinds
     Kubernetes,
+    /// Renewals of node leases, one Lease for each key
+    Leases,
+    /// Creations of Kubernetes events
+    Events,
 }
 
 impl Profile {
@@ -148,8 +152,11 @@ impl Work {
     pub fn new(profile: Profile, clients: usize, keys: u64, value_bytes: usize, seed: u64) -> Work {
         let rng = SmallRng::seed_from_u64(seed);
         let run = rand::random::<u64>() >> 24;
-        let has_leases = matches!(profile, Profile::Nodes | Profile::Kubernetes);
-        let leases = if has_leases { vec![0; clients.max(100_000)] } else { Vec::new() };
+        let leases = match profile {
+            Profile::Nodes | Profile::Kubernetes => vec![0; clients.max(100_000)],
+            Profile::Leases => vec![0; clients.max(keys as usize)],
+            _ => Vec::new(),
+        };
         let mut clients = vec![Client::default(); clients];
         for (number, client) in clients.iter_mut().enumerate() {
             client.object = number as u64;
@@ -183,6 +190,8 @@ impl Work {
                 return Op { kind: Kind::Put, path: PUT };
             }
             Profile::Txn => self.object(client, LEASE_BYTES, request),
+            Profile::Leases => self.lease(client, request),
+            Profile::Events => self.event(client, request),
             Profile::Get | Profile::GetSerializable => {
                 let number = self.rng.random_range(0..self.keys);
                 let serializable = self.profile == Profile::GetSerializable;
@@ -345,6 +354,15 @@ impl Work {
                 Kind::Update
             }
         }
+    }
+
+    fn event(&mut self, client: usize, request: &mut Vec<u8>) -> Kind {
+        self.clients[client].begin_another();
+        let (run, event) = (self.run, self.clients[client].object);
+        let key = format!("/registry/events/run-{run:x}/event-{event:016}").into_bytes();
+        let value = self.value(self.value_bytes);
+        compare_and(key, 0, Some(value), request);
+        Kind::Create
     }
 
     fn lease(&mut self, client: usize, request: &mut Vec<u8>) -> Kind {

@@ -5,6 +5,7 @@ mod checkpoints;
 mod cold_start;
 mod compaction;
 mod ephemeral;
+mod flood;
 mod lists;
 mod loads;
 mod memory;
@@ -48,6 +49,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     if ADAPTERS.iter().any(|adapters| wanted(plan, *adapters, &memory::NAMES)) {
         let result = memory::measure(plan, table).await;
         table.record_part("memory", result);
+    }
+    if plan.wants(&flood::NAMES) {
+        let result = flood::measure(plan, table).await;
+        table.record_part("floods", result);
     }
     if plan.wants(&cold_start::NAMES) {
         let result = cold_start::measure(plan, table).await;
