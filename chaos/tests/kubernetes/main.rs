@@ -15,4 +15,5 @@ mod one_server;
 mod prebuilt;
 mod scheduled;
 mod support;
+mod switch;
 mod two_servers;

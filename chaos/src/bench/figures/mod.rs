@@ -8,6 +8,7 @@ mod adapters;
 mod disks;
 mod failover;
 mod idle;
+mod members;
 mod plan;
 mod restart;
 mod samples;
@@ -48,6 +49,7 @@ pub async fn measure(plan: &Plan) -> Table {
         table.record_part("idle", result);
     }
     adapters::measure(plan, &mut table).await;
+    members::measure(plan, &mut table).await;
     table
 }
 

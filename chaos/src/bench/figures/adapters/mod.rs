@@ -15,6 +15,7 @@ mod snapshot;
 mod tool;
 
 pub use scene::closed_loop;
+pub use tool::tool_puts;
 
 use super::{Plan, Table};
 use scene::{ADAPTERS, side, wanted};

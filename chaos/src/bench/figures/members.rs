@@ -1,0 +1,194 @@
+//! Benchmarks of the program `etcd`: the pause of the switch, puts against stock etcd, and the cost of an idle member.
+//! Unlike the adapters of the other benchmarks, members keep their stores on the disk.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use local_cluster::members::{Engine, Member, MemberOptions, Members, Program, Stock};
+use local_cluster::{etcd, procfs};
+use proto::etcd::kv_client::KvClient;
+use proto::etcd::request_op::Request;
+use proto::etcd::{PutRequest, RequestOp, TxnRequest};
+use rand::RngCore;
+use tokio::time::{Instant, sleep};
+
+use super::{Comparison, Figure, Plan, Table, adapters, list, median, print_step, worst};
+
+/// For each size of the database: its name, its bytes, and the longest pause in seconds. The target for 1 GB is the
+/// default of `ETCD_SWITCH_PAUSE_MAX`.
+const SWITCHES: [(&str, f64, f64); 2] = [("100mb", 1e8, 10.0), ("1gb", 1e9, 60.0)];
+/// The size of a value in bytes, as of a small Kubernetes object. Half of it is random, so that it compresses by half.
+const VALUE_BYTES: usize = 1024;
+/// Puts in one transaction of the filling. etcd allows 128.
+const TXN_PUTS: u64 = 128;
+/// How long a switch may take before the benchmark gives up.
+const SWITCH_MAX: Duration = Duration::from_secs(600);
+const CLIENTS: usize = 256;
+/// How long a member is left idle before its memory is measured.
+const IDLE: Duration = Duration::from_secs(5);
+const IDLE_NAMES: [&str; 2] = ["member_idle_memory", "member_idle_ready"];
+const PUT_NAME: &str = "member_put_256_rate";
+
+pub async fn measure(plan: &Plan, table: &mut Table) {
+    for (size, bytes, target) in SWITCHES {
+        let names = ["pause", "estimate"].map(|figure| format!("member_switch_{size}_{figure}"));
+        if plan.wants(&[&names[0], &names[1]]) {
+            let result = switch(plan, names, bytes, target, table).await;
+            table.record_part(&format!("the switch with {size}"), result);
+        }
+    }
+    if plan.wants(&[PUT_NAME]) {
+        let result = puts(plan, table).await;
+        table.record_part("puts on members", result);
+    }
+    if plan.wants(&IDLE_NAMES) {
+        let result = idle(plan, table).await;
+        table.record_part("an idle member", result);
+    }
+}
+
+fn three(plan: &Plan, dir: &Path) -> anyhow::Result<MemberOptions> {
+    let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
+    let flags = vec!["--quota-backend-bytes=8589934592".into()];
+    Ok(MemberOptions { count: 3, stock: Some(stock), flags, parent: Some(dir.to_owned()), ..Default::default() })
+}
+
+async fn switch(plan: &Plan, names: [String; 2], bytes: f64, target: f64, table: &mut Table) -> anyhow::Result<()> {
+    print_step(format!("three members of etcd with {:.0} MB switch to the journal", bytes / 1e6));
+    let dir = plan.fresh("members")?;
+    let members = Members::start(three(plan, dir.path())?, Program::Stock).await?;
+    let (keys, bytes) = fill(&members[0], bytes).await?;
+    members.set_variable("ETCD_SWITCH_AFTER", "5s");
+    members.set_variable("ETCD_SWITCH_PAUSE_MAX", &format!("{}s", SWITCH_MAX.as_secs()));
+    members.replace_all(Program::Ours).await?;
+    let writer = members.writer()?;
+    writer.wait_for_write(&members[0]).await?;
+    ensure!(members[0].engine().await == Some(Engine::Etcd), "the switch began before the first write");
+    let deadline = Instant::now() + SWITCH_MAX;
+    while members[0].engine().await != Some(Engine::Journal) {
+        ensure!(members[0].runs() && Instant::now() < deadline, "no switch; {}", members[0].log_end());
+        sleep(Duration::from_millis(200)).await;
+    }
+    let pause = writer.check(&members).await?.longest_pause().as_secs_f64();
+    let estimate = estimate(&members[0].log_text()).context("the log has no estimate of the pause")?;
+    let size = format!("{:.0} MB, {keys} keys", bytes / 1e6);
+    let [pause_name, estimate_name] = names;
+    table.push(Figure {
+        name: pause_name.into(),
+        what: "three members switch from etcd to the journal: longest gap between acknowledged puts".into(),
+        unit: "s",
+        comparison: Comparison::AtMost,
+        target,
+        value: Some(pause),
+        note: size.clone(),
+    });
+    table.push(Figure {
+        name: estimate_name.into(),
+        what: "the factor between that pause and its estimate, in either direction".into(),
+        unit: "x",
+        comparison: Comparison::AtMost,
+        target: 2.0,
+        value: Some((pause / estimate).max(estimate / pause)),
+        note: format!("{size}: {estimate:.1} s estimated"),
+    });
+    Ok(())
+}
+
+/// Writes keys until etcd's database has this size. Returns the number of keys, and the size.
+async fn fill(member: &Member, bytes: f64) -> anyhow::Result<(u64, f64)> {
+    let (mut kv, mut keys) = (KvClient::new(member.channel()?), 0);
+    let put = |number: u64| {
+        let mut value = vec![b' '; VALUE_BYTES];
+        rand::rng().fill_bytes(&mut value[..VALUE_BYTES / 2]);
+        let key = format!("/registry/configmaps/default/{number:09}").into();
+        RequestOp { request: Some(Request::RequestPut(PutRequest { key, value: value.into(), ..Default::default() })) }
+    };
+    loop {
+        // The size is read only now and then, because the metrics page is slow.
+        for _ in 0..16 {
+            kv.txn(TxnRequest { success: (keys..keys + TXN_PUTS).map(put).collect(), ..Default::default() }).await?;
+            keys += TXN_PUTS;
+        }
+        let page = member.page("/metrics").await?.body;
+        let size = page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_db_total_size_in_use_in_bytes "));
+        let size: f64 = size.context("etcd reports no size")?.parse()?;
+        if size >= bytes {
+            return Ok((keys, size));
+        }
+    }
+}
+
+/// The last estimate of the pause in a member's log, in seconds.
+fn estimate(log: &str) -> Option<f64> {
+    let field = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["estimate_s"].as_f64();
+    log.lines().rev().find_map(field)
+}
+
+async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
+    let tool = etcd::benchmark(&plan.repository)?.context("etcd's benchmark could not be built here")?;
+    let (mut ratios, mut lines) = (Vec::new(), Vec::new());
+    for number in 1..=plan.pairs {
+        let mut rates = Vec::new();
+        for (program, who) in [(Program::Ours, "our members"), (Program::Stock, "members of etcd")] {
+            print_step(format!("pair {number} of {}: etcd's benchmark on three {who}", plan.pairs));
+            let dir = plan.fresh("members")?;
+            let members = Members::start(three(plan, dir.path())?, program).await?;
+            let rate = adapters::tool_puts(plan, &tool, &members.endpoints(), CLIENTS).await?;
+            lines.push(format!("{who}: {rate:.0}/s"));
+            rates.push(rate);
+        }
+        ratios.push(rates[0] / rates[1]);
+    }
+    table.appendix.push(("Puts on three members by etcd's own benchmark, 256 clients".into(), lines));
+    table.push(Figure {
+        name: PUT_NAME.into(),
+        what: "3 members, stores on disk, 256 clients of etcd's own benchmark, puts/s relative to etcd".into(),
+        unit: "x",
+        comparison: Comparison::AtLeast,
+        target: 1.5,
+        value: Some(median(ratios.clone())),
+        note: list(&ratios, 2),
+    });
+    Ok(())
+}
+
+async fn idle(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
+    print_step("one member: its first start, its memory when idle, and two restarts");
+    let dir = plan.fresh("members")?;
+    let members = Members::prepare(MemberOptions { parent: Some(dir.path().to_owned()), ..Default::default() })?;
+    let (member, mut seconds, mut sizes) = (&members[0], Vec::new(), Vec::new());
+    for start in 0..3 {
+        let begun = Instant::now();
+        member.start(Program::Ours)?;
+        member.wait_engine(Engine::Journal).await?;
+        seconds.push(begun.elapsed().as_secs_f64());
+        if start == 0 {
+            sleep(IDLE).await;
+            for pid in member.pid().into_iter().chain(member.children()) {
+                // The processes run the same file, so their resident sizes would count its pages three times.
+                sizes.push(procfs::proportional_bytes(pid).context("a process has ended")? as f64 / 1e6);
+            }
+        }
+        member.stop().await?;
+    }
+    table.push(Figure {
+        name: IDLE_NAMES[0].into(),
+        what: "one idle member: proportional set size of all its processes".into(),
+        unit: "MB",
+        comparison: Comparison::AtMost,
+        target: 120.0,
+        value: Some(sizes.iter().sum()),
+        note: list(&sizes, 1),
+    });
+    table.push(Figure {
+        name: IDLE_NAMES[1].into(),
+        what: "one member, from the start of the process to ready: worst of the first start and two restarts".into(),
+        unit: "s",
+        comparison: Comparison::AtMost,
+        target: 2.0,
+        value: Some(worst(&seconds)),
+        note: list(&seconds, 2),
+    });
+    Ok(())
+}

@@ -1,0 +1,142 @@
+//! A released kube-apiserver keeps running while its etcd cluster switches to the journal and back.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, Storage};
+use local_cluster::members::{Engine, MemberOptions, Members, Program, Stock, TIMEOUT};
+use tokio::time::{Instant, sleep};
+
+use crate::support::repository;
+
+/// Lists the config maps from the watch cache.
+const CACHED: &str = "get --raw=/api/v1/namespaces/shop/configmaps?resourceVersion=0";
+/// The objects that the load changes again and again.
+const BUSY: usize = 20;
+
+struct Server<'a> {
+    plane: &'a ControlPlane,
+    process: Component,
+}
+
+impl Server<'_> {
+    async fn start<'a>(plane: &'a ControlPlane, number: usize, members: &Members) -> Server<'a> {
+        let endpoints = members.iter().map(|member| member.client_url()).collect();
+        let storage = Storage { endpoints, certificate_files: members[0].client_certificate() };
+        let server = Server { plane, process: plane.api_server(number, &storage, &Intervals::default()).unwrap() };
+        server.retry("get --raw=/readyz").await;
+        server
+    }
+
+    fn kubectl(&self, line: &str) -> anyhow::Result<String> {
+        self.plane.kubectl(&self.process, &line.split(' ').collect::<Vec<_>>())
+    }
+
+    async fn retry(&self, line: &str) -> String {
+        let deadline = Instant::now() + 3 * TIMEOUT;
+        loop {
+            match self.kubectl(line) {
+                Ok(output) => return output,
+                Err(error) => assert!(Instant::now() < deadline, "{error:#}; {}", self.process.log_end()),
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    async fn cached(&self) -> Vec<serde_json::Value> {
+        let mut list: serde_json::Value = serde_json::from_str(&self.retry(CACHED).await).unwrap();
+        let mut items: Vec<serde_json::Value> = serde_json::from_value(list["items"].take()).unwrap();
+        items.sort_by_key(|item| item["metadata"]["name"].to_string());
+        items
+    }
+
+    /// Creates and changes objects until `is_over`. Returns the name and resource version of each creation that was
+    /// acknowledged, and counts them in `created`.
+    fn load(&self, created: &AtomicUsize, is_over: &AtomicBool) -> Vec<(String, u64)> {
+        let mut acknowledged = Vec::new();
+        for round in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+            let create = format!("create configmap new-{round} -n shop -o jsonpath={{.metadata.resourceVersion}}");
+            if let Ok(version) = self.kubectl(&create) {
+                acknowledged.push((format!("new-{round}"), version.parse().unwrap()));
+                created.fetch_add(1, Ordering::Relaxed);
+            }
+            // Requests may fail during a pause.
+            let _ = self.kubectl(&format!("label configmaps -n shop -l busy --overwrite busy={round}"));
+        }
+        acknowledged
+    }
+}
+
+/// Ends the load also if the test fails.
+struct EndsLoad<'a>(&'a AtomicBool);
+
+impl Drop for EndsLoad<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Three members with kubeadm's TLS are changed one after the other, switch, switch back, and become stock etcd again.
+#[test]
+#[ignore = "make test-kubernetes"]
+fn an_api_server_under_load_goes_through_the_switch_and_back() {
+    let (Some(programs), Some(stock)) =
+        (Programs::prebuilt(repository()).unwrap(), Stock::build(repository(), "3.6").unwrap())
+    else {
+        return chaos::skipped("there is no kube-apiserver or no etcd");
+    };
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let flags = vec!["--watch-progress-notify-interval=5s".into()];
+    let options = MemberOptions { count: 3, stock: Some(stock), tls: true, flags, ..Default::default() };
+    let members = runtime.block_on(Members::start(options, Program::Stock)).unwrap();
+    members.set_variable("ETCD_SWITCH_AFTER", "3s");
+    let plane = ControlPlane::prepare(programs).unwrap();
+    let server = runtime.block_on(Server::start(&plane, 0, &members));
+    let version = runtime.block_on(server.retry("create namespace shop -o jsonpath={.metadata.resourceVersion}"));
+    for number in 0..BUSY {
+        server.kubectl(&format!("create configmap busy-{number} -n shop")).unwrap();
+    }
+    server.kubectl("label configmaps -n shop --all busy=0").unwrap();
+
+    let (created, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    // Waits for writes of the load, and leaves a secret as a mark of this stage.
+    let mark = async |stage: &str| {
+        let before = created.load(Ordering::Relaxed);
+        members[0].wait_until("under load", async || created.load(Ordering::Relaxed) > before + 3).await.unwrap();
+        server.kubectl(&format!("create secret generic {stage} -n shop")).unwrap();
+    };
+    let acknowledged = std::thread::scope(|scope| {
+        let (load, ends_load) = (scope.spawn(|| server.load(&created, &is_over)), EndsLoad(&is_over));
+        runtime.block_on(async {
+            mark("before").await;
+            members.replace_all(Program::Ours).await.unwrap();
+            members.wait_engine(Engine::Journal).await.unwrap();
+            mark("journal").await;
+            members.set_variable("ETCD_ENGINE", "etcd");
+            members.replace_all(Program::Ours).await.unwrap();
+            members.wait_engine(Engine::Etcd).await.unwrap();
+            mark("back").await;
+            members.replace_all(Program::Stock).await.unwrap();
+            mark("stock").await;
+        });
+        drop(ends_load);
+        load.join().unwrap()
+    });
+
+    // A watch cache that had to list again would refuse a watch from before the switch as too old.
+    let watch = format!("get --raw=/api/v1/namespaces/shop/secrets?watch&timeoutSeconds=2&resourceVersion={version}");
+    let events = server.kubectl(&watch).unwrap();
+    let name = |event| serde_json::from_str::<serde_json::Value>(event).unwrap()["object"]["metadata"]["name"].take();
+    assert_eq!(events.lines().map(name).collect::<Vec<_>>(), ["before", "journal", "back", "stock"], "{events}");
+    // The second server fills its caches now, so it shows what the storage holds.
+    let stored = runtime.block_on(async { Server::start(&plane, 1, &members).await.cached().await });
+    assert_eq!(runtime.block_on(server.cached()), stored);
+    assert!(acknowledged.is_sorted_by(|earlier, later| earlier.1 < later.1), "{acknowledged:?}");
+    for (name, version) in &acknowledged {
+        let item = stored.iter().find(|item| item["metadata"]["name"] == *name);
+        let found = item.and_then(|item| item["metadata"]["resourceVersion"].as_str()?.parse().ok());
+        assert_eq!(found, Some(*version), "{name}");
+    }
+    assert!(server.process.end().is_none(), "{}", server.process.log_end());
+    println!("{} acknowledged creations, {} objects compared", acknowledged.len(), stored.len());
+}
