@@ -112,6 +112,8 @@ pub struct Tail<R> {
     /// Whether authentication is enabled. If so, the reader fails on any command, because it cannot know the command's
     /// outcome: etcd checks permissions when it applies an entry, and the log does not record refusals.
     has_auth: bool,
+    /// Whether an entry that was taken changes the membership. The database's member list is then out of date.
+    pub changes_members: bool,
 }
 
 struct Segment<R> {
@@ -161,7 +163,17 @@ impl<R: Read> Tail<R> {
     pub(crate) fn new(segments: Vec<(String, u64, R)>, index: u64) -> Tail<R> {
         let segments = segments.into_iter().map(|(name, bytes, file)| Segment { name, file, bytes, at: 0 }).collect();
         let (crc, waiting) = (0, VecDeque::new());
-        Tail { segments, crc, last: index, last_term: None, waiting, waiting_bytes: 0, committed: 0, has_auth: false }
+        Tail {
+            segments,
+            crc,
+            last: index,
+            last_term: None,
+            waiting,
+            waiting_bytes: 0,
+            committed: 0,
+            has_auth: false,
+            changes_members: false,
+        }
     }
 
     fn command(&mut self) -> Result<Option<Command>, Unreadable> {
@@ -169,6 +181,7 @@ impl<R: Read> Tail<R> {
             while let Some(entry) = self.waiting.pop_front_if(|entry| entry.index <= self.committed) {
                 (self.last, self.last_term) = (entry.index, Some(entry.term));
                 self.waiting_bytes -= entry.data.len();
+                self.changes_members |= entry.kind != 0;
                 if entry.kind == 0
                     && let Some(command) = command(entry.data)?
                 {
@@ -442,6 +455,17 @@ mod tests {
         let end = LogEnd { term: 4, index: 3 };
         assert_eq!(read(&log, 0).unwrap(), (vec![10, 20, 30], end));
         assert_eq!(read(&log, 3).unwrap(), (vec![], end), "the database has all entries");
+    }
+
+    #[test]
+    fn a_change_of_members_that_the_database_lacks_is_noted() {
+        let change = (kind::ENTRY, Entry { kind: 1, term: 1, index: 2, data: Bytes::new() }.encode_to_vec());
+        let log = segment([entry(1, 10), change]);
+        for (index, is_noted) in [(1, true), (2, false)] {
+            let mut tail = Tail::new(vec![("log".to_owned(), log.len() as u64, &log[..])], index);
+            assert!(tail.next().is_none());
+            assert_eq!(tail.changes_members, is_noted);
+        }
     }
 
     #[test]
