@@ -7,3 +7,4 @@
 
 mod stock;
 mod support;
+mod takeover;

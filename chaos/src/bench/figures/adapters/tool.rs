@@ -84,18 +84,18 @@ async fn run(
 
 /// Runs the benchmark once, and returns the puts per second.
 pub async fn tool_puts(plan: &Plan, tool: &Path, endpoints: &str, clients: usize) -> anyhow::Result<f64> {
-        let total = (plan.adapter_duration_s * PUTS_PER_SECOND).to_string();
-        let output = Command::new(tool)
-            .args(["--endpoints", endpoints, "--conns", "100", "--clients", &clients.to_string()])
-            .args(["put", "--sequential-keys", "--key-size", "32", "--val-size", "256"])
-            .args(["--key-space-size", &total, "--total", &total])
-            .kill_on_drop(true)
-            .output()
-            .await
-            .with_context(|| format!("cannot run {}", tool.display()))?;
-        let output_text = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "{} failed: {}", tool.display(), String::from_utf8_lossy(&output.stderr));
-        rate(&output_text).with_context(|| format!("no rate in the benchmark's output: {output_text}"))
+    let total = (plan.adapter_duration_s * PUTS_PER_SECOND).to_string();
+    let output = Command::new(tool)
+        .args(["--endpoints", endpoints, "--conns", "100", "--clients", &clients.to_string()])
+        .args(["put", "--sequential-keys", "--key-size", "32", "--val-size", "256"])
+        .args(["--key-space-size", &total, "--total", &total])
+        .kill_on_drop(true)
+        .output()
+        .await
+        .with_context(|| format!("cannot run {}", tool.display()))?;
+    let output_text = String::from_utf8_lossy(&output.stdout);
+    ensure!(output.status.success(), "{} failed: {}", tool.display(), String::from_utf8_lossy(&output.stderr));
+    rate(&output_text).with_context(|| format!("no rate in the benchmark's output: {output_text}"))
 }
 
 /// The rate in the summary, or `None` if any call failed.

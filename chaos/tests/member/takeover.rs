@@ -1,0 +1,155 @@
+//! The data directory of a single etcd member is taken over in place.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use local_cluster::members::{Engine, Member, MemberOptions, Members, Program, Stock};
+use tokio::time::{Instant, sleep};
+
+use crate::support::stock;
+
+/// Stock etcd. Our program finds no `etcd.stock` beside it.
+async fn without_a_child(stock: Stock, count: usize) -> Members {
+    // With a short election timeout, a single member starts sooner.
+    let flags = vec!["--heartbeat-interval=20".into(), "--election-timeout=200".into()];
+    let flags = if count == 1 { flags } else { Vec::new() };
+    let options = MemberOptions { count, stock: Some(stock), flags, ..Default::default() };
+    let members = Members::start(options, Program::Stock).await.unwrap();
+    members.iter().for_each(|member| std::fs::remove_file(member.bin().join("etcd.stock")).unwrap());
+    members
+}
+
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn etcdctl(member: &Member, line: &str) -> String {
+    let program = local_cluster::etcd::etcdctl(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap());
+    let mut command = Command::new(program.unwrap().expect("etcdctl can be built if etcd can"));
+    run(command.args(["--endpoints", &member.client_url(), "--command-timeout=30s"]).args(line.split(' ')))
+}
+
+/// The names, sizes and times of change of all files in the data directory.
+fn files(member: &Member) -> String {
+    run(Command::new("find").arg(member.data_dir()).args(["-type", "f", "-printf", "%P %s %T@\n"]))
+}
+
+#[tokio::test]
+async fn revisions_leases_users_and_the_member_id_are_kept() {
+    for version in Stock::VERSIONS {
+        let Some(stock) = stock(version) else { return };
+        let members = without_a_child(stock, 1).await;
+        let member = &members[0];
+        let lease = etcdctl(member, "lease grant 600").split(' ').nth(1).unwrap().to_owned();
+        for line in ["put a 1", "put a 2", "del a", &format!("put b 3 --lease={lease}"), "user add root:pw"] {
+            etcdctl(member, line);
+        }
+        etcdctl(member, "user grant-role root root");
+        etcdctl(member, "auth enable");
+        let as_root = |line: &str| etcdctl(member, &format!("--user=root:pw {line}"));
+        let listed = as_root("member list");
+
+        member.stop().await.unwrap();
+        let database = std::fs::read(member.data_dir().join("member/snap/db")).unwrap();
+        member.start(Program::Ours).unwrap();
+        member.wait_engine(Engine::Journal).await.unwrap();
+        assert_eq!(as_root("get a --rev=2"), "a\n1\n", "{version}");
+        assert!(as_root("put c 4 -w json").contains(r#""revision":6"#), "{version}");
+        assert!(as_root(&format!("lease timetolive {lease} --keys")).contains("attached keys([b])"), "{version}");
+        assert!(as_root("auth status").contains("Authentication Status: true"), "{version}");
+        assert_eq!(as_root("member list"), listed, "{version}");
+        let before = member.data_dir().join("member/etcd-before");
+        assert!(std::fs::read(before.join("snap/db")).unwrap() == database, "{version}");
+        assert!(before.join("wal").read_dir().unwrap().next().is_some(), "{version}");
+
+        // A manifest that is rolled back meets the fence.
+        member.stop().await.unwrap();
+        member.start(Program::Stock).unwrap();
+        assert!(!member.wait_end().await.unwrap().success(), "{version}");
+    }
+}
+
+/// Each round is killed later than the one before. Whenever the fence is not there yet, stock etcd serves again and
+/// takes more writes, which the next takeover must not miss. etcd is killed too, so its last writes are only in its log.
+#[tokio::test]
+async fn a_takeover_may_be_killed_at_any_time() {
+    let Some(stock) = stock("3.6") else { return };
+    let members = without_a_child(stock, 1).await;
+    let (member, writer) = (&members[0], members.writer().unwrap());
+    let (dir, mut delay) = (member.data_dir().join("member"), Duration::ZERO);
+    let mut rounds = 0;
+    while dir.join("snap").is_dir() {
+        if rounds > 0 {
+            member.start(Program::Stock).unwrap();
+        }
+        writer.wait_for_write(member).await.unwrap();
+        member.kill9();
+        let begun = member.log_text().matches(BEGINS).count();
+        member.start(Program::Ours).unwrap();
+        member.wait_until("taking over", async || member.log_text().matches(BEGINS).count() > begun).await.unwrap();
+        let deadline = Instant::now() + delay;
+        // The last round is killed as soon as the fence is there.
+        while Instant::now() < deadline && dir.join("snap").is_dir() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        member.kill9();
+        (delay, rounds) = (delay * 2 + Duration::from_millis(10), rounds + 1);
+    }
+    println!("the fence was set in round {rounds}");
+    member.replace(Program::Ours).await.unwrap();
+    assert_eq!(member.engine().await, Some(Engine::Journal));
+    assert!(!dir.join("wal").exists());
+    writer.check(&members).await.unwrap();
+}
+
+/// The line with which a takeover begins.
+const BEGINS: &str = "taking over etcd's data";
+
+#[tokio::test]
+async fn a_member_of_several_is_refused_without_stock_etcd() {
+    let Some(stock) = stock("3.7") else { return };
+    let members = without_a_child(stock, 2).await;
+    members.iter().for_each(Member::kill9);
+    let before = files(&members[0]);
+    members[0].start(Program::Ours).unwrap();
+    assert!(!members[0].wait_end().await.unwrap().success());
+    let log = members[0].log_text();
+    assert!(log.contains("this directory belongs to an etcd cluster") && log.contains("Nothing was changed"));
+    assert_eq!(files(&members[0]), before);
+}
+
+/// A snapshot of the journal is restored as etcd's operators do it, first with `etcd.stock` and then without.
+#[tokio::test]
+async fn a_member_starts_after_etcdutl_snapshot_restore() {
+    let Some(stock) = stock("3.6") else { return };
+    let variables = vec![("ETCD_SWITCH_AFTER".into(), "1s".into())];
+    let options = MemberOptions { stock: Some(stock.clone()), variables, ..Default::default() };
+    let members = Members::start(options, Program::Ours).await.unwrap();
+    let (member, writer) = (&members[0], members.writer().unwrap());
+    let written = writer.check(&members).await.unwrap();
+    let snapshot = members.dir().join("snapshot.db");
+    etcdctl(member, &format!("snapshot save {}", snapshot.display()));
+    for has_stock in [true, false] {
+        etcdctl(member, "put later 1");
+        member.wipe().unwrap();
+        let mut restore = Command::new(&stock.etcdutl);
+        restore.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir").arg(member.data_dir());
+        restore.args(["--name", member.name(), "--initial-cluster", &members.initial_cluster()]);
+        run(restore.args([
+            "--initial-advertise-peer-urls",
+            &member.peer_url(),
+            "--bump-revision=1000",
+            "--mark-compacted",
+        ]));
+        if !has_stock {
+            std::fs::remove_file(member.bin().join("etcd.stock")).unwrap();
+        }
+        member.start(Program::Ours).unwrap();
+        member.wait_engine(Engine::Journal).await.unwrap();
+        written.check(member).await.unwrap();
+        assert_eq!(etcdctl(member, "get later"), "");
+    }
+}
