@@ -171,7 +171,7 @@ impl Maintenance for MaintenanceService {
             db_size_in_use: size,
             is_learner: shared.replica.is_learner(),
             storage_version: STORAGE_VERSION.into(),
-            db_size_quota: shared.config.limits.reported_quota(),
+            db_size_quota: shared.replica.reported_quota(),
             downgrade_info: Some(DowngradeInfo {
                 enabled: target.is_some(),
                 target_version: target.unwrap_or_default(),

@@ -122,8 +122,8 @@ impl Shared {
         if bytes > self.config.limits.request_bytes {
             return Err(status::REQUEST_TOO_LARGE.into());
         }
-        let caller = self.may_propose(client, &command).await?;
-        self.check_quota(&command)?;
+        let in_force = self.replica.partitions.in_force();
+        let caller = self.admit(client, &command, in_force.as_deref()).await?;
         // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the Txn would be in the
         // journal, and would take space there until it is trimmed.
         if let Command::Txn(txn) = &command
@@ -133,9 +133,14 @@ impl Shared {
         }
         let is_write = matches!(Kind::of(&command), Some(Kind::Put | Kind::DeleteRange | Kind::Txn));
         let user = caller.user.clone();
+        let counted = in_force.as_deref().filter(|_| is_write).map(|it| (it.of_command(&command), it.growth(&command)));
         let reply = self.submit(command, Some(caller)).await?;
         if is_write && reply.result.is_ok() {
             self.metrics.writers.count(client.name(&user), bytes);
+            if let Some((partition, growth)) = counted {
+                partition.count_write();
+                growth.on_applied(&reply);
+            }
         }
         Ok(reply)
     }
@@ -143,7 +148,7 @@ impl Shared {
     /// Like [`Shared::propose`], but without the checks of quota, validity and size. Permissions and alarms are still
     /// checked.
     pub async fn propose_as(&self, client: &Credentials, command: Command) -> Result<Reply, Status> {
-        let caller = self.may_propose(client, &command).await?;
+        let caller = self.may_propose(client, &command, false).await?;
         self.submit(command, Some(caller)).await
     }
 

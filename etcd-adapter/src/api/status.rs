@@ -95,6 +95,16 @@ known! {
 /// etcd has no such limit, so its client does not know this text.
 pub const TOO_MANY_KEYS: Known = Known(Code::InvalidArgument, "etcdserver: too many keys in the ranges of txn request");
 
+/// The error for a range delete that would stall all partitions. etcd has no such limit.
+pub fn too_many_deleted(keys: u64, most: u64) -> Status {
+    Status::invalid_argument(format!("etcdserver: too many keys in the range to delete ({keys} vs. {most})"))
+}
+
+/// The error for a write of the partition table that admission refuses.
+pub fn invalid_table(why: &str) -> Status {
+    Status::invalid_argument(format!("etcdserver: {why}"))
+}
+
 /// The error for a call that had no effect and that another adapter can serve. The client sees a refused HTTP/2 stream,
 /// and therefore retries automatically.
 pub fn elsewhere() -> Status {

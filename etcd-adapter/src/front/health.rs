@@ -21,6 +21,7 @@ use crate::replica::apply::ApplyStatus;
 use crate::replica::boot::progress::{Progress, Step};
 use crate::replica::env::DataDirectory;
 use crate::replica::linearizable::Unconfirmed;
+use crate::replica::partitions::{InForce, Origin, Partition};
 use etcd_state::command::AlarmKind;
 use etcd_state::mvcc::{Usage, leading_parts};
 
@@ -69,7 +70,15 @@ impl Health {
                 let is_full = has_alarm(AlarmKind::NoSpace)
                     || shared.replica.journal_alarm().is_some()
                     || shared.replica.is_below_reserve();
-                let quota = shared.config.limits.quota_bytes;
+                let in_force = shared.replica.partitions.in_force();
+                let partitions = in_force.as_deref().map_or(&[][..], InForce::all);
+                let is_near = |bytes: u64, quota: Option<u64>| quota.is_some_and(|quota| bytes > quota / 10 * 8);
+                let is_near_quota = if in_force.is_some() {
+                    partitions.iter().any(|partition| is_near(partition.size().bytes, partition.quota))
+                } else {
+                    is_near(shared.replica.view.logical_bytes(), shared.config.limits.quota_bytes)
+                };
+                let is_invalid = in_force.as_ref().is_some_and(|it| matches!(it.origin, Origin::Invalid(_)));
                 // `NO_STANDBY` is reported only while the journal answers. Without the journal no standby adapter can
                 // be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
                 let has_journal = shared.replica.has_leader();
@@ -80,7 +89,9 @@ impl Health {
                     (Trouble::UPGRADE_NEEDED, stopped_by_level.is_some()),
                     (Trouble::DISAGREES, disagrees.is_some() || has_alarm(AlarmKind::Corrupt)),
                     (Trouble::NO_SPACE, is_full),
-                    (Trouble::QUOTA, quota.is_some_and(|quota| shared.replica.view.logical_bytes() > quota / 10 * 8)),
+                    (Trouble::QUOTA, is_near_quota),
+                    (Trouble::PARTITION_FULL, partitions.iter().any(Partition::is_full)),
+                    (Trouble::PARTITION_TABLE, is_invalid),
                     (Trouble::FAILED_OVER, shared.replica.proposer.is_failed_over()),
                     (Trouble::NO_STANDBY, has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0)),
                 ]);

@@ -64,6 +64,7 @@ fn serving(page: &mut Page, shared: &Shared, with_users: bool) {
     of_adapter(page, shared, &apply_status);
     if with_users || !shared.replica.view.has_auth() {
         by_client(page, shared);
+        by_partition(page, shared);
     }
 }
 
@@ -117,7 +118,7 @@ fn server(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus, member: 
     let refused = NOT_PROMOTED.iter().zip(&m.promotions_refused);
     page.each(etcd_server_learner_promote_failures, refused.map(|(why, count)| ([why], count.get())));
     page.one(etcd_server_snapshot_apply_in_progress_total, 0);
-    page.one(etcd_server_quota_backend_bytes, shared.config.limits.reported_quota());
+    page.one(etcd_server_quota_backend_bytes, shared.replica.reported_quota());
     page.each(etcd_server_version, [([VERSION], 1)]);
     page.each(etcd_cluster_version, [(["3.7"], 1)]);
     page.each(etcd_server_go_version, [(["none"], 1)]);
@@ -277,6 +278,17 @@ fn by_part(page: &mut Page, shared: &Shared) {
     page.each(adapter_stored_keys, usage.iter().map(|part| (label(&part.part), part.keys)));
     page.each(adapter_stored_bytes, usage.iter().map(|part| (label(&part.part), part.bytes)));
     page.each(adapter_changes_total, shared.metrics.changes.all().iter().map(|(part, count)| (label(part), count)));
+}
+
+/// The series come from the table in force, so the table bounds them, and those of a removed partition vanish.
+fn by_partition(page: &mut Page, shared: &Shared) {
+    let in_force = shared.replica.partitions.in_force();
+    let all = || in_force.iter().flat_map(|in_force| in_force.all());
+    page.each(adapter_partition_bytes, all().map(|it| ([&*it.name], it.size().bytes)));
+    page.each(adapter_partition_keys, all().map(|it| ([&*it.name], it.size().keys)));
+    page.each(adapter_partition_quota_bytes, all().filter_map(|it| Some(([&*it.name], it.quota?))));
+    page.each(adapter_partition_writes_total, all().map(|it| ([&*it.name], it.writes())));
+    page.each(adapter_partition_refusals_total, all().map(|it| ([&*it.name], it.refusals())));
 }
 
 fn by_client(page: &mut Page, shared: &Shared) {

@@ -35,6 +35,11 @@ proto::declare_metrics! {
     Counter adapter_changes_total(part) "Changes of keys";
     Counter adapter_client_writes_total(client) "Requests that changed keys through this adapter";
     Counter adapter_client_written_bytes_total(client) "Length of the requests that changed keys";
+    Gauge adapter_partition_bytes(partition) "The logical size of all versions, which is compared with the quota";
+    Gauge adapter_partition_keys(partition) "Keys";
+    Gauge adapter_partition_quota_bytes(partition) "The partition's quota; absent if it has none";
+    Counter adapter_partition_writes_total(partition) "Puts, deletes and Txns through this adapter";
+    Counter adapter_partition_refusals_total(partition) "Requests that this adapter refused because of the quota";
     Gauge adapter_versions "Versions of keys in the index";
     Gauge adapter_leases "Leases";
     Gauge adapter_swept_revision "The compact revision for which the store was last swept";
@@ -80,7 +85,7 @@ proto::declare_metrics! {
     Counter etcd_server_read_indexes_failed_total "Requests for the journal's tail that failed";
     Counter etcd_server_learner_promote_successes "Learners promoted";
     Counter etcd_server_learner_promote_failures(Reason) "Promotions refused";
-    Gauge etcd_server_quota_backend_bytes "The quota; -1: none";
+    Gauge etcd_server_quota_backend_bytes "The quota, or the sum of the partitions' quotas; -1: none";
     Gauge etcd_server_version(server_version) "Always 1";
     Gauge etcd_cluster_version(cluster_version) "Always 1";
     Gauge etcd_server_go_version(server_go_version) "Always 1";

@@ -46,6 +46,7 @@ pub struct StoreSpace {
     dir: PathBuf,
     measure: Measure,
     below_reserve: Arc<AtomicBool>,
+    below_half_reserve: Arc<AtomicBool>,
 }
 
 impl StoreSpace {
@@ -55,7 +56,12 @@ impl StoreSpace {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        Ok(StoreSpace { dir: dir.to_owned(), measure, below_reserve: Arc::default() })
+        Ok(StoreSpace {
+            dir: dir.to_owned(),
+            measure,
+            below_reserve: Arc::default(),
+            below_half_reserve: Arc::default(),
+        })
     }
 
     /// Whether the free space was below the reserve at the last [`StoreSpace::refresh`].
@@ -63,9 +69,20 @@ impl StoreSpace {
         self.below_reserve.load(Ordering::Relaxed)
     }
 
+    /// The same for half of the reserve, where essential writes stop too.
+    pub fn is_below_half_reserve(&self) -> bool {
+        self.below_half_reserve.load(Ordering::Relaxed)
+    }
+
+    /// The size of the file system, in bytes.
+    pub fn total(&self) -> io::Result<u64> {
+        Ok((self.measure)(&self.dir)?.total)
+    }
+
     /// Measures the free space. Returns whether it is below the reserve now.
     pub fn refresh(&self) -> io::Result<bool> {
         let below_reserve = self.falls_short(1)?;
+        self.below_half_reserve.store(below_reserve && self.falls_short(2)?, Ordering::Relaxed);
         self.below_reserve.store(below_reserve, Ordering::Relaxed);
         Ok(below_reserve)
     }

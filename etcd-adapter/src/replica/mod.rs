@@ -133,6 +133,18 @@ impl Replica {
         self.store_space.as_ref().is_some_and(StoreSpace::is_below_reserve)
     }
 
+    /// Whether the store lacks the disk space for a write. An essential write may use half of the reserve.
+    pub fn lacks_space(&self, is_essential: bool) -> bool {
+        let lacks = if is_essential { StoreSpace::is_below_half_reserve } else { StoreSpace::is_below_reserve };
+        self.store_space.as_ref().is_some_and(lacks)
+    }
+
+    /// The quota as etcd reports it, beside the total size. With partitions, it is the sum of their quotas.
+    pub fn reported_quota(&self) -> i64 {
+        let Some(in_force) = self.partitions.in_force() else { return self.config.limits.reported_quota() };
+        in_force.total_quota().map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
+    }
+
     /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for lack of space.
     /// Unlike other alarms, this one is not in the replicated state, and needs no disarming: it disappears once the
     /// journal accepts writes again.

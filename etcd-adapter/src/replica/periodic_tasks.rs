@@ -108,8 +108,9 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
     loop {
         tokio::time::sleep(DISARM_TICK).await;
         // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of free space, so that
-        // the next write does not raise the alarm again.
-        if replica.view.logical_bytes() > quota / 10 * 9 || replica.is_below_reserve() {
+        // the next write does not raise the alarm again. With partitions no quota raises the alarm.
+        let is_near_quota = replica.partitions.in_force().is_none() && replica.view.logical_bytes() > quota / 10 * 9;
+        if is_near_quota || replica.is_below_reserve() {
             continue;
         }
         // Only the adapter that raised an alarm knows whether its own disk has space again. So leave the alarms of

@@ -21,7 +21,7 @@ use super::env::{Drive, Env, Worker};
 use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
-use super::partitions::Partitions;
+use super::partitions::{Defaults, Partitions, Refresh};
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied, watch_journal,
     watch_store_space,
@@ -84,19 +84,25 @@ impl Replica {
         };
         let mut replayed =
             replay::replay(config, env, journal, description, metrics.clone(), progress, &background.applying).await?;
-        clear_if_full(config, &mut replayed).await?;
+        let partitions = Partitions::default();
+        let file_system_bytes = replayed.store_space.as_ref().and_then(|store_space| store_space.total().ok());
+        let defaults = Defaults { quota: config.limits.quota_bytes, file_system_bytes };
+        let mut refresh = Refresh::new(replayed.applier.view.clone(), partitions.clone(), defaults);
+        refresh.reload().await.context("cannot read the partition table")?;
+        clear_if_full(config, &partitions, &mut replayed).await?;
         if let Source::Cluster(_) = config.source {
             replayed.applier.view.with_state(|state| boot::check_policy(&replayed.description, state))?;
         }
         boot::record(config, env, &replayed.description)?;
         let (identity, current) = take_name(config, env, &replayed.applier.view, &*replayed.journal).await?;
 
-        let (replica, proposals) = Replica::new(&mut replayed, identity, current, process);
+        let (replica, proposals) = Replica::new(&mut replayed, identity, current, partitions, process);
         let replica = Arc::new(replica);
         background.write_checkpoints(&replica, &replayed, process);
         let mut has_joined = replica.subscribe(&mut replayed.applier);
         background.follow_journal(&replica, replayed, proposals, process);
         background.run_periodic_tasks(&replica, env.drive);
+        background.tasks.until_stop(refresh.run());
         // Wait for the member id, because every response header contains it. If the id and a task's failure are both
         // ready, the id wins (`biased`): the start succeeds, and the caller gets the failure from `Adapter::failed`.
         tokio::select! {
@@ -128,7 +134,8 @@ impl Replica {
             cluster_id,
             store_space: None,
         };
-        let (replica, _) = Replica::new(&mut replayed, Identity::default(), Position::NONE, process);
+        let (replica, _) =
+            Replica::new(&mut replayed, Identity::default(), Position::NONE, Partitions::default(), process);
         let member_id = OnceLock::from(member.unwrap_or_default());
         let replica = Replica { journal_key: record.identity.key, member_id, is_offline: true, ..replica };
         replica.proposer.stop();
@@ -154,6 +161,7 @@ impl Replica {
         replayed: &mut ReplayedReplica,
         identity: Identity,
         current: Position,
+        partitions: Partitions,
         process: Process<'_>,
     ) -> (Replica, Proposals) {
         let Process { config, env, metrics, memory, .. } = process;
@@ -206,7 +214,7 @@ impl Replica {
             hub: Hub::new(view.clone(), memory.watches.clone()),
             view,
             proposer,
-            partitions: Partitions::default(),
+            partitions,
             snapshots: applier.snapshots.clone(),
             checkpoints: Arc::default(),
             leases: Arc::new(Mutex::new(LeaseClock::new(Instant::now(), config.silence))),
@@ -326,10 +334,12 @@ impl Background {
 }
 
 /// Compacted rows count towards the quota and take disk space until they are deleted. If the store is at its quota or
-/// short of disk space, deletes them now, because otherwise the first write would raise the NOSPACE alarm.
-async fn clear_if_full(config: &Config, replayed: &mut ReplayedReplica) -> anyhow::Result<()> {
+/// short of disk space, deletes them now, because otherwise the first write would raise the NOSPACE alarm. A full
+/// partition raises no alarm, and so does not delay the start.
+async fn clear_if_full(config: &Config, partitions: &Partitions, replayed: &mut ReplayedReplica) -> anyhow::Result<()> {
     let ReplayedReplica { applier, store_space, .. } = replayed;
-    let is_full = config.limits.quota_bytes.is_some_and(|quota| applier.view.logical_bytes() >= quota);
+    let quota = config.limits.quota_bytes.filter(|_| partitions.in_force().is_none());
+    let is_full = quota.is_some_and(|quota| applier.view.logical_bytes() >= quota);
     if is_full || store_space.as_ref().is_some_and(|store_space| store_space.falls_short(1).unwrap_or(false)) {
         applier.clear().await?;
     }

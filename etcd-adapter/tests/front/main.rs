@@ -29,6 +29,7 @@ mod locks;
 mod long;
 mod lost_contact;
 mod others;
+mod partitions;
 mod peers;
 mod process;
 mod proposals;

@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use crate::faulty_journal::FaultyJournal;
 use crate::world::bytes;
 
-const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// Measures a fake disk of 1,000,000 bytes. The file `free` beside the store holds the number of free bytes. An adapter
 /// raises NOSPACE if less than its reserve is free, which is at least 150,000 bytes on this disk.
@@ -32,14 +32,14 @@ fn fake_space(dir: &Path) -> io::Result<Space> {
     Ok(Space { total: 1_000_000, free })
 }
 
-struct Replica {
+pub struct Replica {
     dir: tempfile::TempDir,
     config: Config,
-    adapter: Adapter,
+    pub adapter: Adapter,
 }
 
 impl Replica {
-    async fn start(journal: &MemoryJournal, name: &str, flags: &[&str]) -> Replica {
+    pub async fn start(journal: &MemoryJournal, name: &str, flags: &[&str]) -> Replica {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("free"), "900000").unwrap();
         let data = dir.path().display().to_string();
@@ -62,12 +62,12 @@ impl Replica {
         (self.dir, self.config)
     }
 
-    async fn restart(self, journal: &MemoryJournal) -> Replica {
+    pub async fn restart(self, journal: &MemoryJournal) -> Replica {
         let (dir, config) = self.stop().await;
         Replica::on(journal, dir, config).await
     }
 
-    fn set_free_bytes(&self, free: u64) {
+    pub fn set_free_bytes(&self, free: u64) {
         std::fs::write(self.dir.path().join("free"), free.to_string()).unwrap();
     }
 
@@ -75,7 +75,7 @@ impl Replica {
         Endpoint::from_shared(format!("http://{}", self.adapter.addresses[0])).unwrap().connect_lazy()
     }
 
-    async fn put(&self, key: &str, value: &str) -> Result<i64, Status> {
+    pub async fn put(&self, key: &str, value: &str) -> Result<i64, Status> {
         let put = PutRequest { key: bytes(key), value: bytes(value), ..Default::default() };
         Ok(KvClient::new(self.channel()).put(put).await?.into_inner().header.unwrap().revision)
     }
@@ -88,7 +88,7 @@ impl Replica {
         KvClient::new(self.channel()).compact(CompactionRequest { revision, physical: true }).await.unwrap();
     }
 
-    async fn alarms(&self) -> usize {
+    pub async fn alarms(&self) -> usize {
         let request = AlarmRequest::default();
         MaintenanceClient::new(self.channel()).alarm(request).await.unwrap().into_inner().alarms.len()
     }

@@ -71,7 +71,7 @@ impl AuthService {
                 | AuthCommand::RoleGrant { .. }
         );
         let command = Command::Auth(command);
-        let caller = self.0.may_propose(client, &command).await?;
+        let caller = self.0.may_propose(client, &command, false).await?;
         if may_grow && self.0.replica.view.with_state(|state| state.auth().record_bytes()) > BYTES_MAX {
             return Err(status::NO_SPACE.into());
         }

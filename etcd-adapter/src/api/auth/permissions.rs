@@ -97,11 +97,16 @@ impl Shared {
     /// whose behalf the command is to be proposed.
     ///
     /// The caller must also be a user, because some commands name no key and would let any client fill the journal.
-    pub(in crate::api) async fn may_propose(&self, client: &Credentials, command: &Command) -> Result<Caller, Status> {
+    pub(in crate::api) async fn may_propose(
+        &self,
+        client: &Credentials,
+        command: &Command,
+        is_essential: bool,
+    ) -> Result<Caller, Status> {
         let check = |state: &State, caller: &Caller| {
-            state.check_command(Some(caller), command)?;
+            state.check_command(Some(&Caller { is_essential, ..caller.clone() }), command)?;
             state.auth().check_exists(caller).map_err(Refusal::from)
         };
-        self.permitted_after_catch_up(client, check).await
+        Ok(Caller { is_essential, ..self.permitted_after_catch_up(client, check).await? })
     }
 }

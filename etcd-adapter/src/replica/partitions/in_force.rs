@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use etcd_state::command::{Command, DeleteRange, Op, Put, Txn};
-use etcd_state::mvcc::{KeyRange, Revision};
+use etcd_state::mvcc::{At, KeyRange, Revision, State};
 use parking_lot::{Mutex, RwLock};
 
 use super::lookup::Lookup;
-use super::table::{COMPACTOR_KEY, Definition, EVENTS, InvalidTable, OTHER, Quota, SYSTEM, TABLE_KEY, Table};
+use super::table::{
+    COMPACTOR_KEY, Definition, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, Quota, SYSTEM, TABLE_KEY, Table,
+};
 
 /// The least quota of `system`, in bytes: a million leases. A small default quota must not keep an API server from
 /// getting a lease.
@@ -17,16 +19,49 @@ const SYSTEM_QUOTA_MIN: u64 = 64 << 20;
 
 /// The handle to the table in force. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Partitions(Arc<RwLock<Option<Arc<InForce>>>>);
+pub struct Partitions(Arc<RwLock<Loaded>>);
+
+#[derive(Default)]
+struct Loaded {
+    source: Source,
+    in_force: Option<Arc<InForce>>,
+}
 
 impl Partitions {
     /// `None` if the store has no partitions, and so behaves as etcd does.
     pub fn in_force(&self) -> Option<Arc<InForce>> {
-        self.0.read().clone()
+        self.0.read().in_force.clone()
     }
 
-    pub fn set(&self, in_force: Option<Arc<InForce>>) {
-        *self.0.write() = in_force;
+    /// What the store held when the table in force was read.
+    pub fn source(&self) -> Source {
+        self.0.read().source
+    }
+
+    pub fn set(&self, source: Source, in_force: Option<Arc<InForce>>) {
+        *self.0.write() = Loaded { source, in_force };
+    }
+}
+
+/// The part of a store that decides its table. It is cheap to find, and changes whenever the table does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Source {
+    #[default]
+    Nothing,
+    /// The table's key is absent, and the store holds a Kubernetes cluster.
+    Kubernetes,
+    /// The place of the table's key.
+    Key(At),
+}
+
+impl Source {
+    pub fn at(state: &State, revision: Revision) -> Source {
+        let live = |key: &str| state.index().at(key.as_bytes(), At::end_of(revision)).filter(|it| !it.is_tombstone());
+        match live(TABLE_KEY) {
+            Some(version) => Source::Key(version.at),
+            None if live(KUBERNETES_KEY).is_some() => Source::Kubernetes,
+            None => Source::Nothing,
+        }
     }
 }
 
@@ -94,6 +129,22 @@ struct Counters {
 }
 
 impl InForce {
+    /// The table of a store. `value` is that of the table's key, with the revision that wrote it.
+    pub fn of_store(
+        value: Option<(Revision, &[u8])>,
+        is_kubernetes: bool,
+        defaults: Defaults,
+        earlier: Option<&InForce>,
+    ) -> Option<InForce> {
+        let (table, origin) = match value.map(|(revision, text)| (revision, Table::parse(text))) {
+            Some((revision, Ok(table))) => (table, Origin::Key(revision)),
+            Some((_, Err(invalid))) => (Table::built_in(), Origin::Invalid(invalid)),
+            None if is_kubernetes => (Table::built_in(), Origin::BuiltIn),
+            None => return None,
+        };
+        InForce::new(table, origin, defaults, earlier)
+    }
+
     /// Returns `None` for the empty table. All sizes are 0 until they are measured. `earlier` is the table that this
     /// one replaces.
     pub fn new(mut table: Table, origin: Origin, defaults: Defaults, earlier: Option<&InForce>) -> Option<InForce> {
@@ -143,6 +194,11 @@ impl InForce {
     /// `system`, the table's partitions in its order, and `other`.
     pub fn all(&self) -> &[Partition] {
         &self.partitions
+    }
+
+    /// The sum of all quotas. `None`: no limit.
+    pub fn total_quota(&self) -> Option<u64> {
+        self.partitions.iter().try_fold(0u64, |sum, partition| Some(sum.saturating_add(partition.quota?)))
     }
 
     pub fn system(&self) -> &Partition {

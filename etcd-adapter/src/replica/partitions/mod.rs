@@ -5,13 +5,20 @@
 //! that key has the built-in table if it holds a Kubernetes cluster, and otherwise no partitions.
 //!
 //! [`Partitions`] is the handle. It gives the table [`InForce`], with each [`Partition`]'s quota, size and counters.
+//! [`Refresh`] keeps it up to date. `admission.rs` has the rules, which `api/quota.rs` applies.
 
+mod admission;
 mod in_force;
 mod lookup;
+mod refresh;
 mod table;
+#[cfg(test)]
+mod tests;
 mod tier;
 
-pub use in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Write, writes};
+pub use admission::{DELETED_KEYS_MAX, Growth, TableWrites, deleted_keys};
+pub use in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source, Write, writes};
+pub use refresh::{Refresh, source};
 pub use table::{
     COMPACTOR_KEY, Definition, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX, PREFIXES_MAX, Quota, SYSTEM,
     TABLE_BYTES_MAX, TABLE_KEY, Table,
