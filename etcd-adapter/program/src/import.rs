@@ -9,6 +9,7 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use etcd_adapter::replica::partitions::{Origin, TABLE_KEY};
 use etcd_adapter::replica::store::{RocksOptions, Store};
 use etcd_adapter::transfer::{Content, Destination, Line, unless_stopped, until_stopped};
 use etcd_archive::metrics::now_ms;
@@ -51,6 +52,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut content = unless_stopped(read(&args.source, args.wal_dir, work.path())).await?;
     publish(&destination, &mut content).await?;
     println!("The journal `{name}` has {}.", summary(&content));
+    print_partitions(&content)?;
     println!("Next: start adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had.");
     print_log_end(&content);
     Ok(())
@@ -68,6 +70,21 @@ pub fn summary(content: &Content) -> String {
     let state = content.state();
     let (keys, leases, users) = (state.index().live(), state.leases().len(), state.auth().users().len());
     format!("revision {}, {keys} keys, {leases} leases and {users} users", state.revision())
+}
+
+/// Says which partition table and tier come with the content, because they decide its quotas.
+pub fn print_partitions(content: &Content) -> anyhow::Result<()> {
+    let Some(in_force) = content.partitions()? else { return Ok(()) };
+    match &in_force.origin {
+        Origin::BuiltIn => println!("It holds a Kubernetes cluster, which gets the built-in partitions."),
+        Origin::Key(_) => println!("It has a partition table with {} partitions.", in_force.all().len()),
+        Origin::Invalid(why) => println!("Its key {TABLE_KEY} is ignored, for the built-in partitions: {why}."),
+    }
+    match in_force.table.tier {
+        Some(tier) => println!("Its tier is `{}`, which takes the place of --quota-backend-bytes.", tier.name),
+        None => println!("It has no tier, so --quota-backend-bytes is the default quota of each partition."),
+    }
+    Ok(())
 }
 
 pub fn print_log_end(content: &Content) {

@@ -191,6 +191,11 @@ impl Args {
         };
         let position = content.source.map(|source| format!(", up to position {}", source.position));
         println!("It has {}{}.", import::summary(&content), position.unwrap_or_default());
+        import::print_partitions(&content)?;
+        if self.file.is_some() && content.partitions()?.is_some() {
+            let bytes = content.state().logical_bytes();
+            println!("etcd has no partitions: its --quota-backend-bytes must be well above all {bytes} bytes.");
+        }
         import::print_log_end(&content);
         Ok(content)
     }

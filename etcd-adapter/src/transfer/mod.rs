@@ -38,6 +38,7 @@ use crate::replica::boot::cluster_id;
 use crate::replica::boot::replay::replay_once;
 use crate::replica::checkpoint::write::bytes_max;
 use crate::replica::env::Env;
+use crate::replica::partitions::{self, Defaults, InForce};
 use crate::replica::store::{Batch, Origin, Staged, Store};
 
 /// The first position of the new journal. It must be above 1, because an adapter assumes that a journal that begins at
@@ -187,6 +188,14 @@ impl Content {
 
     pub fn state(&self) -> &State {
         &self.state
+    }
+
+    /// The partition table that adapters will put in force, with quotas only where the table itself sets them.
+    pub fn partitions(&self) -> anyhow::Result<Option<InForce>> {
+        let source = partitions::Source::at(&self.state, self.state.revision());
+        let rows = if let partitions::Source::Key(at) = source { self.store.rows(&[at])? } else { Vec::new() };
+        let value = rows.first().map(|row| (row.at.main, &row.value[..]));
+        Ok(InForce::of_store(value, source == partitions::Source::Kubernetes, Defaults::default(), None))
     }
 
     /// Reads the next rows, starting at `from`, and advances `from` past them. Returns only the rows that are visible
