@@ -65,6 +65,8 @@ pub struct AdapterProfile {
     pub compact_in: u32,
     /// Whether adapters read the journal from the nearest node instead of the leader.
     pub nearest: bool,
+    /// Whether the store has partitions, one of which a client floods.
+    pub floods: bool,
 }
 
 const fn ms(ms: u64) -> Duration {
@@ -88,6 +90,7 @@ impl AdapterProfile {
             keepers: rng.random_range(0..3),
             compact_in: *[20, 60, 400].choose(rng).expect("not empty"),
             nearest: rng.random_bool(0.3),
+            floods: rng.random_bool(0.5),
         }
     }
 
@@ -101,5 +104,6 @@ impl AdapterProfile {
         self.keepers = 1;
         self.compact_in = 400;
         self.nearest = false;
+        self.floods = false;
     }
 }

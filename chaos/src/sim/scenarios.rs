@@ -82,7 +82,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 29] = [
+    pub const ALL: [(&'static str, Scenario); 30] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -111,6 +111,7 @@ impl Scenario {
         ("diverged-uploader", Scenario::Adapters(etcd::Scenario::DivergedUploader)),
         ("full-disks", Scenario::Adapters(etcd::Scenario::FullDisks)),
         ("lost-majority", Scenario::Adapters(etcd::Scenario::LostMajority)),
+        ("full-partition", Scenario::Adapters(etcd::Scenario::FullPartition)),
         ("cold-starts", Scenario::Adapters(etcd::Scenario::ColdStarts)),
     ];
 

@@ -80,6 +80,11 @@ fn cold_starts_succeed_while_the_journal_is_trimmed() {
     run_scenario("cold-starts", 2);
 }
 
+#[test]
+fn a_flooded_partition_fills_alone_and_reopens() {
+    run_scenario("full-partition", 2);
+}
+
 /// Plants bugs in adapters, and checks that the simulation reports the expected violation for each.
 #[test]
 fn planted_bugs_of_adapters_are_found() {

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::checker::{check, check_duplicates};
 use super::client::{Client, Endpoint, all, key};
+use super::flood::{self, Flood};
 use super::history::{CallHistory, Outcome};
 use super::keeper;
 use super::machine::{Machine, MachineOptions};
@@ -24,6 +25,7 @@ use super::watcher::Watcher;
 use crate::sim::adapter_profile::AdapterProfile;
 use crate::sim::cluster::RECOVERY;
 use crate::sim::invariants::Invariants;
+use crate::sim::profile::Kind;
 use crate::sim::reader::Reader;
 use crate::sim::wire::{Host, HostNet};
 use crate::sim::world::{World, fork};
@@ -36,6 +38,8 @@ const CLIENT_HOST: Host = Host(111);
 const PROBE: u32 = 800;
 /// The first client number for keepers, the clients that each keep one lease alive.
 const FIRST_KEEPER: u32 = 700;
+/// The number of the client that floods a partition.
+const FLOODER: u32 = 650;
 /// After the clients have stopped, each lease that is no longer renewed must expire within this time. The time includes
 /// the lease's TTL.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,6 +64,7 @@ pub struct Adapters {
     clients: JoinSet<()>,
     keepers: JoinSet<()>,
     watchers: JoinSet<i64>,
+    flood: JoinSet<anyhow::Result<()>>,
     stop_clients: CancellationToken,
     stop_keepers: CancellationToken,
     goal: watch::Sender<Option<i64>>,
@@ -119,6 +124,7 @@ impl Adapters {
             clients: JoinSet::new(),
             keepers: JoinSet::new(),
             watchers: JoinSet::new(),
+            flood: JoinSet::new(),
             stop_clients: CancellationToken::new(),
             stop_keepers: CancellationToken::new(),
             goal: watch::channel(None).0,
@@ -159,6 +165,10 @@ impl Adapters {
         for number in 0..self.profile.keepers {
             let client = self.client(FIRST_KEEPER + number);
             self.keepers.spawn(keeper::keep(client, u64::from(number), self.stop_keepers.clone()));
+        }
+        if self.profile.floods {
+            let client = self.client(FLOODER);
+            self.flood.spawn(Flood::new(client).run(self.stop_clients.clone()));
         }
         for number in 0..self.profile.watchers {
             let (key, range_end) = match self.rng.random_range(0..3) {
@@ -228,7 +238,13 @@ impl Adapters {
                         ));
                     }
                 }
-                Ok(check(&reference, &self.history))
+                let mut summary = check(&reference, &self.history);
+                if self.profile.floods {
+                    let has_full_disks = self.world.profile.kinds.contains(&Kind::FullDisk);
+                    let refused = flood::check(&self.history, FLOODER, has_full_disks);
+                    summary += &format!(", {refused} puts refused by a full partition");
+                }
+                Ok(summary)
             }
             Err(error) => {
                 // The run did not finish, so the history of calls is incomplete. Only the check for writes that were
@@ -248,6 +264,9 @@ impl Adapters {
             .await
             .context("a client got no answer")?;
         self.expired().await?;
+        if let Some(flooded) = self.flood.join_next().await {
+            flooded??;
+        }
         self.stop_keepers.cancel();
         timeout(RECOVERY, async { while self.keepers.join_next().await.is_some() {} })
             .await

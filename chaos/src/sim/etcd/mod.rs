@@ -12,6 +12,7 @@ mod checkpoints;
 mod client;
 pub mod disasters;
 mod faults;
+mod flood;
 mod history;
 mod keeper;
 mod machine;

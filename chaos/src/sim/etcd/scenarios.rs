@@ -45,6 +45,8 @@ pub enum Scenario {
     LostMajority,
     /// Adapters start without a store while the journal is trimmed.
     ColdStarts,
+    /// A partition is flooded, and an adapter loses its store meanwhile.
+    FullPartition,
 }
 
 const fn ms(ms: u64) -> Duration {
@@ -65,6 +67,7 @@ impl Scenario {
             Scenario::FullDisks => checkpoints::full_disks(cluster, adapters, rng).await,
             Scenario::LostMajority => checkpoints::lost_majority(cluster, adapters, rng).await,
             Scenario::ColdStarts => checkpoints::cold_starts(cluster, adapters, rng).await,
+            Scenario::FullPartition => full_partition(adapters, rng).await,
         }
     }
 }
@@ -72,6 +75,15 @@ impl Scenario {
 /// The leader of the adapters' journal.
 fn leader(cluster: &TestCluster, adapters: &Adapters) -> anyhow::Result<Host> {
     cluster.world.leader(adapters.journal.id().0).context("the adapters' journal has no leader")
+}
+
+async fn full_partition(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
+    adapters.profile.floods = true;
+    adapters.load();
+    sleep(ms(rng.random_range(500..4000))).await;
+    adapters.machines[0].end(End::KillEmpty);
+    sleep(ms(2000)).await;
+    Ok(())
 }
 
 async fn ride_on_resent(cluster: &TestCluster, adapters: &mut Adapters, rng: &mut StdRng) -> anyhow::Result<()> {
