@@ -8,12 +8,15 @@
 #![allow(clippy::unwrap_used)]
 
 mod addresses;
+mod api;
 mod kubeadm;
 mod lists;
 mod moved;
 mod one_server;
+mod partitions;
 mod prebuilt;
 mod scheduled;
+mod separate_journal;
 mod support;
 mod switch;
 mod two_servers;

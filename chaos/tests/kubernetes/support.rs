@@ -120,7 +120,7 @@ impl Stack {
 }
 
 /// Starts an adapter with these flags.
-fn adapter(dir: &TempDir, cluster: &Cluster, name: &str, client_port: u16, mut flags: Vec<String>) -> Adapter {
+pub fn adapter(dir: &TempDir, cluster: &Cluster, name: &str, client_port: u16, mut flags: Vec<String>) -> Adapter {
     // Use the interval that kubeadm sets for etcd. With it, the API server's watch caches get regular progress
     // notifications, even for resources that do not change.
     flags.insert(0, "--watch-progress-notify-interval=5s".to_owned());

@@ -20,7 +20,7 @@ pub use component::Component;
 use crate::{CertificateFiles, Ports, certificate_files, issue};
 
 /// The token of a user who may do everything.
-const TOKEN: &str = "operator";
+pub const TOKEN: &str = "operator";
 /// The lifetime of Kubernetes events. It must equal `eventTTL` in the driver's `kinds.go`.
 const EVENT_TTL: Duration = Duration::from_secs(20);
 
@@ -125,6 +125,17 @@ impl ControlPlane {
 
     /// Starts API server `number`, counted from 0. It is not ready yet when this returns.
     pub fn api_server(&self, number: usize, storage: &Storage, intervals: &Intervals) -> anyhow::Result<Component> {
+        self.api_server_with(number, storage, intervals, &[])
+    }
+
+    /// Like `api_server`, with more flags.
+    pub fn api_server_with(
+        &self,
+        number: usize,
+        storage: &Storage,
+        intervals: &Intervals,
+        more: &[String],
+    ) -> anyhow::Result<Component> {
         let name = format!("apiserver-{number}");
         let port = self.ports.of(number, 0);
         let file = |name: &str| self.dir.join(name).display().to_string();
@@ -154,6 +165,7 @@ impl ControlPlane {
             flags.push(format!("--etcd-certfile={}", certificate_files.cert.display()));
             flags.push(format!("--etcd-keyfile={}", certificate_files.key.display()));
         }
+        flags.extend_from_slice(more);
         let mut command = self.command("kube-apiserver", &flags);
         command
             .env("KUBE_WATCHCACHE_CONSISTENCY_CHECKER", "true")
@@ -169,11 +181,22 @@ impl ControlPlane {
 
     /// Starts a controller manager that uses this API server.
     pub fn controller_manager(&self, server: &Component) -> anyhow::Result<Component> {
+        self.controller_manager_with(server, &[])
+    }
+
+    /// Like `controller_manager`, with more flags.
+    pub fn controller_manager_with(&self, server: &Component, more: &[&str]) -> anyhow::Result<Component> {
         let mut flags = self.client_flags(server)?;
+        flags.extend(more.iter().map(|flag| flag.to_string()));
         flags.push(format!("--service-account-private-key-file={}", self.dir.join("accounts.key").display()));
         flags.push(format!("--root-ca-file={}", certificate_files(&self.dir, "apiserver").ca.display()));
         let command = self.command("kube-controller-manager", &flags);
         Component::start("controller-manager".into(), None, command, &self.dir)
+    }
+
+    /// The file with the certificate of the authority that clients of the API servers must trust.
+    pub fn authority(&self) -> PathBuf {
+        certificate_files(&self.dir, "apiserver").ca
     }
 
     /// Runs kubectl against this API server, and returns its output.

@@ -1,0 +1,61 @@
+//! Events on a journal of their own, as `docs/operations/separate-journal.md` describes it. This test uses released
+//! programs, and needs no build of Kubernetes.
+
+use journal_client::TrimPolicy;
+use local_cluster::{Cluster, Options};
+use serde_json::json;
+
+use crate::api::{Api, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, until};
+use crate::support::{Stack, TIMEOUT, adapter};
+
+const EVENTS: &str = "/registry/events/";
+const HEALTH_PAGES: [&str; 2] =
+    ["/livez?exclude=etcd-override-0", "/readyz?exclude=etcd-override-0&exclude=etcd-override-readiness-0"];
+
+#[tokio::test]
+#[ignore = "make test-kubernetes"]
+async fn events_on_their_own_journal_fill_and_crash_alone() {
+    let stack = Stack::start_under(prebuilt_plane(), 1, |_, _| Vec::new()).await;
+    let cluster = Cluster::start(Options { nodes: Some(1), ..Options::default() }).await.unwrap();
+    let (admin, name) = (cluster.client().unwrap().admin(), "events".parse().unwrap());
+    until("the journal is created", async || admin.create(&name, TrimPolicy::Checkpointed, 0).await.is_ok()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let flags = vec!["--journal=events".into(), "--quota-backend-bytes=2097152".into()];
+    let second = adapter(&dir, &cluster, "events", cluster.adapter_port(0, 0), flags);
+    second.wait_ready(TIMEOUT).await.unwrap();
+    let (main, events) = (Store::of(&stack.adapters[0]), Store::of(&second));
+    events.set_table("events default /registry/events/").await;
+    let overrides = format!("--etcd-servers-overrides=/events#http://{}", second.endpoint());
+    let (server, api) = Api::start(&stack, 0, &[overrides]).await;
+
+    // Both API groups of events use the second journal, and nothing else does.
+    let event = api.event("default", 100).await.unwrap();
+    let event = event["metadata"]["name"].as_str().unwrap();
+    api.get(&format!("/apis/events.k8s.io/v1/namespaces/default/events/{event}")).await.unwrap();
+    assert!(main.versions(EVENTS).await.is_empty());
+    assert_eq!(events.versions("/registry/").await, events.versions(EVENTS).await);
+    assert!(events.versions(EVENTS).await.iter().any(|(name, _)| name == event));
+
+    // Events return only if the API server expires and compacts them on the second journal, too.
+    until("events are refused", async || is_full(api.event("default", 64 << 10).await)).await;
+    api.create(PODS, pod("beside-a-full-journal")).await.unwrap();
+    until("events return", async || !is_full(api.event("default", 100).await)).await;
+    assert!(!events.has_alarm().await);
+
+    second.kill9();
+    cluster.node(0).kill9();
+    until("the API server notices the crash", async || api.get("/livez").await.is_err()).await;
+    for page in HEALTH_PAGES {
+        api.get(page).await.unwrap();
+    }
+    api.create(PODS, pod("beside-a-dead-journal")).await.unwrap();
+    api.create(NODE_LEASES, json!({ "metadata": { "name": "node" } })).await.unwrap();
+
+    cluster.node(0).start().unwrap();
+    second.start().unwrap();
+    second.wait_ready(TIMEOUT).await.unwrap();
+    until("events return after the crash", async || api.event("default", 100).await.is_ok()).await;
+    stack.stop(vec![server]).await;
+    assert!(!second.stop(TIMEOUT).await);
+    assert!(cluster.stop().await.is_empty());
+}
