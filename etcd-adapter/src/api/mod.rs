@@ -160,11 +160,13 @@ impl Shared {
         let is_limited =
             |caller: &Caller| view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err());
         let is_limited = caller.as_ref().is_some_and(is_limited);
-        let share = self.replica.partitions.in_force().map(|in_force| {
-            let partition = in_force.of_command(&command);
-            Share { name: partition.name.clone(), is_essential: partition.is_essential }
-        });
+        let in_force = self.replica.partitions.in_force();
+        let partition = in_force.as_deref().map(|in_force| in_force.of_command(&command));
+        let share = partition.map(|it| Share { name: it.name.clone(), is_essential: it.is_essential });
         let outcome = self.replica.proposer.propose_for(command, caller, is_limited, share).await;
+        if let (Some(partition), Err(ProposeError::TooMany)) = (partition, &outcome) {
+            partition.count_overload();
+        }
         if let Some(kind) = kind {
             self.metrics.request(kind, outcome.is_ok(), began.elapsed(), &key);
         }

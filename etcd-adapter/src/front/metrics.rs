@@ -289,6 +289,7 @@ fn by_partition(page: &mut Page, shared: &Shared) {
     page.each(adapter_partition_quota_bytes, all().filter_map(|it| Some(([&*it.name], it.quota?))));
     page.each(adapter_partition_writes_total, all().map(|it| ([&*it.name], it.writes())));
     page.each(adapter_partition_refusals_total, all().map(|it| ([&*it.name], it.refusals())));
+    page.each(adapter_partition_overloads_total, all().map(|it| ([&*it.name], it.overloads())));
 }
 
 fn by_client(page: &mut Page, shared: &Shared) {

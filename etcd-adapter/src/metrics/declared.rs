@@ -40,6 +40,7 @@ proto::declare_metrics! {
     Gauge adapter_partition_quota_bytes(partition) "The partition's quota; absent if it has none";
     Counter adapter_partition_writes_total(partition) "Puts, deletes and Txns through this adapter";
     Counter adapter_partition_refusals_total(partition) "Requests that this adapter refused because of the quota";
+    Counter adapter_partition_overloads_total(partition) "Writes refused with `too many requests`, in its queue";
     Gauge adapter_versions "Versions of keys in the index";
     Gauge adapter_leases "Leases";
     Gauge adapter_swept_revision "The compact revision for which the store was last swept";

@@ -108,6 +108,9 @@ impl Partitioned {
         self.faulty.pause_tails(false);
         assert_eq!(essential.join_all().await, ["", ""], "{key}");
         let mut errors = flood.join_all().await;
+        let in_force = self.adapter.shared.replica.partitions.in_force().unwrap();
+        let refused = errors.iter().filter(|error| !error.is_empty()).count();
+        assert_eq!(in_force.of_key(key.as_bytes()).overloads(), refused as u64, "{key}: {:?}", errors.last());
         errors.sort();
         errors.dedup();
         assert_eq!(errors, ["", "etcdserver: too many requests"], "{key}");

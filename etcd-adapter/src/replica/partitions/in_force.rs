@@ -126,6 +126,7 @@ pub struct Size {
 struct Counters {
     writes: AtomicU64,
     refusals: AtomicU64,
+    overloads: AtomicU64,
 }
 
 impl InForce {
@@ -256,6 +257,15 @@ impl Partition {
     /// Commands that this adapter refused because the partition was full.
     pub fn refusals(&self) -> u64 {
         self.counters.refusals.load(Ordering::Relaxed)
+    }
+
+    /// Commands that this adapter refused because too many waited for the partition's share of the write path.
+    pub fn overloads(&self) -> u64 {
+        self.counters.overloads.load(Ordering::Relaxed)
+    }
+
+    pub fn count_overload(&self) {
+        self.counters.overloads.fetch_add(1, Ordering::Relaxed);
     }
 
     pub fn count_write(&self) {
