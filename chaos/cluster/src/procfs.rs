@@ -31,8 +31,29 @@ pub fn proportional_bytes(pid: u32) -> Option<u64> {
     memory(pid, "smaps_rollup", "Pss:")
 }
 
+/// Resident memory of a process without the files that it maps, in bytes.
+pub fn anonymous_bytes(pid: u32) -> Option<u64> {
+    memory(pid, "status", "RssAnon:")
+}
+
+/// The memory that this machine can still give to processes, in bytes.
+pub fn available_bytes() -> Option<u64> {
+    kibibytes("/proc/meminfo", "MemAvailable:")
+}
+
+/// The free space of the file system at `path`, in bytes.
+pub fn free_bytes(path: &std::path::Path) -> std::io::Result<u64> {
+    let space = rustix::fs::statvfs(path)?;
+    Ok(space.f_bavail * space.f_frsize)
+}
+
 fn memory(pid: u32, file: &str, field: &str) -> Option<u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
+    kibibytes(&format!("/proc/{pid}/{file}"), field)
+}
+
+/// Reads a field that is given in KiB, and returns it in bytes.
+fn kibibytes(path: &str, field: &str) -> Option<u64> {
+    let text = fs::read_to_string(path).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(field))?;
     Some(line.trim().trim_end_matches("kB").trim().parse::<u64>().ok()? * 1024)
 }

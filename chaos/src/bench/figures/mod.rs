@@ -9,6 +9,7 @@ mod disks;
 mod failover;
 mod idle;
 mod members;
+mod large;
 mod plan;
 mod restart;
 mod samples;
@@ -50,6 +51,7 @@ pub async fn measure(plan: &Plan) -> Table {
     }
     adapters::measure(plan, &mut table).await;
     members::measure(plan, &mut table).await;
+    large::measure(plan, &mut table).await;
     table
 }
 

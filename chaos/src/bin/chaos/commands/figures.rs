@@ -36,6 +36,9 @@ pub struct Args {
     /// Minutes of puts at full speed, to measure disk usage while checkpoints are written
     #[arg(long, value_name = "MIN", default_value_t = 30)]
     write_minutes: u64,
+    /// Size and length of the figures `large_*`; less than 100 is for a rehearsal
+    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
+    large_percent: u32,
     /// The root of the repository
     #[arg(long, default_value = ".")]
     repository: PathBuf,
@@ -59,6 +62,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         idle_s: args.idle,
         restart_bytes: 1 << 30,
         write_minutes: args.write_minutes,
+        large_percent: args.large_percent,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let table = runtime.block_on(figures::measure(&plan));
