@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::segments::row_bytes;
+use super::regions::row_bytes;
 use super::sweep::{KnownRows, Sweeps};
 use etcd_state::command::wire::Malformed;
 use etcd_state::mvcc::{At, Key, Revision, Row, RowRef, State, Unusable};

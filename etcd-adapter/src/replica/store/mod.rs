@@ -19,9 +19,9 @@
 
 mod engine;
 mod memory;
+mod regions;
 mod rocks;
 mod row;
-mod segments;
 mod sweep;
 
 use std::collections::BTreeSet;
@@ -32,15 +32,15 @@ use proto::Position;
 
 pub use engine::{EngineSnapshot, StoreError};
 pub use memory::Memory;
+pub use regions::{Depth, row_bytes};
 pub use rocks::{Rocks, RocksOptions};
-pub use segments::{Depth, row_bytes};
 pub use sweep::KnownRows;
 
 use crate::replica::divergence::history::Dispute;
 use engine::{Engine, Record};
 use etcd_state::command::wire::{FieldReader, Malformed, put_uint};
 use etcd_state::mvcc::{At, MetaKey, Restore, Revision, Row, RowRef, State, ValueLost, Values};
-use segments::Segments;
+use regions::Regions;
 use sweep::Sweeps;
 
 /// Which journal a store was filled from, and up to which entry. Both are checked when the store is reopened.
@@ -184,7 +184,7 @@ impl Store {
         // Skip the rows above the revision that the records name. They belong to a batch whose records were lost, so
         // that batch never took effect.
         let end = At::end_of(restore.revision());
-        let (mut from, mut segments) = (At::default(), Segments::default());
+        let (mut from, mut regions) = (At::default(), Regions::default());
         loop {
             let rows = self.scan(from, end, 4096, 4 << 20)?;
             let Some(last) = rows.last() else { break };
@@ -192,9 +192,9 @@ impl Store {
             for row in &rows {
                 restore.row(row)?;
             }
-            segments.add(&rows);
+            regions.add(&rows);
         }
-        self.sweeps.loaded(segments);
+        self.sweeps.loaded(regions);
         Ok(Some((origin, restore.finish()?)))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A sweep compacts parts of `log` piece by piece, up to a revision called the floor. It begins after the index has
 //! forgotten (removed) all obsolete versions up to that floor. It rewrites only the ranges of revisions that hold much
-//! garbage ([`super::segments`]), so its cost follows the changes and not the size of the store. The sweep asks the
+//! garbage ([`super::regions`]), so its cost follows the changes and not the size of the store. The sweep asks the
 //! index once for all places in these ranges that the index still knows. Every other row in them may be dropped. The
 //! engine's compaction threads check rows against this list of places. They never read the index itself, because a
 //! thread that is preempted while it holds the index lock would block apply.
@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::segments::{Depth, Segments, Selection};
+use super::regions::{Depth, Regions, Selection};
 use etcd_state::mvcc::{At, Revision, Row};
 
 /// The store's view of the index, which lists the versions of each key. The store must keep every row that the index
@@ -43,7 +43,7 @@ pub trait KnownRows: Send + Sync {
 pub(super) struct Sweeps {
     index: RwLock<Option<Arc<dyn KnownRows>>>,
     /// Every write locks this, so it is never held for long.
-    segments: Mutex<Segments>,
+    regions: Mutex<Regions>,
     /// Set by [`Sweeps::forgot`], and cleared at the end of a sweep.
     known: RwLock<Option<Known>>,
     /// The floor of the last sweep that has ended.
@@ -106,12 +106,12 @@ impl Sweeps {
 
     /// Counts rows that were written.
     pub fn written(&self, rows: &[Row]) {
-        self.segments.lock().add(rows);
+        self.regions.lock().add(rows);
     }
 
     /// Replaces the counts with those of all rows in the store.
-    pub fn loaded(&self, segments: Segments) {
-        *self.segments.lock() = segments;
+    pub fn loaded(&self, regions: Regions) {
+        *self.regions.lock() = regions;
     }
 
     /// Records which places in `ranges` the index still knows. This allows the engine to drop the other rows there.
@@ -172,14 +172,14 @@ impl Sweeps {
     /// Chooses the ranges of a new sweep. `None` if no index is attached.
     fn begin(&self, floor: Revision, depth: Depth) -> Option<Sweep> {
         let index = self.index.read().clone()?;
-        let segments = self.segments.lock().seal();
-        let mut known = vec![0; segments.count()];
+        let regions = self.regions.lock().seal();
+        let mut known = vec![0; regions.count()];
         index.each(&mut |at, bytes| {
-            if let Some(number) = segments.number_of(at.main) {
+            if let Some(number) = regions.number_of(at.main) {
                 known[number] += bytes;
             }
         });
-        let selection = segments.select(&known, floor, depth);
+        let selection = regions.select(&known, floor, depth);
         assert!(selection.ranges.iter().all(|range| range.end <= floor + 1), "a sweep stays below its floor");
         self.forgot(selection.ranges.clone());
         Some(Sweep { number: self.begun.fetch_add(1, Ordering::Relaxed), floor, selection, next: 0, to: 0 })
@@ -189,7 +189,7 @@ impl Sweeps {
     fn end(&self, running: &mut Option<Sweep>) {
         let Some(Sweep { floor, selection, .. }) = running.take() else { return };
         *self.known.write() = None;
-        self.segments.lock().swept(&selection, floor, self.fully_swept());
+        self.regions.lock().swept(&selection, floor, self.fully_swept());
         // Only the ranges that were really compacted count here, whatever the reason for which they were chosen.
         if selection.ranges.first() == Some(&(0..floor + 1)) {
             self.fully_swept.fetch_max(floor, Ordering::AcqRel);

@@ -1,6 +1,6 @@
 //! Bookkeeping of where the garbage in `log` is, so that a sweep can leave the rest alone.
 //!
-//! `log` is divided into segments: ranges of revisions with about the same number of bytes. A segment's garbage is the
+//! `log` is divided into regions: ranges of revisions with about the same number of bytes. A region's garbage is the
 //! difference between the bytes that were written to it and the bytes that the index still knows of it. These numbers
 //! only choose what a sweep rewrites. They never decide whether a row may be dropped, so a wrong number can waste time
 //! or space, but cannot lose data. They are not stored, because loading a store reads all rows anyway.
@@ -9,12 +9,12 @@ use std::ops::Range;
 
 use etcd_state::mvcc::{Revision, Row};
 
-/// A segment ends once its rows have this many bytes before compression. Smaller segments would gain nothing, because
+/// A region ends once its rows have this many bytes before compression. Smaller regions would gain nothing, because
 /// the engine rewrites whole files.
-const SEGMENT_BYTES: u64 = 64 << 20;
+const REGION_BYTES: u64 = 64 << 20;
 /// Bytes that a row counts beside its key and value, so that empty rows count too.
 const ROW_BYTES: u64 = 32;
-/// A segment is rewritten once this percentage of it is garbage. So a sweep copies at most four live bytes for each
+/// A region is rewritten once this percentage of it is garbage. So a sweep copies at most four live bytes for each
 /// byte that it frees, and leaves less than a fifth of the store as garbage. Tombstones have the same limit.
 const GARBAGE_PERCENT: u64 = 20;
 /// Replaces [`GARBAGE_PERCENT`] for [`Depth::Shallow`]. The copies then take at most a third of the garbage's space.
@@ -23,10 +23,10 @@ const SHALLOW_PERCENT: u64 = 75;
 /// How much of `log` a sweep rewrites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// Only the segments that are mostly garbage. For sweeps beside an open snapshot: the snapshot keeps the old files,
+    /// Only the regions that are mostly garbage. For sweeps beside an open snapshot: the snapshot keeps the old files,
     /// so every live row that is copied takes its space twice.
     Shallow,
-    /// The segments with enough garbage to be worth it, or everything if many tombstones wait for a full sweep.
+    /// The regions with enough garbage to be worth it, or everything if many tombstones wait for a full sweep.
     Normal,
     /// Everything up to the floor. For a store that is short of space.
     Full,
@@ -38,8 +38,8 @@ pub fn row_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Segment {
-    /// The segment reaches from this revision to the next segment.
+struct Region {
+    /// The region reaches from this revision to the next region.
     first: Revision,
     /// Bytes written, minus the garbage that sweeps have found.
     bytes: u64,
@@ -49,12 +49,12 @@ struct Segment {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Segments {
+pub(super) struct Regions {
     /// In the order of revisions. The first one begins at revision 0.
-    all: Vec<Segment>,
+    all: Vec<Region>,
     /// The revision after the newest row.
     end: Revision,
-    /// Whether the next revision begins a new segment.
+    /// Whether the next revision begins a new region.
     is_sealed: bool,
 }
 
@@ -63,17 +63,17 @@ pub(super) struct Segments {
 pub(super) struct Selection {
     /// Sorted, not adjacent, and not above the floor.
     pub ranges: Vec<Range<Revision>>,
-    /// The first revision and the garbage of each selected segment that lies wholly at or below the floor.
+    /// The first revision and the garbage of each selected region that lies wholly at or below the floor.
     garbage: Vec<(Revision, u64)>,
 }
 
-impl Segments {
+impl Regions {
     /// Counts rows that were written. They must not be older than those counted before.
     pub fn add(&mut self, rows: &[Row]) {
         for row in rows {
-            let begins = |last: &Segment| row.at.main >= self.end && (self.is_sealed || last.bytes >= SEGMENT_BYTES);
+            let begins = |last: &Region| row.at.main >= self.end && (self.is_sealed || last.bytes >= REGION_BYTES);
             if self.all.last().is_none_or(begins) {
-                self.all.push(Segment { first: self.end, ..Segment::default() });
+                self.all.push(Region { first: self.end, ..Region::default() });
                 self.is_sealed = false;
             }
             self.end = self.end.max(row.at.main.saturating_add(1));
@@ -84,8 +84,8 @@ impl Segments {
         }
     }
 
-    /// Ends the last segment, and returns a copy that later writes do not change.
-    pub fn seal(&mut self) -> Segments {
+    /// Ends the last region, and returns a copy that later writes do not change.
+    pub fn seal(&mut self) -> Regions {
         self.is_sealed = true;
         self.clone()
     }
@@ -94,9 +94,9 @@ impl Segments {
         self.all.len()
     }
 
-    /// The number of the segment that holds a revision.
+    /// The number of the region that holds a revision.
     pub fn number_of(&self, revision: Revision) -> Option<usize> {
-        let after = self.all.partition_point(|segment| segment.first <= revision);
+        let after = self.all.partition_point(|region| region.first <= revision);
         after.checked_sub(1).filter(|_| revision < self.end)
     }
 
@@ -104,7 +104,7 @@ impl Segments {
         self.all.get(number + 1).map_or(self.end, |next| next.first)
     }
 
-    /// Chooses what a sweep up to `floor` rewrites. `known` has, for each segment, the bytes that the index knows.
+    /// Chooses what a sweep up to `floor` rewrites. `known` has, for each region, the bytes that the index knows.
     pub fn select(&self, known: &[u64], floor: Revision, depth: Depth) -> Selection {
         let is_below = |number: usize| self.end_of(number) <= floor + 1;
         let tombstones: u64 = (0..self.count()).filter(|n| is_below(*n)).map(|n| self.all[n].tombstones).sum();
@@ -113,22 +113,22 @@ impl Segments {
         let is_full = depth == Depth::Full || (depth == Depth::Normal && many_tombstones);
         let percent = if depth == Depth::Shallow { SHALLOW_PERCENT } else { GARBAGE_PERCENT };
         let mut selection = Selection::default();
-        for (number, (segment, known)) in self.all.iter().zip(known).enumerate() {
-            let garbage = segment.bytes.saturating_sub(*known);
+        for (number, (region, known)) in self.all.iter().zip(known).enumerate() {
+            let garbage = region.bytes.saturating_sub(*known);
             // Tombstones that an earlier sweep had to keep no longer count in `bytes`, but would be copied again.
-            let size = segment.bytes.max(segment.tombstones);
-            if segment.first > floor || !(is_full || is_much(garbage, size, percent)) {
+            let size = region.bytes.max(region.tombstones);
+            if region.first > floor || !(is_full || is_much(garbage, size, percent)) {
                 continue;
             }
-            // The last segment is extended to the floor, which changes nothing, because no rows lie between.
+            // The last region is extended to the floor, which changes nothing, because no rows lie between.
             let end = if number + 1 == self.count() { floor + 1 } else { self.end_of(number).min(floor + 1) };
-            match selection.ranges.last_mut().filter(|last| last.end == segment.first) {
+            match selection.ranges.last_mut().filter(|last| last.end == region.first) {
                 Some(last) => last.end = end,
-                None => selection.ranges.push(segment.first..end),
+                None => selection.ranges.push(region.first..end),
             }
-            // A segment that reaches above the floor keeps its count, because some of its garbage may lie there.
+            // A region that reaches above the floor keeps its count, because some of its garbage may lie there.
             if is_below(number) {
-                selection.garbage.push((segment.first, garbage));
+                selection.garbage.push((region.first, garbage));
             }
         }
         if is_full {
@@ -142,19 +142,19 @@ impl Segments {
         for (first, garbage) in &selection.garbage {
             let Some(number) = self.number_of(*first) else { continue };
             let end = self.end_of(number);
-            let segment = &mut self.all[number];
-            segment.bytes = segment.bytes.saturating_sub(*garbage);
+            let region = &mut self.all[number];
+            region.bytes = region.bytes.saturating_sub(*garbage);
             if end <= tombstones_to + 1 {
-                segment.tombstones = 0;
+                region.tombstones = 0;
             }
         }
-        // Merge small neighbours below the floor, so that the number of segments depends on the store's size and not on
+        // Merge small neighbours below the floor, so that the number of regions depends on the store's size and not on
         // its age. Tombstones that the next sweep may drop stay apart from those that it must keep.
         let below = (0..self.count()).take_while(|number| self.end_of(*number) <= floor + 1).count();
         let above = self.all.split_off(below);
         self.all.dedup_by(|right, left| {
             let are_alike = left.first > tombstones_to || left.tombstones + right.tombstones == 0;
-            let merges = are_alike && left.bytes + right.bytes <= SEGMENT_BYTES;
+            let merges = are_alike && left.bytes + right.bytes <= REGION_BYTES;
             if merges {
                 left.bytes += right.bytes;
                 left.tombstones += right.tombstones;
@@ -177,13 +177,13 @@ mod tests {
     }
 
     #[test]
-    fn the_depth_decides_which_segments_are_rewritten() {
-        let value = Bytes::from(vec![0; (SEGMENT_BYTES / 16 - ROW_BYTES) as usize]);
-        let mut segments = Segments::default();
-        segments.add(&(1..=80).map(|main| row(main, &value)).collect::<Vec<_>>());
-        let known = [16, 12, 2, 15, 0].map(|rows| rows * SEGMENT_BYTES / 16);
+    fn the_depth_decides_which_regions_are_rewritten() {
+        let value = Bytes::from(vec![0; (REGION_BYTES / 16 - ROW_BYTES) as usize]);
+        let mut regions = Regions::default();
+        regions.add(&(1..=80).map(|main| row(main, &value)).collect::<Vec<_>>());
+        let known = [16, 12, 2, 15, 0].map(|rows| rows * REGION_BYTES / 16);
         let ranges = |depth| {
-            let ranges = segments.select(&known, 70, depth).ranges;
+            let ranges = regions.select(&known, 70, depth).ranges;
             ranges.into_iter().map(|range| (range.start, range.end)).collect::<Vec<_>>()
         };
         assert_eq!(ranges(Depth::Shallow), [(33, 49), (65, 71)]);
@@ -192,13 +192,13 @@ mod tests {
     }
 
     #[test]
-    fn segments_do_not_pile_up_with_the_number_of_sweeps() {
-        let mut segments = Segments::default();
+    fn regions_do_not_pile_up_with_the_number_of_sweeps() {
+        let mut regions = Regions::default();
         for main in 1..1000 {
-            segments.add(&[row(main, &Bytes::new())]);
-            let selection = segments.seal().select(&vec![0; segments.count()], main, Depth::Normal);
-            segments.swept(&selection, main, 0);
+            regions.add(&[row(main, &Bytes::new())]);
+            let selection = regions.seal().select(&vec![0; regions.count()], main, Depth::Normal);
+            regions.swept(&selection, main, 0);
         }
-        assert_eq!(segments.count(), 1);
+        assert_eq!(regions.count(), 1);
     }
 }
