@@ -179,9 +179,11 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    /// Does nothing, because the store reclaims the space of compacted revisions in the background.
+    /// Answers at once. The store then drops, in the background, the compacted values that its sweeps have skipped.
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
         self.0.check_root(&Credentials::of(&request)).await?;
+        let view = &self.0.replica.view;
+        view.store().request_full_sweep(view.compact_revision());
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 

@@ -6,7 +6,7 @@
 //!    so that reads under way can finish, and only once the compaction is flushed. Forgetting pauses while another task
 //!    reads through the whole index, for a snapshot or a content hash.
 //! 2. A sweep deletes their rows, which frees space in the store. It skips the parts of the store that hold little
-//!    garbage, unless the store is short of space.
+//!    garbage, unless the store is short of space or a client has called Defragment.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -128,18 +128,19 @@ impl Applier {
 
     /// The sweep that should begin now, if any: when the work for it began, its floor, and its depth.
     fn next_sweep(&mut self) -> Option<(Instant, i64, Depth)> {
+        let floor = self.forgotten.map_or(self.store.swept(), |(_, floor)| floor);
+        let is_short = self.store_space.as_ref().is_some_and(|space| space.is_below_reserve());
         let depth = if self.snapshots.any_open() {
             Depth::Shallow
-        } else if self.store_space.as_ref().is_some_and(|space| space.is_below_reserve()) {
+        } else if is_short || self.store.is_full_sweep_requested(floor) {
             Depth::Full
         } else {
             Depth::Normal
         };
-        // A store that runs short of space does not wait for the next compaction to drop the garbage that sweeps have
-        // skipped. It tries once for each floor, because the sweep may fail for lack of space.
-        let swept = self.store.swept();
-        let repeats = depth == Depth::Full && swept > self.store.fully_swept().max(self.full_sweep_floor);
-        let (since, floor) = self.forgotten.take().or_else(|| repeats.then(|| (Instant::now(), swept)))?;
+        // A full sweep does not wait for the next compaction to drop the garbage that earlier sweeps have skipped. It
+        // is tried once for each floor, because it may fail for lack of space.
+        let repeats = depth == Depth::Full && floor > self.store.fully_swept().max(self.full_sweep_floor);
+        let since = self.forgotten.take().map(|(since, _)| since).or_else(|| repeats.then(Instant::now))?;
         if depth == Depth::Full {
             self.full_sweep_floor = floor;
         }

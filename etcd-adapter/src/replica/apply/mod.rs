@@ -172,7 +172,7 @@ pub struct Applier {
     forgotten: Option<(Instant, Revision)>,
     /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store open.
     sweep: Option<AbortOnDropHandle<()>>,
-    /// The floor of the last sweep that began for lack of space.
+    /// The floor of the last sweep that began with [`Depth::Full`](crate::replica::store::Depth::Full).
     full_sweep_floor: Revision,
     /// The state's logical size in bytes after the last [`Applier::clear`].
     cleared: u64,

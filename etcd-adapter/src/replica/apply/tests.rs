@@ -111,6 +111,26 @@ async fn compactions_due_together_are_swept_once() {
     assert_eq!((compaction.count(), compaction_pause.count()), (1, 2));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_requested_full_sweep_drops_what_sweeps_have_skipped() {
+    let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("sweeping")));
+    let memory = Arc::new(Memory::new());
+    let mut applier = applier(memory.clone());
+    applier.notify(subscribers(&proposer));
+    applier.forget_after = Duration::ZERO;
+    let puts = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "a"].map(put);
+    applier.apply(vec![run(Position(1), &payloads([puts.into(), vec![Command::Compact { revision: 11 }]]))]).unwrap();
+    applier.store.flush().unwrap();
+    for rows in [10, 9] {
+        for _ in 0..10 {
+            applier.maintain().unwrap();
+            sleep(FORGET_EVERY).await;
+        }
+        assert_eq!((memory.len(), applier.store.swept()), (rows, 11));
+        applier.store.request_full_sweep(11);
+    }
+}
+
 /// While entries arrive, a round of maintenance forgets only `FORGET_STEPS` versions. Without entries it must forget
 /// more. Otherwise millions of keys would take minutes, while writes may be waiting for the space to be freed.
 #[tokio::test(start_paused = true)]

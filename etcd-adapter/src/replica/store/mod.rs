@@ -313,6 +313,16 @@ impl Store {
         self.sweeps.fully_swept()
     }
 
+    /// Asks for a full sweep, as soon as the index has forgotten the versions up to this compact revision.
+    pub fn request_full_sweep(&self, revision: Revision) {
+        self.sweeps.request_full(revision);
+    }
+
+    /// Whether a full sweep up to `floor` would fulfil a request that is still open.
+    pub fn is_full_sweep_requested(&self, floor: Revision) -> bool {
+        self.sweeps.is_full_requested(floor)
+    }
+
     /// Number of rows that sweeps and the engine's own compactions have read, to copy or to drop them.
     pub fn examined_rows(&self) -> u64 {
         self.sweeps.examined()

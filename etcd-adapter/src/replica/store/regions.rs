@@ -28,7 +28,7 @@ pub enum Depth {
     Shallow,
     /// The regions with enough garbage to be worth it, or everything if many tombstones wait for a full sweep.
     Normal,
-    /// Everything up to the floor. For a store that is short of space.
+    /// Everything up to the floor. For a store that is short of space, and for Defragment.
     Full,
 }
 

@@ -51,6 +51,8 @@ pub(super) struct Sweeps {
     /// The floor of the last full sweep. Forgotten tombstones up to this revision may be dropped, because that sweep
     /// has dropped the values that they hid.
     fully_swept: AtomicI64,
+    /// A full sweep is requested up to this revision.
+    requested: AtomicI64,
     /// Number of sweeps that have begun.
     begun: AtomicU64,
     /// Number of rows that the engine's compactions have read.
@@ -206,6 +208,15 @@ impl Sweeps {
     /// forgotten before the sweep began.
     pub fn fully_swept(&self) -> Revision {
         self.fully_swept.load(Ordering::Acquire)
+    }
+
+    pub fn request_full(&self, revision: Revision) {
+        self.requested.fetch_max(revision, Ordering::Relaxed);
+    }
+
+    pub fn is_full_requested(&self, floor: Revision) -> bool {
+        let requested = self.requested.load(Ordering::Relaxed);
+        self.fully_swept() < requested && requested <= floor
     }
 
     pub fn examined(&self) -> u64 {
