@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Services, Shared};
-use crate::config::{Config, Reach, Source};
+use crate::config::{Config, Reach, Source, Url};
 use crate::front::connection::{Front, certificates};
 use crate::front::health::Health;
 use crate::front::listen::OpenListeners;
-use crate::front::listen::{ClientListener, Threads};
+use crate::front::listen::{ClientListener, Role, Threads};
 use crate::front::offline::Offline;
 use crate::front::pages::Pages;
 use crate::front::self_signed;
@@ -130,15 +130,15 @@ impl Adapter {
         let peer_tls = certificates(config.peers.tls.as_ref())?;
         // The listeners open before anything that takes long, so that early clients wait in the accept queue instead
         // of being refused.
-        let client_listeners = match listeners {
+        let mut client_listeners = match listeners {
             Some(listeners) => listeners,
             None => ClientListener::open_all(&config.listen_client).await?,
         };
+        let metrics_listeners = given_or_open(&mut client_listeners, Role::Metrics, &config.listen_metrics).await?;
+        let peer_listeners = given_or_open(&mut client_listeners, Role::Peers, &config.peers.listen).await?;
         if let Some(listener) = client_listeners.iter().find(|listener| listener.url.tls && tls.is_none()) {
             anyhow::bail!("no TLS certificate is configured for {}", listener.url.text);
         }
-        let metrics_listeners = ClientListener::open_all(&config.listen_metrics).await?;
-        let peer_listeners = ClientListener::open_all(&config.peers.listen).await?;
         let addresses = client_listeners.iter().map(ClientListener::address).collect();
 
         let metrics = Arc::new(Metrics::with_slow_from(config.slow));
@@ -346,6 +346,12 @@ pub fn is_for_good(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(EndReason::Replaced))
         || matches!(error.downcast_ref(), Some(Fatal::Removed))
         || error.is::<name::InUse>()
+}
+
+/// Takes the listeners of this role out of `given`. If there are none, binds `urls`.
+async fn given_or_open(given: &mut OpenListeners, role: Role, urls: &[Url]) -> anyhow::Result<OpenListeners> {
+    let taken: OpenListeners = given.extract_if(.., |listener| listener.role == role).collect();
+    if taken.is_empty() { ClientListener::open_all(urls).await } else { Ok(taken) }
 }
 
 fn warn_of_plaintext(config: &Config) {

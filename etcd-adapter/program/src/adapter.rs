@@ -11,6 +11,7 @@ use etcd_adapter::adapter::is_for_good;
 use etcd_adapter::config::{Config, Source, VERSION};
 use etcd_adapter::process::log_format::EtcdJson;
 use etcd_adapter::supervisor::{self, Launch};
+use journal_service::log::Log;
 use journal_service::stderr;
 
 use crate::{USAGE, adapter_process, alone};
@@ -18,11 +19,7 @@ use crate::{USAGE, adapter_process, alone};
 /// `args` is the command line, which a supervisor passes on to its adapter processes.
 pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCode {
     if matches.get_flag("version") {
-        // The same lines as `etcd --version`, because scripts parse them.
-        println!("etcd Version: {VERSION}");
-        println!("Git SHA: {}", env!("CARGO_PKG_VERSION"));
-        println!("Go Version: none");
-        println!("Go OS/Arch: {}/{}", std::env::consts::OS, std::env::consts::ARCH);
+        print_version();
         return ExitCode::SUCCESS;
     }
     let config = match Config::from_matches(matches) {
@@ -32,7 +29,44 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
             return ExitCode::from(USAGE);
         }
     };
-    if let Err(error) = config.log.begin(|log| log.event_format(EtcdJson).init()) {
+    run(
+        config.log.clone(),
+        is_child,
+        async {
+            match config.source {
+                _ if is_child => adapter_process::run(config, None).await,
+                Source::Ephemeral => alone::run(config).await,
+                Source::Cluster(_) => {
+                    let launch = Launch::again(args, &config)?;
+                    supervisor::run(config, launch).await
+                }
+            }
+        },
+        code_of,
+    )
+}
+
+/// Prints the same lines as `etcd --version`, because scripts parse them.
+pub fn print_version() {
+    let architecture = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    println!("etcd Version: {VERSION}");
+    println!("Git SHA: {}", env!("CARGO_PKG_VERSION"));
+    println!("Go Version: none");
+    println!("Go OS/Arch: {}/{architecture}", std::env::consts::OS);
+}
+
+/// Starts logging and a runtime, and runs `role` on this thread. `code_of` logs an error, and chooses the exit code.
+pub fn run(
+    log: Log,
+    is_child: bool,
+    role: impl Future<Output = anyhow::Result<()>>,
+    code_of: fn(&anyhow::Error) -> ExitCode,
+) -> ExitCode {
+    if let Err(error) = log.begin(|log| log.event_format(EtcdJson).init()) {
         eprintln!("etcd-adapter: {error}");
         return ExitCode::FAILURE;
     }
@@ -54,23 +88,14 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
             return ExitCode::FAILURE;
         }
     };
-    let ended = runtime.block_on(async {
-        match config.source {
-            _ if is_child => adapter_process::run(config).await,
-            Source::Ephemeral => alone::run(config).await,
-            Source::Cluster(_) => {
-                let launch = Launch::again(args, &config)?;
-                supervisor::run(config, launch).await
-            }
-        }
-    });
+    let ended = runtime.block_on(role);
     runtime.shutdown_background();
     let code = ended.map_or_else(|error| code_of(&error), |()| ExitCode::SUCCESS);
     stderr::flush();
     code
 }
 
-fn code_of(error: &anyhow::Error) -> ExitCode {
+pub fn code_of(error: &anyhow::Error) -> ExitCode {
     // This process is the supervisor, and its adapter process has exited. Pass on the exit code without logging,
     // because the adapter process has already logged the reason.
     if let Some(supervisor::AdapterExited(status)) = error.downcast_ref() {

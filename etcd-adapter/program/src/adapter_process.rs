@@ -14,11 +14,13 @@ use anyhow::Context;
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::api::Shared;
 use etcd_adapter::config::{Config, Url};
+use etcd_adapter::failover::supervisor_stats::NOTES;
 use etcd_adapter::front::listen::ClientListener;
-use etcd_adapter::front::listen::OpenListeners;
+use etcd_adapter::front::listen::{OpenListeners, Role};
 use etcd_adapter::process::liveness::{self, Liveness};
 use etcd_adapter::replica::env::{Env, Replays};
 use etcd_adapter::supervisor::{self, Inside, Link, Order, Report};
+use journal_client::Connector;
 use parking_lot::Mutex;
 use proto::Trouble;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -35,8 +37,8 @@ const ORDERS_MAX: usize = 4;
 /// that entry.
 const LONG_APPLY: Duration = Duration::from_secs(1);
 
-/// Runs the adapter until the supervisor stops it.
-pub async fn run(config: Config) -> anyhow::Result<()> {
+/// Runs the adapter until the supervisor stops it. Nodes are reached through `connector`, or by TCP if there is none.
+pub async fn run(config: Config, connector: Option<Arc<dyn Connector>>) -> anyhow::Result<()> {
     // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor died before
     // this call, this process finds the link to the supervisor closed instead.
     set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -48,7 +50,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let status = Arc::new(Status::default());
     tokio::spawn(status.liveness.clone().watch("main".into()));
     let mut process =
-        AdapterProcess { orders: start_link(stream, status.clone())?, status, replays: Replays::default() };
+        AdapterProcess { orders: start_link(stream, status.clone())?, status, replays: Replays::default(), connector };
     while process.run_adapter(&config, &sockets).await? {}
     Ok(())
 }
@@ -84,6 +86,7 @@ impl Status {
             orders,
             accepts,
             ready: adapter.as_ref().is_some_and(|adapter| adapter.replica.is_ready()),
+            lacks_space: adapter.as_ref().is_some_and(|it| it.replica.is_below_reserve()),
             stuck: stuck.or_else(|| is_apply_stuck.then(|| "apply".into())),
             inside: progress.map(|progress| Inside {
                 position: progress.position.0,
@@ -121,6 +124,7 @@ async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<
             order = link.receive() => {
                 match order? {
                     Order::Stats(stats) => stats.keep(),
+                    Order::Notes(notes) => *NOTES.lock() = notes,
                     // Sending fails only if the receiver is gone, so this process is about to end.
                     order => if orders.send(order).await.is_err() { return Ok(()) },
                 }
@@ -151,15 +155,23 @@ struct AdapterProcess {
     orders: mpsc::Receiver<Order>,
     /// Counts the replays after disagreements with other adapters. The count survives adapter restarts in this process.
     replays: Replays,
+    connector: Option<Arc<dyn Connector>>,
 }
 
 impl AdapterProcess {
     /// Runs one adapter. Returns true if the adapter's store must be rebuilt. This process must then start a new
     /// adapter, which replays the journal. Returns false if the supervisor stopped the adapter.
-    async fn run_adapter(&mut self, config: &Config, sockets: &[(OwnedFd, Url)]) -> anyhow::Result<bool> {
-        let listeners: io::Result<OpenListeners> =
-            sockets.iter().map(|(socket, url)| ClientListener::inherited(socket.try_clone()?, url.clone())).collect();
-        let env = Env { liveness: self.status.liveness.clone(), replays: self.replays.clone(), ..Env::default() };
+    async fn run_adapter(&mut self, config: &Config, sockets: &[(OwnedFd, Url, Role)]) -> anyhow::Result<bool> {
+        let listeners: io::Result<OpenListeners> = sockets
+            .iter()
+            .map(|(socket, url, role)| ClientListener::inherited(socket.try_clone()?, url.clone(), *role))
+            .collect();
+        let env = Env {
+            liveness: self.status.liveness.clone(),
+            replays: self.replays.clone(),
+            connector: self.connector.clone(),
+            ..Env::default()
+        };
         let Some(mut adapter) = self.begin(Adapter::prepare(config.clone(), env, None, Some(listeners?))).await? else {
             return Ok(false);
         };
@@ -193,7 +205,7 @@ impl AdapterProcess {
                     adapter.begin_failover();
                     false
                 }
-                Order::Stats(_) => continue,
+                Order::Stats(_) | Order::Notes(_) => continue,
                 Order::Stop => {
                     adapter.shutdown().await;
                     return Ok(false);
@@ -217,7 +229,7 @@ impl AdapterProcess {
                 biased;
                 order = self.orders.recv() => match order.context("the supervisor is gone")? {
                     Order::Stop => return Ok(None),
-                    Order::Stats(_) => {}
+                    Order::Stats(_) | Order::Notes(_) => {}
                     // This order was meant for the previous adapter of this process, and the new adapter cannot execute
                     // it yet. Count it as executed anyway, because the supervisor waits for that count. The next report
                     // tells the supervisor that clients are not accepted.

@@ -24,6 +24,10 @@ const LOGS: &str = "Logs and metrics";
 /// under [`JOURNAL`].
 const FILE: &str = "config-file";
 
+/// The flags of etcd 3.5.21, 3.6.5 and 3.7.3, one a line. A question mark after a name means that the flag needs no
+/// value.
+pub const ETCD_FLAGS: &str = include_str!("etcd-flags.txt");
+
 pub const FLAGS: &[Flag] = &[
     flag(IDENTITY, "name", "NAME", "default", "The name of this adapter; must be unique among the journal's adapters"),
     flag(IDENTITY, "data-dir", "DIR", "", "Directory of the local store, ideally on tmpfs [default: NAME.etcd]"),

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
-pub use flags::{command, with_two_dashes};
+pub use file::parse as parse_file;
+pub use flags::{ETCD_FLAGS, FLAGS, command, with_two_dashes};
 use journal_client::tls::{FrontTls, Identity};
 use journal_service::log::{Log, Output};
 pub use journal_service::settings::LoadError;
@@ -60,6 +61,8 @@ const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
+    /// The store is on a disk that other programs use too, as a member's is. There is no flag for it.
+    pub shares_disk: bool,
     pub source: Source,
     /// `--initial-cluster-state=existing`: the adapter must not begin an empty cluster.
     pub joins_existing: bool,
@@ -337,6 +340,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         extensive_metrics: g.get("metrics", extensive).unwrap_or(false),
         name,
         data_dir,
+        shares_disk: false,
         source,
         listen_client,
         listen_metrics,

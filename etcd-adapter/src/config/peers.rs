@@ -60,6 +60,25 @@ impl Peers {
             Ok(_) => Ok(()),
         }
     }
+
+    /// Relaxes the rule for a member, whose node listens at the same URLs. A program that reaches that node can read
+    /// and write all data anyway, so only clients that prove their identity are kept from unauthenticated peers.
+    pub fn share_with_node(&mut self, clients_have_certificates: bool) {
+        self.open = if clients_have_certificates { Err(Unsafe::ClientsUseTls) } else { Ok(Reach::Network) };
+        let closed = std::mem::take(&mut self.closed).into_iter().map(|(url, _)| url);
+        let urls = std::mem::take(&mut self.listen).into_iter().chain(closed).collect();
+        self.listen_where_safe(urls);
+    }
+
+    fn listen_where_safe(&mut self, urls: Vec<Url>) {
+        for url in urls {
+            // Users can be enabled at any time, so the peer port checks for them with each tunnel.
+            match self.check(&url, false) {
+                Ok(()) => self.listen.push(url),
+                Err(why) => self.closed.push((url, why)),
+            }
+        }
+    }
 }
 
 /// The other settings that those for peers depend on.
@@ -93,12 +112,6 @@ pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
     let members = g.list("initial-cluster", values::member);
     let known = members.into_iter().filter(|(whose, _)| whose != name).map(|(_, url)| url).collect();
     let mut peers = Peers { listen: Vec::new(), closed: Vec::new(), tls, self_signed, known, open };
-    for url in urls {
-        // Users can be enabled at any time, so the peer port checks for them with each tunnel.
-        match peers.check(&url, false) {
-            Ok(()) => peers.listen.push(url),
-            Err(why) => peers.closed.push((url, why)),
-        }
-    }
+    peers.listen_where_safe(urls);
     peers
 }

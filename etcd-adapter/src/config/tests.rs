@@ -132,11 +132,9 @@ fn one_dash_equals_two_and_the_last_value_wins() {
     assert_eq!(config.name, "b");
 }
 
-/// `etcd-flags.txt` lists the flags of etcd 3.5.21, 3.6.5 and 3.7.3. A question mark after a name means that the flag
-/// needs no value.
 #[test]
 fn srv_5_every_flag_of_etcd_is_known() {
-    for line in include_str!("etcd-flags.txt").lines() {
+    for line in super::ETCD_FLAGS.lines() {
         let flag = match line.strip_suffix('?') {
             Some(name) => format!("--{name}"),
             None => format!("--{line}=1"),

@@ -28,6 +28,14 @@ pub struct SupervisorStats {
 /// The statistics that the supervisor sent last, and when they arrived.
 static STATS: Mutex<Option<(SupervisorStats, Instant)>> = Mutex::new(None);
 
+/// Lines that a member's supervisor adds to `/readyz?verbose`.
+pub static NOTES: Mutex<String> = Mutex::new(String::new());
+
+/// Whether the supervisor could forward this adapter's clients now.
+pub fn has_standby() -> bool {
+    stats().is_some_and(|stats| stats.standby_adapters > 0)
+}
+
 /// The statistics that the supervisor sent last. `None` if this process has no supervisor.
 pub fn stats() -> Option<SupervisorStats> {
     STATS.lock().map(|(stats, _)| stats)

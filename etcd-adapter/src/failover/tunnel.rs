@@ -32,8 +32,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::process::drain::{Drain, SPREAD};
 
-/// The first bytes of a tunnel, with the protocol's version. A [`TunnelRequest`] follows.
-const GREETING: [u8; 8] = *b"etcd-fw1";
+/// The first bytes of a tunnel, with the protocol's version. A [`TunnelRequest`] follows. With TLS, these bytes are
+/// also the name of the protocol (ALPN), by which a member's peer port tells a tunnel from a call to its node.
+pub const GREETING: [u8; 8] = *b"etcd-fw1";
 /// Maximum length of a piece, in bytes.
 const PIECE_BYTES: usize = 32 << 10;
 /// Size of the header of a response piece, in bytes: the length and the applied position.

@@ -51,7 +51,7 @@ static HANDSHAKES: LazyLock<Handshakes> = LazyLock::new(|| Handshakes::new(super
 /// sixteenth of the file descriptors. They are evicted like handshakes, so that idle sockets keep no health check out.
 static PROBES: LazyLock<Handshakes> = LazyLock::new(|| Handshakes::new(super::listen::connections_max() / 12));
 /// The first byte of a TLS handshake. No HTTP request begins with it.
-const TLS_FIRST_BYTE: u8 = 22;
+pub const TLS_FIRST_BYTE: u8 = 22;
 
 /// An accepted socket.
 pub enum Stream {
@@ -74,7 +74,7 @@ pub type Certificates = Reloading<rustls::ServerConfig, FrontTls>;
 /// Loads the certificates for the listeners that require TLS.
 pub fn certificates(tls: Option<&FrontTls>) -> Result<Option<Arc<Certificates>>, TlsError> {
     let Some(tls) = tls else { return Ok(None) };
-    let certificates = Reloading::new(tls.clone(), |tls| tls.server_config(&[b"h2", b"http/1.1"]))?;
+    let certificates = Reloading::new(tls.clone(), |tls| tls.server_config(&[b"h2", b"http/1.1", &tunnel::GREETING]))?;
     Ok(Some(Arc::new(certificates)))
 }
 
@@ -207,14 +207,15 @@ impl Front {
 }
 
 impl Stream {
-    fn address(&self) -> Option<IpAddr> {
+    /// The IP address of the other end.
+    pub fn address(&self) -> Option<IpAddr> {
         match self {
             Stream::Tcp(stream) => stream.peer_addr().ok().map(|address| address.ip()),
             Stream::Unix(_) | Stream::Given(_) => None,
         }
     }
 
-    fn bare(self) -> Box<dyn Io> {
+    pub fn bare(self) -> Box<dyn Io> {
         match self {
             Stream::Tcp(stream) => Box::new(stream),
             Stream::Unix(stream) => Box::new(stream),

@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::Context;
 use journal_client::transport::Io;
 use rustix::net::sockopt;
+use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -26,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::connection::{Front, Stream};
+use super::passed;
 use crate::config::{Place, Url};
 use crate::process::drain::Drain;
 use crate::process::liveness::Liveness;
@@ -53,7 +55,8 @@ pub fn connections_max() -> usize {
     usize::try_from(files_max / 4 * 3).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
 }
 
-/// Listeners that are open already. An adapter that is given these does not bind the client URLs of its configuration.
+/// Listeners that are open already. An adapter that is given these does not bind the client URLs of its configuration,
+/// nor the URLs of another [`Role`] for which it is given a listener.
 pub type OpenListeners = Vec<ClientListener>;
 
 /// A bound listener.
@@ -61,11 +64,23 @@ pub struct ClientListener {
     socket: Socket,
     /// The URL as the operator wrote it.
     pub url: Url,
+    pub role: Role,
+}
+
+/// Who connects to a listener that the supervisor passes to its adapter process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    Clients,
+    Metrics,
+    /// The socket is not a listener, but a queue of connections that a member's peer port has accepted.
+    Peers,
 }
 
 enum Socket {
     Tcp(TcpListener),
     Unix(UnixListener, SocketFile),
+    /// Connections that another process has accepted.
+    Passed(passed::Receiver),
     /// Connections that are accepted elsewhere and passed on.
     Given(tokio::sync::Mutex<mpsc::Receiver<Box<dyn Io>>>),
 }
@@ -85,6 +100,10 @@ impl Drop for SocketFile {
 }
 
 impl ClientListener {
+    fn new(socket: Socket, url: Url) -> ClientListener {
+        ClientListener { socket, url, role: Role::Clients }
+    }
+
     /// Binds all addresses of these URLs. An address that is named with TLS and without gets one listener, which has
     /// the URL with TLS.
     pub async fn open_all(urls: &[Url]) -> anyhow::Result<Vec<ClientListener>> {
@@ -115,9 +134,7 @@ impl ClientListener {
                 let addresses = tokio::task::spawn_blocking(move || own.sockets()).await??;
                 for address in addresses {
                     match TcpListener::bind(address).await {
-                        Ok(listener) => {
-                            listeners.push(ClientListener { socket: Socket::Tcp(listener), url: url.clone() })
-                        }
+                        Ok(listener) => listeners.push(ClientListener::new(Socket::Tcp(listener), url.clone())),
                         // Skip this address, because `localhost` may resolve to `::1` on a machine without IPv6. Fail
                         // only if no address can be bound.
                         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => failed = Some(error),
@@ -137,20 +154,21 @@ impl ClientListener {
                 let listener = UnixListener::bind(path)?;
                 let file = SocketFile { path: path.clone(), ours: true };
                 crate::process::private_files::restore_socket_mode(path)?;
-                Ok(vec![ClientListener { socket: Socket::Unix(listener, file), url: url.clone() }])
+                Ok(vec![ClientListener::new(Socket::Unix(listener, file), url.clone())])
             }
         }
     }
 
     /// A listener whose socket another process has bound and keeps open.
-    pub fn inherited(socket: OwnedFd, url: Url) -> io::Result<ClientListener> {
+    pub fn inherited(socket: OwnedFd, url: Url, role: Role) -> io::Result<ClientListener> {
         let socket = match &url.place {
+            _ if role == Role::Peers => Socket::Passed(passed::Receiver::new(socket)?),
             Place::Tcp(_) => Socket::Tcp(TcpListener::from_std(socket.into())?),
             Place::Unix(path) => {
                 Socket::Unix(UnixListener::from_std(socket.into())?, SocketFile { path: path.clone(), ours: false })
             }
         };
-        Ok(ClientListener { socket, url })
+        Ok(ClientListener { socket, url, role })
     }
 
     /// The descriptor that another process needs to accept on the same socket.
@@ -158,6 +176,7 @@ impl ClientListener {
         match &self.socket {
             Socket::Tcp(listener) => Some(listener.as_fd()),
             Socket::Unix(listener, _) => Some(listener.as_fd()),
+            Socket::Passed(queue) => Some(queue.as_fd()),
             Socket::Given(_) => None,
         }
     }
@@ -165,7 +184,7 @@ impl ClientListener {
     /// A listener for connections that are accepted elsewhere, for example by a simulated network. These connections
     /// cannot move to another thread, so use this listener only without serving threads.
     pub fn given(connections: mpsc::Receiver<Box<dyn Io>>, url: Url) -> ClientListener {
-        ClientListener { socket: Socket::Given(tokio::sync::Mutex::new(connections)), url }
+        ClientListener::new(Socket::Given(tokio::sync::Mutex::new(connections)), url)
     }
 
     /// The address that clients can connect to. It has the actual port, even if port 0 was configured.
@@ -173,7 +192,7 @@ impl ClientListener {
         match &self.socket {
             Socket::Tcp(listener) => listener.local_addr().map(|at| at.to_string()).unwrap_or_default(),
             Socket::Unix(_, file) => file.path.display().to_string(),
-            Socket::Given(_) => self.url.text.clone(),
+            Socket::Passed(_) | Socket::Given(_) => self.url.text.clone(),
         }
     }
 
@@ -216,6 +235,7 @@ impl ClientListener {
                 Ok(Stream::Tcp(stream))
             }
             Socket::Unix(listener, _) => Ok(Stream::Unix(listener.accept().await?.0)),
+            Socket::Passed(queue) => Ok(queue.next().await?.0),
             Socket::Given(connections) => match connections.lock().await.recv().await {
                 Some(connection) => Ok(Stream::Given(connection)),
                 None => std::future::pending().await,

@@ -8,6 +8,7 @@ pub mod listen;
 pub mod metrics;
 pub(crate) mod offline;
 pub mod pages;
+pub mod passed;
 mod replaying;
 pub mod self_signed;
 pub mod standby_service;

@@ -88,7 +88,7 @@ async fn accept(listener: Arc<ClientListener>, front: Front, threads: Arc<Thread
 }
 
 async fn until_standby(is_ready: bool) {
-    while supervisor_stats::stats().is_some_and(|stats| stats.standby_adapters > 0) != is_ready {
+    while supervisor_stats::has_standby() != is_ready {
         sleep(STANDBY_EVERY).await;
     }
 }

@@ -17,6 +17,7 @@ use journal_service::metrics::{CONTENT_TYPE, Page, Process};
 use tonic::body::Body;
 
 use crate::config::{STORAGE_VERSION, VERSION};
+use crate::failover::supervisor_stats;
 use crate::metrics::Count;
 use crate::metrics::declared::*;
 
@@ -175,6 +176,9 @@ impl Pages {
                     writeln!(page, "[-]{} failed: {why}", check.name())
                 }
             };
+        }
+        if checks == READY {
+            page.push_str(&supervisor_stats::NOTES.lock());
         }
         match (healthy, verbose) {
             (true, true) => text(StatusCode::OK, page + "ok\n"),

@@ -30,6 +30,9 @@ const DISARM_TICK: Duration = Duration::from_secs(1);
 const JOURNAL_TICK: Duration = Duration::from_secs(1);
 /// Time between two measurements of the store's free disk space.
 const STORE_SPACE_TICK: Duration = Duration::from_secs(1);
+/// Measurements for which a store on a shared disk must lack both space and a standby adapter before it raises the
+/// NOSPACE alarm. The supervisor needs some seconds to find a standby adapter after a start or an election.
+const STANDBY_CHECKS: u32 = 10;
 
 /// Proposes the commands of the lease clock, such as lease expiries, and takes over the leadership from a leader that
 /// has become silent.
@@ -166,7 +169,7 @@ pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
 /// have space to run.
 pub async fn watch_store_space(replica: Arc<Replica>) {
     let Some(store_space) = &replica.store_space else { return };
-    let mut ballast = false;
+    let (mut ballast, mut checks_alone) = (false, 0u32);
     loop {
         if !ballast {
             ballast = store_space.keep_ballast().unwrap_or_else(|error| {
@@ -188,11 +191,14 @@ pub async fn watch_store_space(replica: Arc<Replica>) {
                 }
                 // Raise the alarm now if the store has no compacted rows left to delete. Otherwise the deletion will
                 // soon free space, so raise the alarm only once half of the reserve is used.
-                if replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true) {
+                let is_lasting = replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true);
+                checks_alone = if replica.fails_over_for_space() { 0 } else { checks_alone.saturating_add(1) };
+                if is_lasting && (!replica.config.shares_disk || checks_alone > STANDBY_CHECKS) {
                     replica.raise_no_space();
                 }
             }
             Ok(false) if was_below_reserve => {
+                checks_alone = 0;
                 tracing::info!("enough disk space is free again, the NOSPACE alarm can be disarmed")
             }
             Ok(false) => {}

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Replica;
+use crate::failover::supervisor_stats;
 
 /// If the journal has not answered for this long, this adapter stops being ready, because other adapters may still
 /// reach the journal. The limit is longer than an election of the journal's leader, because during an election no
@@ -29,6 +30,14 @@ impl Replica {
             && apply_status.stopped_by_level.is_none()
             && !(apply_status.doubtful && apply_status.disagrees.is_some())
             && self.view.broken().is_none()
+            && !self.fails_over_for_space()
+    }
+
+    /// Whether a lack of disk space sends this adapter's clients to a standby adapter, instead of raising the NOSPACE
+    /// alarm for all. Another program may have filled a shared disk, so the other adapters may have space. If they have
+    /// none, they become unready too, and then no standby adapter is left and the alarm is raised.
+    pub fn fails_over_for_space(&self) -> bool {
+        self.config.shares_disk && self.is_below_reserve() && supervisor_stats::has_standby()
     }
 
     /// Whether apply lags behind the journal. Time spent applying the current entry does not count, because every other

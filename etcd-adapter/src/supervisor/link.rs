@@ -21,7 +21,7 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 
 use crate::config::{Url, url};
 use crate::failover::supervisor_stats::SupervisorStats;
-use crate::front::listen::ClientListener;
+use crate::front::listen::{ClientListener, Role};
 
 /// Maximum number of file descriptors in one message. The kernel accepts at most 253.
 const SOCKETS_MAX: usize = 250;
@@ -43,6 +43,8 @@ pub enum Order {
     /// The supervisor's statistics. The adapter process shows them, because the supervisor has no metrics page of its
     /// own.
     Stats(SupervisorStats),
+    /// Lines that a member's supervisor adds to `/readyz?verbose`.
+    Notes(String),
 }
 
 /// The status of the adapter process, sent at least every second.
@@ -56,6 +58,8 @@ pub struct Report {
     pub accepts: bool,
     /// The adapter process can serve all requests.
     pub ready: bool,
+    /// The store lacks space on a shared disk. The adapter process fails over once it learns of a standby adapter.
+    pub lacks_space: bool,
     /// The name of the thread that is stuck, or a note that apply is stuck.
     pub stuck: Option<String>,
     /// The entry that apply is working on, if it is taking long.
@@ -132,7 +136,8 @@ impl<Message: DeserializeOwned> Link<Message> {
 pub fn give(link: &UnixStream, listeners: &[impl AsRef<ClientListener>]) -> io::Result<()> {
     let listeners: Vec<_> = listeners.iter().map(AsRef::as_ref).collect();
     let sockets: Vec<BorrowedFd<'_>> = listeners.iter().filter_map(|listener| listener.descriptor()).collect();
-    let urls = serde_json::to_vec(&listeners.iter().map(|listener| &listener.url.text).collect::<Vec<_>>())?;
+    let urls: Vec<_> = listeners.iter().map(|listener| (&listener.url.text, listener.role)).collect();
+    let urls = serde_json::to_vec(&urls)?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     if urls.len() > URLS_BYTES_MAX || !ancillary.push(SendAncillaryMessage::ScmRights(&sockets)) {
@@ -143,7 +148,7 @@ pub fn give(link: &UnixStream, listeners: &[impl AsRef<ClientListener>]) -> io::
 }
 
 /// Receives the listening sockets that the supervisor passed.
-pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url)>> {
+pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url, Role)>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut urls = vec![0; URLS_BYTES_MAX];
@@ -153,12 +158,13 @@ pub fn take(link: &UnixStream) -> io::Result<Vec<(OwnedFd, Url)>> {
         _ => Vec::new(),
     });
     let sockets: Vec<_> = sockets.collect();
-    let urls: Vec<String> = serde_json::from_slice(&urls[..received.bytes])?;
+    let urls: Vec<(String, Role)> = serde_json::from_slice(&urls[..received.bytes])?;
     if received.flags.contains(ReturnFlags::CTRUNC) || sockets.len() != urls.len() {
         return Err(io::Error::other("some sockets did not arrive"));
     }
-    let urls = urls.iter().map(|text| url(text).map_err(io::Error::other));
-    sockets.into_iter().zip(urls).map(|(socket, url)| Ok((socket, url?))).collect()
+    let parsed =
+        |(socket, (text, role)): (OwnedFd, (String, Role))| Ok((socket, url(&text).map_err(io::Error::other)?, role));
+    sockets.into_iter().zip(urls).map(parsed).collect()
 }
 
 /// The adapter process's end of the link, which it inherited as standard input.
@@ -183,9 +189,9 @@ mod tests {
         let (ours, theirs) = UnixStream::pair().unwrap();
         give(&ours, &listeners).unwrap();
         let inherited = take(&theirs).unwrap();
-        assert_eq!(inherited.iter().map(|(_, url)| url.clone()).collect::<Vec<_>>(), urls);
-        for ((socket, url), listener) in inherited.into_iter().zip(listeners) {
-            let child = ClientListener::inherited(socket, url).unwrap();
+        assert_eq!(inherited.iter().map(|(_, url, _)| url.clone()).collect::<Vec<_>>(), urls);
+        for ((socket, url, role), listener) in inherited.into_iter().zip(listeners) {
+            let child = ClientListener::inherited(socket, url, role).unwrap();
             assert_eq!(child.address(), listener.address());
             let mut client: Box<dyn journal_client::transport::Io> = match child.address() {
                 path if path.starts_with('/') => Box::new(tokio::net::UnixStream::connect(path).await.unwrap()),

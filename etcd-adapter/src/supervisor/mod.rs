@@ -29,15 +29,16 @@ use anyhow::ensure;
 use futures::future::join;
 use proto::{Position, Trouble};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-pub use crate::supervisor::process::{CHILD, Launch};
+pub use crate::supervisor::process::{CHILD, Launch, MemberLaunch};
 pub use link::{Inside, Link, Order, Report, inherited, take};
 
 use crate::config::Config;
 use crate::failover::served;
 use crate::failover::supervisor_stats::SupervisorStats;
-use crate::front::listen::ClientListener;
+use crate::front::listen::{ClientListener, Role};
 use crate::front::self_signed;
 use crate::supervisor::failover::{Failover, Forwarding};
 use crate::supervisor::peers::StandbyAdapters;
@@ -69,11 +70,44 @@ pub struct AdapterExited(pub ExitStatus);
 pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
     let listeners: Vec<_> = ClientListener::open_all(&config.listen_client).await?.into_iter().map(Arc::new).collect();
     self_signed::ensure(&config)?;
+    run_on(config, launch, listeners, Signals::new()?, None).await
+}
+
+/// What a member of the program `etcd` exchanges with the supervisor of its adapter.
+pub struct MemberHooks {
+    /// Lines for `/readyz?verbose`.
+    pub notes: watch::Receiver<String>,
+    /// Set once an adapter process accepts clients.
+    pub is_ready: watch::Sender<bool>,
+    /// Whether authentication is enabled.
+    pub has_users: watch::Sender<bool>,
+}
+
+/// Like [`run`], for a member, which owns the listeners and handles the signals itself. A message on `stops` acts like
+/// SIGTERM.
+pub async fn run_in_member(
+    config: Config,
+    launch: Launch,
+    listeners: Vec<Arc<ClientListener>>,
+    stops: mpsc::Receiver<()>,
+    hooks: MemberHooks,
+) -> anyhow::Result<()> {
+    run_on(config, launch, listeners, Signals::OfMember(stops), Some(hooks)).await
+}
+
+async fn run_on(
+    config: Config,
+    launch: Launch,
+    listeners: Vec<Arc<ClientListener>>,
+    signals: Signals,
+    member: Option<MemberHooks>,
+) -> anyhow::Result<()> {
     let standby_adapters = Arc::new(StandbyAdapters::new(&config)?);
     let _probing = standby_adapters.start_probing();
     let restarts = Restarts::new(reached(&config));
+    let for_clients = listeners.iter().filter(|listener| listener.role == Role::Clients).cloned().collect();
     let supervisor = Supervisor {
-        failover: Failover::new(&config, listeners.clone(), standby_adapters)?,
+        failover: Failover::new(&config, for_clients, standby_adapters)?,
         manager: ServiceManager(config.notify_socket.clone()),
         config,
         launch,
@@ -83,14 +117,14 @@ pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
         children: 0,
         restarts,
         inside: None,
+        member,
     };
-    supervisor.run(Signals::new()?).await
+    supervisor.run(signals).await
 }
 
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-    hang_up: Signal,
+enum Signals {
+    OfSystem { terminate: Signal, interrupt: Signal, hang_up: Signal },
+    OfMember(mpsc::Receiver<()>),
 }
 
 /// The action that a signal requests.
@@ -103,7 +137,7 @@ enum SignalRequest {
 
 impl Signals {
     fn new() -> io::Result<Signals> {
-        Ok(Signals {
+        Ok(Signals::OfSystem {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hang_up: signal(SignalKind::hangup())?,
@@ -111,11 +145,17 @@ impl Signals {
     }
 
     async fn next(&mut self) -> SignalRequest {
-        tokio::select! {
-            biased;
-            _ = self.terminate.recv() => SignalRequest::Stop,
-            _ = self.interrupt.recv() => SignalRequest::Stop,
-            _ = self.hang_up.recv() => SignalRequest::Renew,
+        match self {
+            Signals::OfSystem { terminate, interrupt, hang_up } => tokio::select! {
+                biased;
+                _ = terminate.recv() => SignalRequest::Stop,
+                _ = interrupt.recv() => SignalRequest::Stop,
+                _ = hang_up.recv() => SignalRequest::Renew,
+            },
+            Signals::OfMember(stops) => {
+                stops.recv().await;
+                SignalRequest::Stop
+            }
         }
     }
 
@@ -139,6 +179,7 @@ struct Supervisor {
     restarts: Restarts,
     /// The entry that is taking long to apply, with its progress at the time of the last log line about it.
     inside: Option<Inside>,
+    member: Option<MemberHooks>,
 }
 
 /// How far this adapter has got in the journal: the highest served position that any of its processes has recorded.
@@ -244,6 +285,9 @@ impl Supervisor {
                         }
                         if let Some(has_users) = report.has_users {
                             self.failover.standby_adapters.set_has_users(has_users);
+                            if let Some(member) = &self.member {
+                                member.has_users.send_if_modified(|had| std::mem::replace(had, has_users) != has_users);
+                            }
                         }
                         if let Some(urls) = &report.others {
                             self.failover.standby_adapters.learn(urls.clone());
@@ -261,6 +305,9 @@ impl Supervisor {
                 _ = checks.tick() => {
                     policy.on_check();
                     child.send(Order::Stats(self.stats()));
+                    if let Some(member) = &self.member {
+                        child.send(Order::Notes(member.notes.borrow().clone()));
+                    }
                 }
                 _ = starting.tick(), if !self.was_ready => self.manager.starting(),
             }
@@ -408,6 +455,9 @@ impl Supervisor {
         self.forwarding = None;
         if !std::mem::replace(&mut self.was_ready, true) {
             self.manager.ready();
+            if let Some(member) = &self.member {
+                member.is_ready.send_replace(true);
+            }
         }
     }
 
@@ -445,6 +495,7 @@ mod tests {
             children: 1,
             restarts: Restarts::new(Position::NONE),
             inside: None,
+            member: None,
         };
         let mut signals = Signals::new().unwrap();
         kill_process(getpid(), SentSignal::HUP).unwrap();

@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{Config, Peers, Place, Url};
 use crate::failover::served;
-use crate::failover::tunnel::{Answer, Tunnel, TunnelRequest};
+use crate::failover::tunnel::{Answer, GREETING, Tunnel, TunnelRequest};
 
 /// How long a standby adapter may take to answer before it counts as not ready.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -60,7 +60,12 @@ struct StandbyState {
 
 impl StandbyAdapters {
     pub fn new(config: &Config) -> Result<StandbyAdapters, TlsError> {
-        let tls = config.peers.tls.clone().map(|tls| Reloading::new(tls, FrontTls::client_config)).transpose()?;
+        let for_tunnels = |tls: &FrontTls| {
+            let mut config = tls.client_config()?;
+            config.alpn_protocols = vec![GREETING.to_vec()];
+            Ok(config)
+        };
+        let tls = config.peers.tls.clone().map(|tls| Reloading::new(tls, for_tunnels)).transpose()?;
         let standby_adapters = StandbyAdapters {
             name: config.name.clone(),
             data_dir: config.data_dir.clone(),

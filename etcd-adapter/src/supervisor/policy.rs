@@ -106,7 +106,7 @@ impl SupervisionPolicy {
 
     /// Whether the next decision depends on which other adapters are ready.
     pub fn needs_others(&self) -> bool {
-        !self.report.ready || !self.report.accepts || self.renewal.is_some()
+        self.report.lacks_space || !self.report.ready || !self.report.accepts || self.renewal.is_some()
     }
 
     /// Decides the next step. `other` is the time of the last "ready" answer from another adapter.

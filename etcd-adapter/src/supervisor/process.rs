@@ -16,6 +16,7 @@ use tokio::process::{Child as Process, Command};
 use super::link::{self, Link, Order, Report};
 use crate::config::{Config, program};
 use crate::front::listen::ClientListener;
+use crate::front::passed;
 
 /// The first argument that makes the program run as an adapter process instead of a supervisor. The argument must be
 /// the same in all releases, because a supervisor may start a program that was upgraded meanwhile.
@@ -29,6 +30,15 @@ pub struct Launch {
     /// An in-memory copy of the configuration file, which adapter processes read instead of the file on disk. So edits
     /// on disk take effect only when a signal asks for a planned restart, which renews the copy.
     file: Option<File>,
+    /// Set for the adapter of a member.
+    member: Option<MemberLaunch>,
+}
+
+/// How a member starts its adapter processes.
+pub struct MemberLaunch {
+    pub command: Box<dyn Fn() -> Command + Send + Sync>,
+    /// The queue of connections to the member's node. It is passed before the listeners.
+    pub node: OwnedFd,
 }
 
 impl Launch {
@@ -36,9 +46,13 @@ impl Launch {
     pub fn again(command_line: Vec<OsString>, config: &Config) -> io::Result<Launch> {
         let mut args = command_line.into_iter();
         let program = program(args.next().unwrap_or_default().as_ref())?;
-        let mut launch = Launch { program, args: args.collect(), file: None };
+        let mut launch = Launch { program, args: args.collect(), file: None, member: None };
         launch.keep(config.file.as_deref())?;
         Ok(launch)
+    }
+
+    pub fn of_member(member: MemberLaunch) -> Launch {
+        Launch { program: PathBuf::new(), args: Vec::new(), file: None, member: Some(member) }
     }
 
     /// The command line, with the program first.
@@ -69,8 +83,14 @@ impl AdapterProcess {
     /// when the thread that started it ends.
     pub fn start(launch: &Launch, listeners: &[Arc<ClientListener>]) -> io::Result<AdapterProcess> {
         let (ours, theirs) = UnixStream::pair()?;
+        let mut command = match &launch.member {
+            Some(member) => {
+                passed::send(&ours, &member.node, 0)?;
+                (member.command)()
+            }
+            None => Command::new(&launch.program),
+        };
         link::give(&ours, listeners)?;
-        let mut command = Command::new(&launch.program);
         command.arg(CHILD).args(&launch.args).stdin(OwnedFd::from(theirs)).kill_on_drop(true);
         if let Some(file) = &launch.file {
             command.arg(format!("--config-file=/proc/self/fd/{}", file.as_raw_fd()));

@@ -182,6 +182,7 @@ impl Finder {
         // looks unreachable. So add a hint about the TLS flags that may be missing.
         let tls_hint = match (self, error) {
             (Finder::Cluster(nodes), Error::Unavailable(_)) => match &nodes.1.tls {
+                None if nodes.1.allow_plaintext => "",
                 None => "; this adapter connects without TLS (--journal-ca-file)",
                 Some(tls) if tls.identity.is_none() => "; no client certificate is set (--journal-cert-file)",
                 Some(_) => "",

@@ -93,7 +93,9 @@ pub async fn boot(
         (Source::Cluster(_), None) => {
             std::fs::create_dir_all(&config.data_dir)
                 .with_context(|| format!("cannot make {}", config.data_dir.display()))?;
-            directory::warn_if_not_in_memory(&config.data_dir);
+            if !config.shares_disk {
+                directory::warn_if_not_in_memory(&config.data_dir);
+            }
             Some(StoreSpace::begin(&config.data_dir, config.space)?)
         }
     };
