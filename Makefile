@@ -37,6 +37,7 @@ release: ## build the optimised programs, to install them on other machines
 	@.ci/prepare tools
 	@echo "==> building the optimised programs in $(TARGET)/release (RocksDB alone takes a quarter of an hour)"
 	@$(RELEASE) --package journal-server --package etcd-program
+	@ln -f "$(TARGET)/release/etcd-adapter" "$(TARGET)/release/etcd"
 
 test: prepare ## the tests to run after a change; they need nothing that `make run` does not
 	@.ci/test

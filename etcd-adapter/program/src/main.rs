@@ -1,7 +1,9 @@
 //! The program `etcd-adapter`. Without a subcommand it is an adapter, and takes etcd's flags. The subcommands move
-//! states into and out of journals, and query running adapters.
+//! states into and out of journals, and query running adapters. Under the name `etcd`, the same file takes the place of
+//! an etcd member: see [`member`].
 //!
-//! This crate holds only the command line and the wiring. The libraries `etcd-adapter` and `etcd-archive` do the work.
+//! This crate holds only the command line and the wiring. The libraries `etcd-adapter`, `etcd-archive` and
+//! `journal-server` do the work.
 
 mod adapter;
 mod adapter_process;
@@ -10,6 +12,7 @@ mod archive;
 mod ask;
 mod flags;
 mod import;
+mod member;
 mod rescue;
 mod restore;
 mod work;
@@ -69,6 +72,11 @@ fn command() -> clap::Command {
 
 fn main() -> ExitCode {
     let mut args: Vec<_> = std::env::args_os().collect();
+    // Test frameworks start a program named `etcd`, and may ask for an adapter without files.
+    let is_ephemeral = std::env::var("ETCD_EPHEMERAL").is_ok_and(|value| value == "true");
+    if !is_ephemeral && args.first().is_some_and(|program| member::is_named(program.as_ref())) {
+        return member::main(args);
+    }
     // This word is no subcommand, because only a supervisor may use it.
     let is_child = args.get(1).is_some_and(|arg| arg == CHILD);
     if is_child {

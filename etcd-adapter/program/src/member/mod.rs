@@ -1,0 +1,137 @@
+//! The program `etcd`: this file under another name, in the place of an etcd member.
+//!
+//! The process that an operator starts is a supervisor. It reads etcd's [`settings`], locks the [`directory`], and owns
+//! the [`ports`]. What the directory holds decides which engine serves. On the engine [`journal`], the supervisor has
+//! two [`children`], a node and an adapter. An empty directory must [`begin`] first.
+
+// The engine `etcd` and the switch use the rest of the frame.
+#![allow(dead_code)]
+
+mod begin;
+mod child;
+mod children;
+mod context;
+mod directory;
+mod journal;
+mod peers;
+mod ports;
+mod settings;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::bail;
+use etcd_adapter::config;
+use journal_service::service_manager::ServiceManager;
+use journal_service::settings::environment;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::{USAGE, adapter};
+use context::Member;
+use directory::{Origin, State};
+use settings::{Engine, Given, Settings};
+
+/// Whether a program that was started under this name is a member: `etcd`, also with a suffix such as a version.
+pub fn is_named(program: &Path) -> bool {
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with("etcd") && !name.contains("adapter")
+}
+
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    let environment = environment();
+    if let Some(assignment) = environment.get(children::ASSIGNMENT) {
+        return child::main(assignment);
+    }
+    let matches = settings::parse(args.clone()).unwrap_or_else(|error| error.exit());
+    if matches.get_flag("version") {
+        adapter::print_version();
+        return ExitCode::SUCCESS;
+    }
+    let settings = match Given::collect(&matches, &environment).and_then(Settings::of) {
+        Ok(settings) => settings,
+        Err(error) => {
+            eprintln!("etcd: {error}");
+            return ExitCode::from(USAGE);
+        }
+    };
+    let manager = ServiceManager(environment.get("NOTIFY_SOCKET").cloned());
+    let name = args.first().map(PathBuf::from).unwrap_or_default();
+    let log = settings.config.log.clone();
+    adapter::run(log, false, supervise(settings, &name, manager), |error| {
+        tracing::error!("the member exits with an error: {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+/// Runs the member until a signal stops it. A second signal ends it at once.
+async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> anyhow::Result<()> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    // A member has no planned restart, and certificates are reloaded without a signal.
+    let _ignored = signal(SignalKind::hangup())?;
+    let member = Member::open(settings, config::program(name)?).await?;
+    let signals = async {
+        for is_first in [true, false] {
+            tokio::select! {
+                biased;
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            if is_first {
+                manager.stopping();
+                member.stop.cancel();
+            }
+        }
+    };
+    let notify = async {
+        manager.extend_timeout_during(member.was_ready.cancelled()).await;
+        manager.ready();
+        std::future::pending().await
+    };
+    let run = async {
+        let ended = run_engines(&member).await;
+        // The adapter stops first, because it needs the journal to finish its calls and to hand over its leadership.
+        member.adapter.stop().await;
+        member.node.stop().await;
+        ended
+    };
+    tokio::select! {
+        biased;
+        () = signals => Ok(()),
+        () = notify => Ok(()),
+        ended = run => ended,
+    }
+}
+
+/// Runs what the directory calls for, again and again. Each step returns when it has changed the directory's state, or
+/// when the member must stop.
+async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
+    let stop = &member.stop;
+    while !stop.is_cancelled() {
+        match member.directory.state()? {
+            State::Empty => {
+                if stop.run_until_cancelled(begin::decide(member)).await.transpose()? == Some(Engine::Etcd) {
+                    run_etcd(member).await?;
+                }
+            }
+            State::Etcd => run_etcd(member).await?,
+            State::Fenced => bail!(
+                "{} has the fence, but no member.json: part of it is lost. Bring it back whole, or remove this member \
+                 and add it again",
+                member.directory.member.display()
+            ),
+            State::Journal(record) if record.origin == Origin::Forming => {
+                stop.run_until_cancelled(begin::form(member, record)).await.transpose()?;
+            }
+            State::Journal(record) => {
+                stop.run_until_cancelled(journal::serve(member, record)).await.transpose()?;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn run_etcd(member: &Arc<Member>) -> anyhow::Result<()> {
+    bail!("{} belongs to a cluster of stock etcd. Nothing was changed", member.directory.root.display())
+}
