@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::{Services, Shared};
 use crate::config::{Config, Reach, Source, Url};
+use crate::front::capacity;
 use crate::front::connection::{Front, certificates};
 use crate::front::health::Health;
 use crate::front::listen::OpenListeners;
@@ -426,6 +427,7 @@ async fn begin(
         stop.run_until_cancelled(replacement).await.map_or(Ok(()), |replaced| Err(replaced.into()))
     });
     let shared = Arc::new(Shared::new(replica.clone(), config, env, memory.clone(), health.metrics.clone()));
+    background.tasks.until_stop(capacity::watch(shared.clone()));
     replica.report_ready().await;
     let _ = health.shared.set(shared.clone());
     if is_alone {

@@ -62,7 +62,7 @@ pub struct Shared {
     pub(crate) config: Config,
     pub(crate) calls: Arc<Calls>,
     pub memory: Budget,
-    pub(crate) metrics: Arc<Metrics>,
+    pub metrics: Arc<Metrics>,
     pub(crate) tokens: Tokens,
     local_tokens: auth::LocalTokens,
     pub(crate) passwords: Passwords,

@@ -7,6 +7,11 @@ const BYTES_MIN: usize = 128 << 20;
 
 /// The default budget for memory that the process holds on behalf of clients.
 pub fn for_clients() -> usize {
+    machine_memory().map_or(BYTES_MIN, |bytes| (bytes / SHARE).max(BYTES_MIN))
+}
+
+/// The memory of this machine or container, in bytes.
+pub fn machine_memory() -> Option<usize> {
     let number = |path: &str| std::fs::read_to_string(path).ok()?.trim().parse::<usize>().ok();
     let machine = || {
         let text = std::fs::read_to_string("/proc/meminfo").ok()?;
@@ -15,5 +20,5 @@ pub fn for_clients() -> usize {
     };
     let limits =
         [number("/sys/fs/cgroup/memory.max"), number("/sys/fs/cgroup/memory/memory.limit_in_bytes"), machine()];
-    limits.into_iter().flatten().min().map_or(BYTES_MIN, |bytes| (bytes / SHARE).max(BYTES_MIN))
+    limits.into_iter().flatten().min()
 }

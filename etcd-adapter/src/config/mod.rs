@@ -26,6 +26,7 @@ use journal_client::tls::{FrontTls, Identity};
 use journal_service::log::{Log, Output};
 pub use journal_service::settings::LoadError;
 use journal_service::settings::{GivenValues, environment};
+pub use memory::machine_memory;
 pub use peers::{Peers, Unsafe};
 use proto::{JournalName, NodeId, Position};
 pub use tls::SelfSigned;

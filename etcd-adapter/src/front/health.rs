@@ -11,9 +11,11 @@ use parking_lot::Mutex;
 use proto::Trouble;
 use tokio::time::{Instant, timeout};
 
+use super::capacity::{self, Capacity};
 use super::metrics;
 use super::pages::{Check, HealthSource};
 use crate::api::Shared;
+use crate::auth::Credentials;
 use crate::failover::supervisor_stats;
 use crate::metrics::Metrics;
 use crate::metrics::writers::WriteCounts;
@@ -93,6 +95,7 @@ impl Health {
                     (Trouble::PARTITION_FULL, partitions.iter().any(Partition::is_full)),
                     (Trouble::PARTITION_TABLE, is_invalid),
                     (Trouble::FAILED_OVER, shared.replica.proposer.is_failed_over()),
+                    (Trouble::TIER_USAGE, !capacity::nearly_used(shared).is_empty()),
                     (Trouble::NO_STANDBY, has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0)),
                 ]);
             }
@@ -249,6 +252,15 @@ impl HealthSource for Health {
         let parts: Vec<_> = usage.iter().map(part).collect();
         let clients: Vec<_> = clients.iter().map(client).collect();
         Ok(serde_json::json!({ "parts": parts, "clients": clients }).to_string())
+    }
+
+    async fn capacity(&self, client: &Credentials) -> Result<String, String> {
+        let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
+        // The page names all tenants, and shows what each of them does.
+        let is_root = shared.check_root(client).await;
+        is_root.map_err(|status| format!("this page needs a user with the role root: {}", status.message()))?;
+        let page = Capacity::of(shared).map_err(|error| format!("cannot measure the store's file system: {error}"))?;
+        serde_json::to_string(&page).map_err(|error| error.to_string())
     }
 
     fn metrics(&self, page: &mut Page, with_users: bool) {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use journal_service::metrics::{Page, Process};
 use proto::Position;
 
+use super::capacity;
 use super::health::Health;
 use crate::api::{NOT_PROMOTED, Shared};
 use crate::config::VERSION;
@@ -255,6 +256,7 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
     page.one(adapter_hash_disagreements_total, apply_status.disagreed);
     page.one(adapter_replays_total, crate::replica::boot::stores_dropped());
     by_part(page, shared);
+    page.each(adapter_tier_usage_ratio, capacity::ratios(shared));
     let progress = *shared.replica.checkpoints.lock();
     page.one(adapter_checkpoint_written_bytes, progress.written_bytes);
     page.one(adapter_checkpoints_registered_total, progress.registered);

@@ -1,6 +1,7 @@
 //! Client connections: listeners, TLS, protocol detection, and the pages for clients that do not speak gRPC.
 
 pub mod access;
+pub mod capacity;
 pub mod connection;
 pub mod health;
 mod http1;

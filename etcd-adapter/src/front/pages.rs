@@ -1,5 +1,6 @@
 //! HTTP pages for health checks, operators and Prometheus: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`,
-//! `/debug/vars`, `/adapter/usage` and `/adapter/hash`. The last one is for comparing the states of adapters.
+//! `/debug/vars`, `/adapter/usage`, `/adapter/capacity` and `/adapter/hash`. The last one is for comparing the states
+//! of adapters.
 //!
 //! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a restart would help.
 //! `/readyz` passes if clients may be sent to this adapter. The pages change nothing. They show key prefixes only while
@@ -16,6 +17,7 @@ use http_body_util::Full;
 use journal_service::metrics::{CONTENT_TYPE, Page, Process};
 use tonic::body::Body;
 
+use crate::auth::Credentials;
 use crate::config::{STORAGE_VERSION, VERSION};
 use crate::failover::supervisor_stats;
 use crate::metrics::Count;
@@ -33,6 +35,10 @@ pub trait HealthSource: Send + Sync + 'static {
     /// The number and size of the keys below a prefix, grouped by their next path segment, as JSON. The error says why
     /// the page is not shown.
     fn usage(&self, _prefix: &str) -> Result<String, String> {
+        Err("this adapter does not serve yet".to_owned())
+    }
+    /// The use of the tier and of each partition, as JSON. The error says why the page is not shown to this client.
+    async fn capacity(&self, _client: &Credentials) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
 }
@@ -121,6 +127,14 @@ impl Pages {
             "/adapter/usage" => {
                 let prefix = query.iter().find(|(key, _)| key == "prefix").map_or("", |(_, prefix)| prefix);
                 match self.source.usage(prefix) {
+                    Ok(page) => respond(StatusCode::OK, "application/json", page),
+                    Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
+                }
+            }
+            "/adapter/capacity" => {
+                let connection = request.extensions().get().cloned().unwrap_or_default();
+                let client = Credentials::new(request.headers(), connection);
+                match self.source.capacity(&client).await {
                     Ok(page) => respond(StatusCode::OK, "application/json", page),
                     Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
                 }

@@ -6,6 +6,7 @@
 pub mod certificates;
 pub mod changes;
 pub(crate) mod declared;
+pub mod recent;
 pub mod slow_requests;
 pub mod traffic;
 pub mod writers;
@@ -15,6 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::metrics::certificates::Certificates;
 use crate::metrics::changes::Changes;
+use crate::metrics::recent::Recent;
 use crate::metrics::slow_requests::Slow;
 use crate::metrics::writers::Writers;
 use etcd_state::command::Command;
@@ -131,6 +133,7 @@ pub struct Metrics {
     /// Changes of keys since the start.
     pub changes: Changes,
     pub writers: Writers,
+    pub recent: Recent,
     /// Time from first sending an entry until the journal acknowledges it as durable.
     pub append: Histogram,
     /// Duration of one write batch of the local store.
@@ -209,6 +212,7 @@ impl Default for Metrics {
         Metrics {
             changes: Changes::default(),
             writers: Writers::default(),
+            recent: Recent::default(),
             append: disk(),
             commit: disk(),
             flush: disk(),

@@ -41,6 +41,8 @@ pub struct Progress {
     pub registered: u64,
     /// Number of attempts that this adapter gave up.
     pub given_up: u64,
+    /// While this is set, the adapter begins no checkpoint. Only the check of a tier sets it.
+    pub is_held: bool,
 }
 
 /// Why an attempt was given up.

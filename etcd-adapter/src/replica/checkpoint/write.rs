@@ -134,7 +134,7 @@ impl Writer {
         let is_fit = self.proposer.producer().is_some() && (self.has_space)() && (self.agrees)();
         let state_bytes = self.view.with_state(plain_bytes);
         let is_ready = schedule.is_ready(Instant::now()) || (is_full && schedule.has_shrunk(state_bytes));
-        if !is_ready || !is_fit {
+        if !is_ready || !is_fit || self.progress.lock().is_held {
             return Ok(None);
         }
         schedule.begins(state_bytes);

@@ -23,4 +23,4 @@ pub use table::{
     COMPACTOR_KEY, Definition, InvalidTable, KUBERNETES_KEY, OTHER, PARTITIONS_MAX, PREFIXES_MAX, Quota, SYSTEM,
     TABLE_BYTES_MAX, TABLE_KEY, Table,
 };
-pub use tier::{TIERS, Tier};
+pub use tier::{TIERS, Tier, Usage};

@@ -1,7 +1,13 @@
 //! Tiers: named sizes of a cluster, each with its envelope.
+//!
+//! Kubernetes keeps up to ten minutes of history. In each tier, the objects at 1 KiB and ten minutes of writes fit into
+//! the bytes. The needs for memory and disk assume values that compress three times. Publish a tier only after its row
+//! of `make figures` has passed.
+
+use serde::{Deserialize, Serialize};
 
 /// A named size. Only `bytes` is enforced, as the quota that `default` means. The other numbers are an envelope.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tier {
     pub name: &'static str,
     /// The logical size of all versions.
@@ -9,10 +15,13 @@ pub struct Tier {
     /// Live keys.
     pub objects: u64,
     pub writes_per_second: u64,
+    /// Watchers on one adapter.
     pub watchers: u64,
     /// The memory that an adapter needs, with a store on a tmpfs.
     pub memory_bytes: u64,
-    /// The disk space that a journal node needs.
+    /// The size that the file system of an adapter's store needs.
+    pub store_bytes: u64,
+    /// The disk space that a journal node needs: three checkpoints, the entries of two intervals, and a reserve.
     pub disk_bytes: u64,
 }
 
@@ -25,32 +34,72 @@ pub const TIERS: &[Tier] = &[
         bytes: 2 * GIB,
         objects: 500_000,
         writes_per_second: 1_000,
-        watchers: 10_000,
-        memory_bytes: 4 * GIB,
-        disk_bytes: 16 * GIB,
+        watchers: 1_000,
+        memory_bytes: 3 * GIB,
+        store_bytes: 2 * GIB,
+        disk_bytes: 8 * GIB,
     },
     Tier {
         name: "medium",
         bytes: 8 * GIB,
         objects: 2_000_000,
         writes_per_second: 3_000,
-        watchers: 30_000,
-        memory_bytes: 8 * GIB,
-        disk_bytes: 64 * GIB,
+        watchers: 2_000,
+        memory_bytes: 7 * GIB,
+        store_bytes: 5 * GIB,
+        disk_bytes: 18 * GIB,
     },
     Tier {
         name: "large",
         bytes: 16 * GIB,
-        objects: 10_000_000,
+        objects: 4_000_000,
         writes_per_second: 10_000,
-        watchers: 100_000,
-        memory_bytes: 16 * GIB,
-        disk_bytes: 128 * GIB,
+        watchers: 5_000,
+        memory_bytes: 14 * GIB,
+        store_bytes: 10 * GIB,
+        disk_bytes: 34 * GIB,
     },
 ];
 
 impl Tier {
     pub fn named(name: &str) -> Option<&'static Tier> {
         TIERS.iter().find(|tier| tier.name == name)
+    }
+
+    /// Each dimension of the envelope, with the part of it that is used.
+    pub fn ratios(&self, usage: &Usage) -> [(&'static str, f64); 4] {
+        [
+            ("bytes", usage.bytes as f64 / self.bytes as f64),
+            ("objects", usage.objects as f64 / self.objects as f64),
+            ("writes", usage.writes_per_second / self.writes_per_second as f64),
+            ("watchers", usage.watchers as f64 / self.watchers as f64),
+        ]
+    }
+}
+
+/// What a cluster uses of an envelope, as one adapter sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Usage {
+    pub bytes: u64,
+    pub objects: u64,
+    /// Changes of keys through all adapters, averaged over the last minute.
+    pub writes_per_second: f64,
+    pub watchers: u64,
+    /// The part of the last minute in which apply was busy. Apply is one thread, so 1 is the limit in every tier.
+    pub apply_busy: f64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_and_ten_minutes_of_history_fit_into_each_tier() {
+        for tier in TIERS {
+            // A value of 1 KiB, its key, and the fixed cost of a version.
+            assert!((tier.objects + 600 * tier.writes_per_second) * 1150 < tier.bytes, "{}", tier.name);
+            assert!(tier.bytes / 3 < tier.store_bytes && tier.store_bytes < tier.memory_bytes, "{}", tier.name);
+            assert!(5 * (tier.bytes / 3) + GIB < tier.disk_bytes, "{}", tier.name);
+        }
     }
 }
