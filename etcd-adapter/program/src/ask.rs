@@ -11,7 +11,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use futures::future::join_all;
-use http::header::HOST;
+use http::header::{AUTHORIZATION, HOST};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
@@ -84,7 +84,7 @@ fn prefix(text: &str) -> Result<String, &'static str> {
 
 /// Prints the state hashes of adapters, one per line. Adapters at equal positions have equal hashes.
 pub async fn hash(HashArgs { adapters }: HashArgs) -> anyhow::Result<()> {
-    let ask = async |address: &str| adapters.ask(address, "/adapter/hash").await;
+    let ask = async |address: &str| adapters.certificates.page(address, "/adapter/hash", None).await;
     adapters.each(ask, |address, page| println!("{address} {page}")).await
 }
 
@@ -120,7 +120,7 @@ const SAMPLED: Duration = Duration::from_secs(5);
 /// Prints the store's usage by key prefix and the writes by client, each sorted by bytes, largest first.
 pub async fn usage(UsageArgs { prefix, adapters }: UsageArgs) -> anyhow::Result<()> {
     let sample = async |address: &str| -> anyhow::Result<Usage> {
-        let page = adapters.ask(address, &format!("/adapter/usage?prefix={prefix}")).await?;
+        let page = adapters.certificates.page(address, &format!("/adapter/usage?prefix={prefix}"), None).await?;
         serde_json::from_str(&page).context("the adapter runs another release: use that release's etcd-adapter")
     };
     let samples = async |address: &str| {
@@ -191,6 +191,21 @@ impl Certificates {
             (None, None) => (address, self.tls()),
         })
     }
+
+    /// Fetches an HTTP page from an adapter.
+    pub async fn page(&self, address: &str, path: &str, token: Option<&str>) -> anyhow::Result<String> {
+        let (bare, tls) = self.address(address)?;
+        let asking = async {
+            let stream = TcpStream::connect(bare).await?;
+            let Some(tls) = tls else { return get(stream, bare, path, token).await };
+            let host = bare.rsplit_once(':').map_or(bare, |(host, _)| host).trim_matches(['[', ']']);
+            let mut config = tls.client_config()?;
+            config.alpn_protocols = vec![b"http/1.1".to_vec()];
+            let stream = TlsConnector::from(Arc::new(config)).connect(tls.server_name_of(host)?, stream).await?;
+            get(stream, bare, path, token).await
+        };
+        timeout(TIMEOUT, asking).await.context("no answer")?
+    }
 }
 
 impl Adapters {
@@ -211,31 +226,20 @@ impl Adapters {
         ensure!(failures.is_empty(), failures.join("\n"));
         Ok(())
     }
-
-    /// Fetches an HTTP page from an adapter.
-    async fn ask(&self, address: &str, path: &str) -> anyhow::Result<String> {
-        let (bare, tls) = self.certificates.address(address)?;
-        let asking = async {
-            let stream = TcpStream::connect(bare).await?;
-            let Some(tls) = tls else { return get(stream, bare, path).await };
-            let host = bare.rsplit_once(':').map_or(bare, |(host, _)| host).trim_matches(['[', ']']);
-            let mut config = tls.client_config()?;
-            config.alpn_protocols = vec![b"http/1.1".to_vec()];
-            let stream = TlsConnector::from(Arc::new(config)).connect(tls.server_name_of(host)?, stream).await?;
-            get(stream, bare, path).await
-        };
-        timeout(TIMEOUT, asking).await.context("no answer")?
-    }
 }
 
 async fn get(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     host: &str,
     path: &str,
+    token: Option<&str>,
 ) -> anyhow::Result<String> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
-    let request = Request::get(path).header(HOST, host).body(Empty::<Bytes>::new())?;
+    let mut request = Request::get(path).header(HOST, host).body(Empty::<Bytes>::new())?;
+    if let Some(token) = token {
+        request.headers_mut().insert(AUTHORIZATION, token.parse()?);
+    }
     let (head, body) = sender.send_request(request).await.context("no adapter answers there")?.into_parts();
     let body = Limited::new(body, PAGE_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
     let page = String::from_utf8_lossy(&body.to_bytes()).into_owned();

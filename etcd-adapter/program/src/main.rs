@@ -10,6 +10,7 @@ mod adapter_process;
 mod alone;
 mod archive;
 mod ask;
+mod capacity;
 mod flags;
 mod import;
 mod member;
@@ -57,6 +58,10 @@ enum Command {
     Archive(archive::Command),
     /// Replay an archive with this release, and compare the result with the hashes that the adapters reported
     Rehearse(archive::Rehearse),
+    /// Show each partition's use, quota and write rate, or change the partition table
+    Partitions(capacity::partitions::Args),
+    /// List the tiers with the present use, change the tier, or check whether hardware holds one
+    Tier(capacity::tier::Args),
     /// Show the store's usage by key prefix, and the writes by client
     Usage(ask::UsageArgs),
     /// Show each adapter's journal position and state hash; at equal positions, the hashes must be equal
@@ -108,6 +113,8 @@ fn start(command: Command) -> anyhow::Result<()> {
             Command::Restore(args) => restore::run(args).await,
             Command::Archive(command) => archive::run(command).await,
             Command::Rehearse(args) => archive::rehearse(args).await,
+            Command::Partitions(args) => capacity::partitions::run(args).await,
+            Command::Tier(args) => capacity::tier::run(args).await,
             Command::Usage(args) => ask::usage(args).await,
             Command::Hash(args) => ask::hash(args).await,
         }

@@ -35,10 +35,9 @@ const LOGIN_TRIES: u32 = 3;
 
 /// How to reach adapters, and log in.
 #[derive(clap::Args)]
-#[command(next_help_heading = "If the source is running adapters")]
 pub struct Access {
     #[command(flatten)]
-    certificates: Certificates,
+    pub certificates: Certificates,
     /// A user with the role root, if authentication is enabled and the certificate is not such a user's
     #[arg(long, value_name = "NAME:PASSWORD", env = "ETCDCTL_USER", hide_env_values = true)]
     user: Option<String>,
@@ -109,15 +108,7 @@ impl Access {
     }
 
     async fn ask<'a>(&self, url: &'a str) -> anyhow::Result<Asked<'a>> {
-        let (address, tls) = self.certificates.address(url)?;
-        // Ping rarely, because an adapter closes a connection that pings too often, as etcd does.
-        let options = ChannelOptions {
-            keep_alive_interval: TIMEOUT,
-            keep_alive_timeout: TIMEOUT,
-            connect_timeout: CONNECT_TIMEOUT,
-            ..ChannelOptions::default()
-        };
-        let channel = channel(address.trim_end_matches('/'), Arc::new(TcpConnector::new(tls, true)?), &options)?;
+        let channel = self.channel(url)?;
         let token = self.log_in(channel.clone()).await?;
         let mut client = MaintenanceClient::new(channel.clone());
         let status = call(client.status(request(StatusRequest {}, &token))).await?;
@@ -127,8 +118,20 @@ impl Access {
         Ok(Asked { url, channel, cluster, revision, position, known })
     }
 
+    pub fn channel(&self, url: &str) -> anyhow::Result<Channel> {
+        let (address, tls) = self.certificates.address(url)?;
+        // Ping rarely, because an adapter closes a connection that pings too often, as etcd does.
+        let options = ChannelOptions {
+            keep_alive_interval: TIMEOUT,
+            keep_alive_timeout: TIMEOUT,
+            connect_timeout: CONNECT_TIMEOUT,
+            ..ChannelOptions::default()
+        };
+        Ok(channel(address.trim_end_matches('/'), Arc::new(TcpConnector::new(tls, true)?), &options)?)
+    }
+
     /// Returns a token, or `None` if there is no `--user` or authentication is not enabled.
-    async fn log_in(&self, channel: Channel) -> anyhow::Result<Option<AsciiMetadataValue>> {
+    pub async fn log_in(&self, channel: Channel) -> anyhow::Result<Option<AsciiMetadataValue>> {
         let Some(user) = &self.user else { return Ok(None) };
         let (name, password) = user.split_once(':').context("write --user as NAME:PASSWORD")?;
         let login = AuthenticateRequest { name: name.into(), password: password.into() };
@@ -160,7 +163,7 @@ impl Asked<'_> {
     }
 }
 
-fn request<T>(message: T, token: &Option<AsciiMetadataValue>) -> Request<T> {
+pub fn request<T>(message: T, token: &Option<AsciiMetadataValue>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {
         request.metadata_mut().insert("token", token.clone());
@@ -168,7 +171,7 @@ fn request<T>(message: T, token: &Option<AsciiMetadataValue>) -> Request<T> {
     request
 }
 
-async fn call<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> anyhow::Result<T> {
+pub async fn call<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> anyhow::Result<T> {
     Ok(timeout(TIMEOUT, answer).await.context("no answer")?.map_err(explain)?.into_inner())
 }
 

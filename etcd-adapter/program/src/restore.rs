@@ -69,7 +69,7 @@ pub struct Args {
     work: Work,
     #[command(flatten)]
     journal: JournalFlags,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "If the source is running adapters")]
     access: Access,
 }
 
