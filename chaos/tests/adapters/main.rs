@@ -23,3 +23,4 @@ mod space;
 #[path = "../support/adapters.rs"]
 mod support;
 mod terminal;
+mod tier_check;

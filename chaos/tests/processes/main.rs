@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod all_killed;
+mod capacity;
 mod failover;
 mod killed;
 mod last_copy;

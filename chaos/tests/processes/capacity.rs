@@ -1,0 +1,142 @@
+//! `etcd-adapter partitions` and `etcd-adapter tier` against running adapters.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use etcd_adapter::replica::partitions::{KUBERNETES_KEY, TABLE_KEY};
+use local_cluster::{Adapter, get, sibling_program};
+use proto::etcd::auth_client::AuthClient;
+use proto::etcd::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+
+use crate::support::{Client, Deployment, TIMEOUT, metric_value, wait_until};
+
+/// Runs a subcommand. Returns its output if it succeeds, and its error message otherwise.
+fn run_with(adapter: &Adapter, args: &str, input: &str) -> Result<String, String> {
+    let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
+    command.args(args.split(' ')).arg(format!("--endpoints={}", adapter.endpoint())).env_remove("ETCDCTL_USER");
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+fn run(adapter: &Adapter, args: &str) -> Result<String, String> {
+    run_with(adapter, args, "")
+}
+
+#[track_caller]
+fn assert_has(text: &str, part: &str) {
+    assert!(text.contains(part), "`{part}` is not in:\n{text}");
+}
+
+async fn stored(client: &mut Client) -> Option<String> {
+    client.get(TABLE_KEY).await.unwrap().map(|(value, _)| String::from_utf8(value.to_vec()).unwrap())
+}
+
+#[tokio::test]
+async fn only_a_valid_and_current_table_replaces_the_table() {
+    let deployment = Deployment::ephemeral().await;
+    let (adapter, mut client) = (&deployment.adapters[0], deployment.client(0));
+    client.put(KUBERNETES_KEY, "").await.unwrap();
+    let printed = run(adapter, "partitions table").unwrap();
+    assert_has(&printed, "/registry/events/");
+
+    let wrong = run_with(adapter, "partitions set -", &format!("{printed}acme lots /acme/\n")).unwrap_err();
+    assert_has(&wrong, &format!("line {}: write the quota", printed.lines().count() + 1));
+    assert_has(&run_with(adapter, "partitions set -", "").unwrap_err(), "no partition");
+    assert_has(&run_with(adapter, "partitions set -", "tier large\na 1MiB /a/").unwrap_err(), "tier set");
+    assert_eq!(stored(&mut client).await, None);
+
+    let edited = format!("{printed}# a tenant\nacme 1MiB /acme/\n");
+    run_with(adapter, "partitions set -", &edited).unwrap();
+    assert_has(&run_with(adapter, "partitions set -", &edited).unwrap(), "already");
+    run(adapter, "partitions put acme 4KiB").unwrap();
+    assert_has(&run_with(adapter, "partitions set -", &edited).unwrap_err(), "has changed since");
+    assert_has(&stored(&mut client).await.unwrap(), "/registry/events/\n# a tenant\nacme 4KiB /acme/\n");
+
+    client.put("/acme/large", vec![0; 4096]).await.unwrap();
+    let shown = run(adapter, "partitions").unwrap();
+    let line = shown.lines().find(|line| line.ends_with("acme FULL")).unwrap_or_else(|| panic!("{shown}"));
+    assert_eq!(line.split_whitespace().take(7).collect::<Vec<_>>(), ["4.0", "KiB", "4.0", "KiB", "101", "%", "1"]);
+
+    run(adapter, "partitions remove acme").unwrap();
+    assert!(!stored(&mut client).await.unwrap().contains("acme"));
+    run(adapter, "partitions reset").unwrap();
+    assert_eq!(stored(&mut client).await, None);
+    deployment.stop().await;
+}
+
+#[tokio::test]
+async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
+    let deployment = Deployment::on_a_journal(2).await;
+    let ([first, second], mut client) = ([0, 1].map(|number| &deployment.adapters[number]), deployment.client(0));
+    if !run(first, "tier").unwrap().contains("fit this adapter: small") {
+        assert_has(&run(first, "tier set small").unwrap_err(), "and needs");
+        return chaos::skipped("this machine is too small for any tier");
+    }
+    let table = "# ours\nacme default /acme/\n";
+    run_with(first, "partitions set -", table).unwrap();
+    run(first, "tier set small").unwrap();
+    assert_eq!(stored(&mut client).await.unwrap(), format!("tier small\n{table}"));
+    wait_until("the other adapter has the tier", async || {
+        let page = get(second.metrics_endpoint(), "/metrics", TIMEOUT).await.unwrap();
+        page.body.contains(r#"adapter_tier_usage_ratio{tier="small",dimension="apply"}"#)
+    })
+    .await;
+    assert_has(&run(second, "tier").unwrap(), "The tier is small.");
+    run(first, "partitions reset").unwrap();
+    assert_eq!(stored(&mut client).await.unwrap(), "tier small\n");
+    run(first, "tier unset").unwrap();
+    assert_eq!(stored(&mut client).await, None);
+
+    assert!(!second.stop(TIMEOUT).await);
+    assert_has(&run(first, "tier set small").unwrap_err(), "a2 cannot be asked");
+    assert_eq!(stored(&mut client).await, None);
+    assert_has(&run(first, "tier set small --skip=a2").unwrap(), "a2 was not checked");
+    assert_eq!(stored(&mut client).await.unwrap(), "tier small\n");
+    deployment.stop().await;
+}
+
+#[tokio::test]
+async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
+    use futures::{StreamExt, stream};
+    use proto::etcd::watch_client::WatchClient;
+    use proto::etcd::watch_request::RequestUnion;
+    use proto::etcd::{WatchCreateRequest, WatchRequest};
+
+    let deployment = Deployment::ephemeral().await;
+    let (adapter, mut client) = (&deployment.adapters[0], deployment.client(0));
+    client.put(TABLE_KEY, "tier small").await.unwrap();
+    let watchers = etcd_adapter::replica::partitions::TIERS[0].watchers as usize * 11 / 10;
+    let create = RequestUnion::CreateRequest(WatchCreateRequest { key: "k".into(), ..Default::default() });
+    let requests = stream::iter(vec![WatchRequest { request_union: Some(create) }; watchers]).chain(stream::pending());
+    let mut responses = WatchClient::new(client.channel.clone()).watch(requests).await.unwrap().into_inner();
+    for _ in 0..watchers {
+        assert!(responses.message().await.unwrap().unwrap().created);
+    }
+    let warns = async || metric_value(adapter, r#"adapter_trouble{trouble="tier-usage"}"#).await == 1;
+    wait_until("the adapter warns", warns).await;
+    assert_has(&run(adapter, "tier set small").unwrap_err(), "of the tier's watchers are in use");
+}
+
+#[tokio::test]
+async fn with_authentication_only_root_sees_the_partitions() {
+    let deployment = Deployment::ephemeral_with(|_| vec!["--bcrypt-cost=4".into()]).await;
+    let adapter = &deployment.adapters[0];
+    let mut auth = AuthClient::new(deployment.client(0).channel);
+    for name in ["root", "alice"] {
+        let user = AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+        auth.user_add(user).await.unwrap();
+    }
+    auth.user_grant_role(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await.unwrap();
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+
+    assert_has(&run(adapter, "partitions put acme 1MiB /acme/ --user=alice:secret").unwrap_err(), "--user root");
+    run(adapter, "partitions put acme 1MiB /acme/ --user=root:secret").unwrap();
+    assert_has(&run(adapter, "partitions --user=root:secret").unwrap(), "acme");
+    for address in [adapter.endpoint(), adapter.metrics_endpoint()] {
+        assert_eq!(get(address, "/adapter/capacity", TIMEOUT).await.unwrap().status, 403);
+    }
+    deployment.stop().await;
+}
