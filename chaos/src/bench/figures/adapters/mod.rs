@@ -12,10 +12,13 @@ mod memory;
 mod pages;
 mod scene;
 mod snapshot;
+mod tiers;
 mod tool;
 
 pub use scene::closed_loop;
 pub use tool::tool_puts;
+
+use etcd_adapter::replica::partitions::TIERS;
 
 use super::{Plan, Table};
 use scene::{ADAPTERS, side, wanted};
@@ -54,6 +57,12 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     if plan.wants(&flood::NAMES) {
         let result = flood::measure(plan, table).await;
         table.record_part("floods", result);
+    }
+    for tier in TIERS {
+        if plan.wants(&[&tiers::name(tier)]) {
+            let result = tiers::measure(plan, tier, table).await;
+            table.record_part(&format!("the tier {}", tier.name), result);
+        }
     }
     if plan.wants(&cold_start::NAMES) {
         let result = cold_start::measure(plan, table).await;
