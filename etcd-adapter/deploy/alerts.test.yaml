@@ -59,6 +59,43 @@ tests:
           {exp_labels: {severity: critical},
            exp_annotations: {summary: "no adapter answers: clients can neither read nor write"}}]}
 
+  - name: events are full from 5m on, and pods from 20m on
+    interval: 30s
+    input_series:
+      - {series: 'adapter_partition_bytes{job="etcd-adapter",instance="a1:2381",partition="events"}', values: 10x9 1000x50}
+      - {series: 'adapter_partition_quota_bytes{job="etcd-adapter",instance="a1:2381",partition="events"}', values: 1000x60}
+      - {series: 'adapter_partition_bytes{job="etcd-adapter",instance="a1:2381",partition="pods"}', values: 10x39 1100x20}
+      - {series: 'adapter_partition_quota_bytes{job="etcd-adapter",instance="a1:2381",partition="pods"}', values: 1000x60}
+    alert_rule_test:
+      - {eval_time: 5m30s, alertname: EtcdAdapterPartitionFull, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdAdapterPartitionFull, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: events, severity: warning},
+           exp_annotations: {summary: "a1:2381: the partition events refuses new keys"}}]}
+      - {eval_time: 21m, alertname: EtcdAdapterPartitionFull, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: events, severity: warning},
+           exp_annotations: {summary: "a1:2381: the partition events refuses new keys"}},
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: pods, severity: critical},
+           exp_annotations: {summary: "a1:2381: the partition pods refuses new keys"}}]}
+      - {eval_time: 15m, alertname: EtcdAdapterQuota, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: events, severity: warning},
+           exp_annotations: {summary: "a1:2381: 80 % of the quota of events is used"}}]}
+
+  - name: from 5m on, the writes are near the limit of the tier, and the table is invalid
+    interval: 30s
+    input_series:
+      - {series: 'adapter_tier_usage_ratio{job="etcd-adapter",instance="a1:2381",tier="small",dimension="writes"}', values: 0.2x9 0.75x40}
+      - {series: 'adapter_tier_usage_ratio{job="etcd-adapter",instance="a1:2381",tier="small",dimension="bytes"}', values: 0.69x50}
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a1:2381",trouble="partition-table"}', values: _x10 1x40}
+    alert_rule_test:
+      - {eval_time: 19m30s, alertname: EtcdAdapterTierUsage, exp_alerts: []}
+      - {eval_time: 20m, alertname: EtcdAdapterTierUsage, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", tier: small, dimension: writes, severity: warning},
+           exp_annotations: {summary: "a1:2381: 70 % of the tier small is used: writes"}}]}
+      - {eval_time: 4m, alertname: EtcdAdapterPartitionTable, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdAdapterPartitionTable, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: partition-table, severity: warning},
+           exp_annotations: {summary: "a1:2381: the partition table is invalid, and is ignored"}}]}
+
   - name: the quota of 2 MiB fills up from 5m on; the second adapter has none
     interval: 30s
     input_series:

@@ -35,10 +35,28 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }}: serializable reads are {{ $value | humanizeDuration }} old"}
       - alert: EtcdAdapterQuota
-        expr: etcd_mvcc_db_total_size_in_bytes{job="etcd-adapter"} / (etcd_server_quota_backend_bytes > 0) > 0.8
+        expr: >-
+          etcd_mvcc_db_total_size_in_bytes{job="etcd-adapter"} / (etcd_server_quota_backend_bytes > 0) > 0.8
+          or adapter_partition_bytes / adapter_partition_quota_bytes > 0.8
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }}: 80 % of the quota is used"}
+        annotations:
+          summary: "{{ $labels.instance }}: 80 % of the quota {{ with $labels.partition }}of {{ . }} {{ end }}is used"
+      - alert: EtcdAdapterPartitionFull
+        expr: adapter_partition_bytes >= adapter_partition_quota_bytes
+        for: 1m
+        # Kubernetes works without new events.
+        labels: {severity: '{{ if eq $labels.partition "events" }}warning{{ else }}critical{{ end }}'}
+        annotations: {summary: "{{ $labels.instance }}: the partition {{ $labels.partition }} refuses new keys"}
+      - alert: EtcdAdapterPartitionTable
+        expr: adapter_trouble{trouble="partition-table"} > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: the partition table is invalid, and is ignored"}
+      - alert: EtcdAdapterTierUsage
+        expr: adapter_tier_usage_ratio >= 0.7
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: 70 % of the tier {{ $labels.tier }} is used: {{ $labels.dimension }}"}
       - alert: EtcdAdapterNoStandby
         # Silent while the journal is unreachable: then no adapter can be a standby, and EtcdAdapterNoJournal fires.
         expr: adapter_standby_adapters == 0 and etcd_server_has_leader == 1

@@ -127,6 +127,12 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     cluster.nodes()[..2].iter().for_each(|node| node.start().unwrap());
     prometheus.expect_firing("all nodes are back", &[]).await;
 
+    client.put(put("/etcd-adapter/partitions", b"tier small\nflood 1KiB /flood/".to_vec())).await.unwrap();
+    client.put(put("/flood/one", vec![7; 1024])).await.unwrap();
+    prometheus.expect_firing("a partition is full", &["EtcdAdapterPartitionFull", "EtcdAdapterQuota"]).await;
+    // A rate needs two samples of the partitions' new series.
+    sleep(Duration::from_secs(2)).await;
+
     prometheus.check_dashboards().await;
 }
 
