@@ -33,6 +33,7 @@ use crate::replica::boot::progress::Step;
 use crate::replica::boot::{CannotContinue, Record, Replaced};
 use crate::replica::env::Env;
 use crate::replica::linearizable::Shorter;
+use crate::replica::nodes::Nodes;
 use crate::replica::proposal::EndReason;
 use crate::replica::{Background, Process, Replica, boot, name};
 use etcd_state::command::Command;
@@ -341,11 +342,11 @@ impl Adapter {
 }
 
 /// Whether the error is final, so that this adapter must stay down. That is the case if another adapter has taken this
-/// adapter's name, or if this adapter was removed from the members. A restart would either fail again or take the name
+/// adapter's name, or if the members do not include this adapter. A restart would either fail again or take the name
 /// away from the other adapter.
 pub fn is_for_good(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(EndReason::Replaced))
-        || matches!(error.downcast_ref(), Some(Fatal::Removed))
+        || matches!(error.downcast_ref(), Some(Fatal::Removed | Fatal::NoMember(_)))
         || error.is::<name::InUse>()
 }
 
@@ -401,13 +402,14 @@ async fn begin(
     let process = Process { config, env, metrics: &health.metrics, memory, progress: &health.progress, stop };
     let mut refused = None;
     let (record, (replica, mut background)) = loop {
-        let Found { journal, description } =
+        let Found { journal, description, cluster } =
             wait_for_journal(&finder, refused.take(), process, health, listeners).await?;
         let (record, tried) = (Record::of(&description), description.clone());
         let wrapped = env.wrap_journal.as_ref().map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
+        let nodes = cluster.map(|cluster| Arc::new(Nodes::new(cluster, journal.clone(), config)));
         let started = tokio::select! {
             biased;
-            started = Replica::start(wrapped, description, process) => started,
+            started = Replica::start(wrapped, description, nodes, process) => started,
             () = finder.lost(&*journal, &health.progress) => continue,
         };
         match started.map_err(anyhow::Error::downcast::<CannotContinue>) {

@@ -1,17 +1,19 @@
 //! etcd's Cluster service, the membership API. The members are the adapters that have run at some time, plus those that
-//! an operator has added.
+//! an operator has added. [`crate::replica::nodes`] explains the order of the changes for a member that has a node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use proto::Position;
 use proto::etcd::cluster_server::Cluster;
 use proto::etcd::*;
+use proto::{NodeId, Position};
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::{Shared, answer_of, status, unexpected};
 use crate::auth::Credentials;
+use crate::replica::nodes::NotRemoved;
 use etcd_state::command::Command;
 use etcd_state::mvcc::{Answer, Member as StateMember};
 
@@ -22,6 +24,8 @@ const LIVE_WITHIN: Duration = Duration::from_secs(3);
 /// and states how far its sender had applied the journal. The lag is the distance from that applied position to the
 /// report's own position. The limit is not 0, because some entries are in flight at any moment.
 const BEHIND_MAX: u64 = 1000;
+/// How long a promotion waits for the member's node to catch up, and then to get its vote. kubeadm allows a call 2 s.
+const NODE_WAIT_MAX: Duration = Duration::from_millis(900);
 
 /// The metric labels for refused promotions: the error texts that clients get, or `other`.
 pub const NOT_PROMOTED: [&str; 4] =
@@ -115,11 +119,39 @@ impl ClusterService {
     async fn promote(&self, client: &Credentials, id: u64) -> Result<Vec<Member>, Status> {
         self.0.check_root(client).await?;
         self.0.confirm().await?;
-        if self.may_be_promoted(id) {
-            Ok(self.change(client, Command::MemberPromote { id }, 0).await?.1)
-        } else {
-            Err(status::LEARNER_NOT_READY.into())
+        if !self.may_be_promoted(id) {
+            return Err(status::LEARNER_NOT_READY.into());
         }
+        let node = self.0.replica.view.with_state(|state| state.member(id).filter(|member| member.learner)?.node);
+        let node = node.zip(self.0.replica.nodes.as_ref());
+        if let Some((node, nodes)) = node
+            && timeout(NODE_WAIT_MAX, nodes.has_caught_up(node)).await != Ok(true)
+        {
+            return Err(status::LEARNER_NOT_READY.into());
+        }
+        let (_, members) = self.change(client, Command::MemberPromote { id }, 0).await?;
+        if let Some((node, nodes)) = node {
+            // The member promotes its node by itself, also after this wait.
+            let _ = timeout(NODE_WAIT_MAX, nodes.wait_for_vote(node)).await;
+        }
+        Ok(members)
+    }
+
+    /// Takes the member's node out of the journal, and returns it. Returns `None` for a member without a node.
+    async fn remove_node(&self, id: u64) -> Result<Option<NodeId>, Status> {
+        let replica = &self.0.replica;
+        let (member, any_node) = replica
+            .view
+            .with_state(|state| (state.member(id).cloned(), state.members().any(|member| member.node.is_some())));
+        let (Some(member), Some(nodes), true) = (member, &replica.nodes, any_node) else { return Ok(None) };
+        let Err(error) = nodes.remove(&member, self.0.config.limits.request_timeout()).await else {
+            return Ok(member.node);
+        };
+        tracing::warn!(member = %format_args!("{id:x}"), "the member is not removed: {error}");
+        Err(match error {
+            NotRemoved::Refused(_) => status::UNHEALTHY.into(),
+            NotRemoved::Timeout => status::TIMEOUT.into(),
+        })
     }
 
     /// Proposes a change of the members. `bytes` is the length of the request.
@@ -170,10 +202,12 @@ impl Cluster for ClusterService {
         let client = Credentials::of(&request);
         let id = request.into_inner().id;
         self.0.check_root(&client).await?;
+        self.0.confirm().await?;
         if self.is_the_last(id) {
             return Err(status::NOT_ENOUGH_STARTED.into());
         }
-        let (_, members) = self.change(&client, Command::MemberRemove { id, node: None }, 0).await?;
+        let node = self.remove_node(id).await?;
+        let (_, members) = self.change(&client, Command::MemberRemove { id, node }, 0).await?;
         Ok(Response::new(MemberRemoveResponse { header: self.header(), members }))
     }
 

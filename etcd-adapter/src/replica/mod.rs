@@ -1,7 +1,7 @@
 //! This adapter's copy of the journal's state: the [`Replica`]. `start.rs` starts it, and wires its parts together.
 //!
 //! At its start, an adapter opens a store and applies the entries that the store lacks ([`boot`]), and takes its
-//! [`name`].
+//! [`name`]. In the program `etcd`, [`nodes`] keeps the journal's nodes in agreement with the members.
 //!
 //! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the [`store`]. Reads use
 //! the [`view`]. A [`linearizable`] read first waits until this adapter has applied the journal up to its tail.
@@ -21,6 +21,7 @@ pub mod env;
 pub mod lease_clock;
 pub mod linearizable;
 pub mod name;
+pub mod nodes;
 pub mod partitions;
 mod periodic_tasks;
 pub mod proposal;
@@ -71,6 +72,8 @@ pub struct Replica {
     pub(crate) cluster_id: u64,
     /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello` entry is applied.
     pub member_id: OnceLock<u64>,
+    /// `None` unless the journal is on nodes that this adapter has found itself.
+    pub(crate) nodes: Option<Arc<nodes::Nodes>>,
     pub view: View,
     pub proposer: Proposer,
     pub partitions: Partitions,

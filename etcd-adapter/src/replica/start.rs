@@ -21,6 +21,7 @@ use super::env::{Drive, Env, Worker};
 use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
+use super::nodes::Nodes;
 use super::partitions::{Defaults, Partitions, Refresh};
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied, watch_journal,
@@ -35,7 +36,8 @@ use crate::failover::served;
 use crate::memory::Budget;
 use crate::metrics::Metrics;
 use crate::process::tasks::Tasks;
-use etcd_state::command::StatusReport;
+use etcd_state::command::{HelloNode, StatusReport};
+use etcd_state::mvcc::{Member, State};
 
 /// Timeout at startup for appending the status report which announces that this adapter is serving.
 const REPORT_MAX: Duration = Duration::from_secs(2);
@@ -73,6 +75,7 @@ impl Replica {
     pub async fn start(
         journal: Arc<dyn Journal>,
         description: Description,
+        nodes: Option<Arc<Nodes>>,
         process: Process<'_>,
     ) -> anyhow::Result<(Arc<Replica>, Background)> {
         let Process { config, env, metrics, progress, stop, .. } = process;
@@ -94,10 +97,18 @@ impl Replica {
             replayed.applier.view.with_state(|state| boot::check_policy(&replayed.description, state))?;
         }
         boot::record(config, env, &replayed.description)?;
+        let own_node = config.node.zip(nodes.clone());
+        let hello_node = match &own_node {
+            Some((own, nodes)) => Some(nodes.enter(*own, config, &replayed.applier.view).await?),
+            None => None,
+        };
         let (identity, current) = take_name(config, env, &replayed.applier.view, &*replayed.journal).await?;
 
-        let (replica, proposals) = Replica::new(&mut replayed, identity, current, partitions, process);
-        let replica = Arc::new(replica);
+        let (replica, proposals) = Replica::new(&mut replayed, identity, hello_node, current, partitions, process);
+        let replica = Arc::new(Replica { nodes, ..replica });
+        if let Some((own, nodes)) = own_node {
+            background.tasks.until_stop(nodes.follow(own, replica.view.clone()));
+        }
         background.write_checkpoints(&replica, &replayed, process);
         let mut has_joined = replica.subscribe(&mut replayed.applier);
         background.follow_journal(&replica, replayed, proposals, process);
@@ -119,7 +130,7 @@ impl Replica {
     pub async fn offline(process: Process<'_>, tasks: &mut Tasks) -> anyhow::Result<Option<Arc<Replica>>> {
         let Process { config, env, .. } = process;
         let Some((record, store, state)) = boot::open_offline(config, env).await? else { return Ok(None) };
-        let (cluster_id, member) = (state.cluster(), state.member_named(&config.name).map(|member| member.id));
+        let (cluster_id, member) = (state.cluster(), own_member(config, &state).map(|member| member.id));
         // The replica's parts need a journal, but never use this one, because their tasks do not run.
         let journal: Arc<dyn Journal> = Arc::new(MemoryJournal::new(record.name));
         // The store of a killed adapter lacks entries that its clients have seen. Status shows that as the tail.
@@ -135,7 +146,7 @@ impl Replica {
             store_space: None,
         };
         let (replica, _) =
-            Replica::new(&mut replayed, Identity::default(), Position::NONE, Partitions::default(), process);
+            Replica::new(&mut replayed, Identity::default(), None, Position::NONE, Partitions::default(), process);
         let member_id = OnceLock::from(member.unwrap_or_default());
         let replica = Replica { journal_key: record.identity.key, member_id, is_offline: true, ..replica };
         replica.proposer.stop();
@@ -160,6 +171,7 @@ impl Replica {
     fn new(
         replayed: &mut ReplayedReplica,
         identity: Identity,
+        node: Option<HelloNode>,
         current: Position,
         partitions: Partitions,
         process: Process<'_>,
@@ -170,6 +182,7 @@ impl Replica {
         let self_description = SelfDescription {
             name: config.name.clone(),
             identity,
+            node,
             peer_urls: config.peer_urls.clone(),
             client_urls: config.client_urls.clone(),
         };
@@ -210,6 +223,7 @@ impl Replica {
             journal_key: boot::journal_key(description),
             cluster_id: *cluster_id,
             member_id: OnceLock::new(),
+            nodes: None,
             reads: ReadConfirmation::new(proposer.clone(), view.applied(), *tail, timeout),
             hub: Hub::new(view.clone(), memory.watches.clone()),
             view,
@@ -234,6 +248,7 @@ impl Replica {
         let replica = self.clone();
         applier.notify(Subscribers {
             name: self.config.name.clone(),
+            node: self.config.node.map(|node| node.id),
             proposer: self.proposer.clone(),
             reads: self.reads.clone(),
             hub: self.hub.clone(),
@@ -346,6 +361,10 @@ async fn clear_if_full(config: &Config, partitions: &Partitions, replayed: &mut 
     Ok(())
 }
 
+fn own_member<'a>(config: &Config, state: &'a State) -> Option<&'a Member> {
+    state.member_of(&config.name, config.node.map(|node| node.id))
+}
+
 /// Waits until no other adapter uses this adapter's name. Returns this adapter's identity, and the producer that holds
 /// the name now, or `Position::NONE`.
 async fn take_name(
@@ -356,7 +375,7 @@ async fn take_name(
 ) -> anyhow::Result<(Identity, Position)> {
     let identity = boot::identity(config, env).context("cannot store this adapter's identity in the data directory")?;
     let holder = view.with_state(|state| {
-        let producer = state.member_named(&config.name)?.producer?;
+        let producer = own_member(config, state)?.producer?;
         Some((producer, state.producer(producer)?.nonce))
     });
     if let Some((producer, _)) = holder.filter(|(_, nonce)| !identity.drew(*nonce)) {
@@ -372,8 +391,7 @@ async fn take_name(
 async fn hello_is_late(replica: &Replica) {
     loop {
         tokio::time::sleep(HELLO_MAX).await;
-        let member_id =
-            replica.view.with_state(|state| state.member_named(&replica.config.name).map(|member| member.id));
+        let member_id = replica.view.with_state(|state| own_member(&replica.config, state).map(|member| member.id));
         if let Some(member) = member_id {
             replica.member_id.get_or_init(|| member);
             tracing::warn!("serving reads only, because the journal has not accepted this adapter's hello yet");

@@ -10,6 +10,7 @@ mod generate;
 mod golden;
 mod held;
 mod model;
+mod nodes;
 mod producers;
 mod recorded;
 mod replica;

@@ -29,7 +29,7 @@ fn hello(name: &str, nonce: u64, replaces: Position) -> EntryBody {
     })
 }
 
-fn entry(producer: Position, seq: u64, commands: Vec<Command>) -> EntryBody {
+pub fn entry(producer: Position, seq: u64, commands: Vec<Command>) -> EntryBody {
     EntryBody { producer, seq, level: 1, status_report: None, commands, callers: vec![] }
 }
 
@@ -37,12 +37,12 @@ fn put(key: u8) -> Command {
     Command::Put(Put { key: vec![b'k', key].into(), ..Put::default() })
 }
 
-fn run(state: &mut State, body: &EntryBody) -> Applied {
+pub fn run(state: &mut State, body: &EntryBody) -> Applied {
     let position = state.applied();
     apply(state, position, body, &NoValues).unwrap()
 }
 
-fn only(applied: Applied) -> Result<Answer, Refusal> {
+pub fn only(applied: Applied) -> Result<Answer, Refusal> {
     assert_eq!((applied.outcome, applied.replies.len()), (Outcome::Taken, 1));
     applied.replies.into_iter().next().unwrap().result
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use journal_client::{Journal, Run, TailEntry, TailError};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
-use proto::{Position, Trouble};
+use proto::{NodeId, Position, Trouble};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
@@ -79,9 +79,19 @@ pub enum Fatal {
     Gap { start: Position, applied: Position },
     #[error("this member was removed from the cluster")]
     Removed,
+    /// The member list has no place for this adapter.
+    #[error(transparent)]
+    NoMember(Refusal),
     /// The store must be dropped and rebuilt from the journal.
     #[error("this adapter's state at {position} differs from that of other adapters")]
     Diverged { position: Position },
+}
+
+impl Fatal {
+    /// The end of an adapter whose `Hello` is refused for good.
+    pub fn of_hello(refusal: Refusal) -> Fatal {
+        if refusal == Refusal::HelloRemoved { Fatal::Removed } else { Fatal::NoMember(refusal) }
+    }
 }
 
 /// The apply task's status, for health checks and metrics.
@@ -117,6 +127,7 @@ pub type SharedApplyStatus = Arc<Mutex<ApplyStatus>>;
 /// at its start, apply has no subscribers.
 pub struct Subscribers {
     pub name: String,
+    pub node: Option<NodeId>,
     pub proposer: Proposer,
     pub reads: ReadConfirmation,
     pub hub: Hub,
@@ -574,7 +585,8 @@ impl Applier {
         let ended = self.own.filter(|own| applied.ended.contains(own));
         if let [Command::Hello(hello)] = &body.commands[..]
             && body.producer == Position::NONE
-            && hello.name == subscribers.name
+            && hello.node.as_ref().map(|node| node.id) == subscribers.node
+            && (subscribers.node.is_some() || hello.name == subscribers.name)
         {
             match applied.replies.first().map(|reply| &reply.result) {
                 Some(Ok(Answer::Hello { member })) => {
@@ -589,12 +601,14 @@ impl Applier {
                     }
                     own_entries.push(AppliedEntry::Started { nonce: hello.nonce, position: applied.position });
                 }
-                Some(Err(Refusal::HelloRemoved)) if subscribers.proposer.has_sent_hello(hello.nonce) => {
-                    return Err(Fatal::Removed);
+                Some(Err(refusal @ (Refusal::HelloRemoved | Refusal::HelloLostData(_) | Refusal::HelloNotAdded)))
+                    if subscribers.proposer.has_sent_hello(hello.nonce) =>
+                {
+                    return Err(Fatal::of_hello(refusal.clone()));
                 }
                 _ => {
                     let state = self.state.read();
-                    let current = state.member_named(&hello.name).and_then(|member| member.producer);
+                    let current = state.member_of(&hello.name, subscribers.node).and_then(|member| member.producer);
                     own_entries
                         .push(AppliedEntry::Refused { nonce: hello.nonce, current: current.unwrap_or(Position::NONE) });
                 }

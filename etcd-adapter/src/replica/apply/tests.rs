@@ -29,6 +29,7 @@ fn subscribers(proposer: &Proposer) -> Subscribers {
     let answer = Tail { start: Position(1), tail: Position(1), term: 1 };
     Subscribers {
         name: "a".into(),
+        node: None,
         proposer: proposer.clone(),
         reads: ReadConfirmation::new(proposer.clone(), Position(1), answer, TIMEOUT),
         hub: Hub::new(applier(Arc::new(Memory::new())).view.clone(), crate::memory::Pool::new(usize::MAX)),

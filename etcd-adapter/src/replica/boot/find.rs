@@ -73,6 +73,8 @@ pub enum Finder {
 pub struct Found {
     pub journal: Arc<dyn Journal>,
     pub description: Description,
+    /// The client that `journal` uses, unless the journal was given.
+    pub cluster: Option<Cluster>,
 }
 
 impl Finder {
@@ -142,11 +144,13 @@ impl Finder {
 
     async fn latest(&self, own: Option<&JournalIdentity>) -> Result<Found, Error> {
         match self {
-            Finder::Given(journal) => Ok(Found { journal: journal.clone(), description: journal.describe().await? }),
+            Finder::Given(journal) => {
+                Ok(Found { journal: journal.clone(), description: journal.describe().await?, cluster: None })
+            }
             Finder::Cluster(nodes) => {
                 let (cluster, source) = &**nodes;
                 let (journal, description) = cluster.latest(&source.name, own).await?;
-                Ok(Found { journal: Arc::new(journal), description })
+                Ok(Found { cluster: Some(journal.cluster()), journal: Arc::new(journal), description })
             }
         }
     }

@@ -212,6 +212,10 @@ pub async fn open_offline(config: &Config, env: &Env) -> anyhow::Result<Option<(
 
 /// The identity, which distinguishes this adapter after a restart from a different adapter with the same name.
 pub fn identity(config: &Config, env: &Env) -> std::io::Result<Identity> {
+    // The node's directory is locked, and outlasts a store on a tmpfs.
+    if let Some(node) = config.node {
+        return Ok(Identity(node.id.0 as u32));
+    }
     let drawn = Identity(env.random.next() as u32);
     match &config.source {
         Source::Ephemeral => Ok(drawn),

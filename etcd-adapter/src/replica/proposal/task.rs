@@ -23,7 +23,7 @@ use super::{
 };
 use crate::metrics::Metrics;
 use crate::replica::name::Identity;
-use etcd_state::command::{self, EntryBody, Hello, StatusReport};
+use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
 
 /// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on entries. A single
 /// command may be larger.
@@ -52,6 +52,7 @@ const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
 pub struct SelfDescription {
     pub name: String,
     pub identity: Identity,
+    pub node: Option<HelloNode>,
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
 }
@@ -143,7 +144,7 @@ impl Proposals {
     pub(crate) fn for_tests(journal: Arc<dyn Journal>) -> (Proposer, Proposals) {
         let identity = Identity::default();
         let description =
-            SelfDescription { name: "a".into(), identity, peer_urls: Vec::new(), client_urls: Vec::new() };
+            SelfDescription { name: "a".into(), identity, node: None, peer_urls: Vec::new(), client_urls: Vec::new() };
         let status_report = || StatusReport {
             applied: Position(1),
             hash: 0,
@@ -374,7 +375,7 @@ impl Proposals {
             nonce,
             replaces: outbox.current(),
             level: command::LEVEL,
-            node: None,
+            node: self.description.node.clone(),
         };
         tracing::info!(replaces = %hello.replaces, "sending Hello to begin a producer");
         self.hello = Some(Entry::urgent(command::encode(&EntryBody::hello(hello))));

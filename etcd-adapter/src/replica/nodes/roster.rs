@@ -1,0 +1,170 @@
+//! The journal's list of nodes, and the next change that makes it agree with a member's record. This file does no I/O.
+
+use etcd_state::mvcc::Member;
+use journal_client::transport::check_address;
+use journal_client::{Change, NodeStatus};
+use proto::NodeId;
+
+/// The nodes that the catalogue lists.
+#[derive(Debug, Clone, Default)]
+pub struct Roster {
+    pub nodes: Vec<Node>,
+    /// A change of the nodes is under way. Until it ends, an unlisted node may still vote in some Raft groups.
+    pub is_changing: bool,
+}
+
+#[derive(Debug, Clone)]
+pub struct Node {
+    pub id: NodeId,
+    pub address: String,
+    pub votes: bool,
+    /// The program `etcd` runs this node. It names its nodes after their addresses, and the name of a
+    /// `journal-server` cannot contain a colon.
+    pub is_of_member: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    Done,
+    /// Wait for the change that is under way.
+    Wait,
+    Ask(Change),
+}
+
+impl Roster {
+    pub fn of(status: &NodeStatus) -> Roster {
+        let nodes = status.members.iter().map(|member| Node {
+            id: NodeId(member.node_id),
+            address: member.address.clone(),
+            votes: member.role == "voter",
+            is_of_member: member.name.contains(':'),
+        });
+        Roster { nodes: nodes.collect(), is_changing: status.change_position != 0 }
+    }
+
+    pub fn node(&self, id: NodeId) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// The members' nodes that vote, each with a peer URL of this scheme. A node that joined is among them only after
+    /// it has got its record, so naming it as a founder changes nothing.
+    pub fn founders(&self, scheme: &str) -> Vec<(NodeId, String)> {
+        let voters = self.nodes.iter().filter(|node| node.votes && node.is_of_member);
+        voters.map(|node| (node.id, format!("{scheme}://{}", node.address))).collect()
+    }
+
+    /// The step that adds the node at `address` as a learner, before any record names it.
+    pub fn to_join(&self, id: NodeId, address: &str) -> Step {
+        match (self.node(id), self.learner_at(address)) {
+            (Some(_), _) => Step::Done,
+            (None, _) if self.is_changing => Step::Wait,
+            // An earlier node at this address was added, and was wiped before it got its record.
+            (None, Some(earlier)) => Step::Ask(Change::Remove { node: earlier.id }),
+            (None, None) => Step::Ask(Change::AddLearner { address: address.to_owned() }),
+        }
+    }
+
+    /// The step that gives a member's node the address and the vote of its record. It never adds the node, because a
+    /// node that has a record and is not listed was removed.
+    pub fn to_match(&self, member: &Member) -> Step {
+        let Some(node) = member.node.and_then(|id| self.node(id)) else { return self.unless_changing() };
+        let has_moved =
+            !member.peer_urls.iter().any(|url| url.split_once("://").is_some_and(|it| it.1 == node.address));
+        match member.address().filter(|address| has_moved && check_address(address).is_ok()) {
+            Some(address) => Step::Ask(Change::SetAddress { node: node.id, address: address.to_owned() }),
+            None if !member.learner && !node.votes => Step::Ask(Change::Promote { node: node.id }),
+            None => self.unless_changing(),
+        }
+    }
+
+    /// The step that takes a member's node out of the journal. After `Done`, the record may be removed.
+    pub fn to_remove(&self, member: &Member) -> Step {
+        match member.node {
+            Some(node) if self.node(node).is_some() => Step::Ask(Change::Remove { node }),
+            Some(_) => self.unless_changing(),
+            None => match member.address().and_then(|address| self.learner_at(address)) {
+                Some(joining) => Step::Ask(Change::Remove { node: joining.id }),
+                None => Step::Done,
+            },
+        }
+    }
+
+    fn learner_at(&self, address: &str) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.address == address && !node.votes && node.is_of_member)
+    }
+
+    fn unless_changing(&self) -> Step {
+        if self.is_changing { Step::Wait } else { Step::Done }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: NodeId = NodeId(2);
+
+    /// A voter at `a:1`, and these nodes at `b:1`, each with whether it votes.
+    fn roster(at_b: &[(NodeId, bool)], is_changing: bool) -> Roster {
+        let node = |id, address: &str, votes| Node { id, address: address.into(), votes, is_of_member: true };
+        let at_b = at_b.iter().map(|(id, votes)| node(*id, "b:1", *votes));
+        Roster { nodes: [node(NodeId(1), "a:1", true)].into_iter().chain(at_b).collect(), is_changing }
+    }
+
+    fn member(urls: &[&str], learner: bool) -> Member {
+        let peer_urls = urls.iter().map(|url| (*url).to_owned()).collect();
+        Member { peer_urls, learner, node: Some(OWN), ..Member::default() }
+    }
+
+    #[test]
+    fn a_node_joins_once_and_replaces_only_a_learner() {
+        let (add, earlier) = (Step::Ask(Change::AddLearner { address: "b:1".into() }), NodeId(9));
+        assert_eq!(roster(&[], false).to_join(OWN, "b:1"), add);
+        assert_eq!(roster(&[], true).to_join(OWN, "b:1"), Step::Wait);
+        assert_eq!(roster(&[(OWN, false)], true).to_join(OWN, "b:1"), Step::Done);
+        assert_eq!(roster(&[(earlier, false)], false).to_join(OWN, "b:1"), Step::Ask(Change::Remove { node: earlier }));
+        assert_eq!(roster(&[(earlier, true)], false).to_join(OWN, "b:1"), add);
+    }
+
+    #[test]
+    fn a_node_is_promoted_only_after_its_member() {
+        let (learner, voter) = (member(&["https://b:1"], true), member(&["https://b:1"], false));
+        assert_eq!(roster(&[(OWN, false)], false).to_match(&learner), Step::Done);
+        assert_eq!(roster(&[(OWN, false)], false).to_match(&voter), Step::Ask(Change::Promote { node: OWN }));
+        assert_eq!(roster(&[(OWN, true)], true).to_match(&voter), Step::Wait);
+        assert_eq!(roster(&[(OWN, true)], false).to_match(&voter), Step::Done);
+    }
+
+    #[test]
+    fn a_removed_node_is_never_added_again() {
+        let voter = member(&["https://b:1"], false);
+        assert_eq!(roster(&[], true).to_match(&voter), Step::Wait);
+        assert_eq!(roster(&[], false).to_match(&voter), Step::Done);
+    }
+
+    #[test]
+    fn a_node_moves_only_if_no_peer_url_has_its_address() {
+        let step = |urls| roster(&[(OWN, true)], false).to_match(&member(urls, false));
+        assert_eq!(step(&["https://c:1"]), Step::Ask(Change::SetAddress { node: OWN, address: "c:1".into() }));
+        assert_eq!(step(&["https://c:1", "http://b:1"]), Step::Done);
+        assert_eq!(step(&["unix:///run/peer"]), Step::Done);
+    }
+
+    #[test]
+    fn a_record_goes_only_after_its_node_has_left_every_group() {
+        let (voter, remove) = (member(&["https://b:1"], false), Step::Ask(Change::Remove { node: OWN }));
+        assert_eq!(roster(&[(OWN, true)], true).to_remove(&voter), remove);
+        assert_eq!(roster(&[], true).to_remove(&voter), Step::Wait);
+        assert_eq!(roster(&[], false).to_remove(&voter), Step::Done);
+        let unstarted = Member { node: None, ..voter };
+        assert_eq!(roster(&[(OWN, false)], false).to_remove(&unstarted), remove);
+        assert_eq!(roster(&[(OWN, true)], true).to_remove(&unstarted), Step::Done);
+    }
+
+    #[test]
+    fn learners_and_separate_nodes_are_no_founders() {
+        let mut roster = roster(&[(OWN, false), (NodeId(3), true)], false);
+        roster.nodes[2].is_of_member = false;
+        assert_eq!(roster.founders("https"), [(NodeId(1), "https://a:1".to_owned())]);
+    }
+}
