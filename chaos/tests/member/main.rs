@@ -5,6 +5,9 @@
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
+mod changes;
+mod grow;
+mod operator;
 mod stock;
 mod support;
 mod takeover;

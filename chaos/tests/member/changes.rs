@@ -1,0 +1,213 @@
+//! Members are added, promoted, moved and removed while clients write.
+
+use journal_client::Change;
+use local_cluster::members::{Member, MemberOptions, Members, Program};
+use proto::NodeId;
+use proto::etcd::kv_client::KvClient;
+use proto::etcd::maintenance_client::MaintenanceClient;
+use proto::etcd::{MemberPromoteRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest};
+
+use crate::operator::*;
+use crate::support::stock;
+
+const REMOVED: &str = "this member was removed from the cluster";
+
+async fn start(count: usize) -> Members {
+    Members::start(MemberOptions { count, ..Default::default() }, Program::Ours).await.unwrap()
+}
+
+/// `kubeadm reset` wipes the machine as soon as the member is not listed, whatever became of its call.
+async fn reset(leaving: &Member, id: u64, staying: &Member) {
+    let ask = async {
+        loop {
+            let _ = try_remove(leaving, id).await;
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    };
+    let unlisted = staying.wait_until("without the member", async || is_unlisted(staying, id).await);
+    tokio::select! {
+        biased;
+        unlisted = unlisted => unlisted.unwrap(),
+        () = ask => {}
+    }
+    leaving.wipe().unwrap();
+}
+
+/// With kubeadm's TLS. The oldest members leave, so each removal also moves the leaders.
+#[tokio::test]
+async fn kubeadm_grows_a_cluster_to_three_and_shrinks_it_to_one() {
+    let mut members = Members::start(MemberOptions { tls: true, ..Default::default() }, Program::Ours).await.unwrap();
+    let (first, mut writer) = (members[0].clone(), members.writer().unwrap());
+    let first_id = listed_id(&first).await;
+    let (second, second_id) = join(&mut members, &first, &mut writer).await;
+    let (third, third_id) = join(&mut members, &second, &mut writer).await;
+    wait_for_voters(&[&first, &second, &third]).await;
+    wait_for_id(&second, second_id).await;
+    wait_for_id(&third, third_id).await;
+
+    reset(&first, first_id, &third).await;
+    reset(&second, second_id, &third).await;
+    writer.wait_for_write(&third).await.unwrap();
+    wait_for_voters(&[&third]).await;
+    let last = try_remove(&third, third_id).await.unwrap_err();
+    assert_eq!(last.message(), "etcdserver: re-configuration failed due to not enough started members");
+    third.kill9();
+    third.start(Program::Ours).unwrap();
+    writer.check(&[third]).await.unwrap();
+}
+
+/// Cluster API adds a machine, moves the leadership to it, and removes an old machine at once.
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn cluster_api_replaces_the_leader_of_one_and_of_three() {
+    for count in [1, 3] {
+        let mut members = start(count).await;
+        let (first, mut writer) = (members[0].clone(), members.writer().unwrap());
+        let (new, new_id) = join(&mut members, &first, &mut writer).await;
+        let old_id = status(&first).await.leader;
+        let name = list(&first).await.unwrap().into_iter().find(|member| member.id == old_id).unwrap().name;
+        let (old, staying): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.name() == name);
+        let mut maintenance = MaintenanceClient::new(old[0].channel().unwrap());
+        // On a busy machine, the call may time out, or another adapter may take the leadership first.
+        let moved = async || match maintenance.move_leader(MoveLeaderRequest { target_id: new_id }).await {
+            Err(status) if status.code() == tonic::Code::Unavailable => false,
+            Err(status) if status.message() == "etcdserver: not leader" => true,
+            answer => answer.map(|_| true).unwrap(),
+        };
+        old[0].wait_until("moving the leadership", moved).await.unwrap();
+        remove(&new, old_id).await;
+
+        assert!(old[0].wait_end().await.unwrap().success(), "etcd exits with 0, so that systemd leaves it stopped");
+        assert!(old[0].log_text().contains(REMOVED));
+        wait_for_voters(&staying.iter().collect::<Vec<_>>()).await;
+        old[0].start(Program::Ours).unwrap();
+        assert!(!old[0].wait_end().await.unwrap().success());
+        assert_eq!(old[0].log_text().matches(REMOVED).count(), 2);
+        writer.check(&staying).await.unwrap();
+    }
+}
+
+/// Unlike in etcd, a voter that never starts does not cost a cluster of one its majority.
+#[tokio::test]
+async fn a_join_can_be_given_up_at_each_step() {
+    let mut members = start(1).await;
+    let (first, writer) = (members[0].clone(), members.writer().unwrap());
+    let new = members.add().unwrap();
+    new.start(Program::Ours).unwrap();
+    assert!(!new.wait_end().await.unwrap().success());
+    assert!(new.log_text().contains("run `etcdctl member add` first"));
+
+    let id = add(&first, &new, false).await;
+    writer.wait_for_write(&first).await.unwrap();
+    try_remove(&first, id).await.unwrap();
+    assert_eq!(try_remove(&first, id).await.unwrap_err().message(), "etcdserver: member not found");
+
+    let id = add(&first, &new, true).await;
+    let early = cluster(&first).member_promote(MemberPromoteRequest { id }).await.unwrap_err();
+    assert_eq!(early.message(), "etcdserver: can only promote a learner member which is in sync with leader");
+    new.start(Program::Ours).unwrap();
+    wait_for_id(&new, id).await;
+    let mut kv = KvClient::new(new.channel().unwrap());
+    kv.range(RangeRequest { key: "a".into(), serializable: true, ..Default::default() }).await.unwrap();
+    assert!(status(&new).await.is_learner);
+    let put = kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap_err();
+    assert_eq!(put.message(), "etcdserver: rpc not supported for learner");
+    assert!(node_status(&first).await.unwrap().groups.iter().all(|group| group.voters.len() == 1));
+    new.wipe().unwrap();
+    remove(&first, id).await;
+    wait_for_voters(&[&first]).await;
+
+    let id = add(&first, &new, true).await;
+    new.start(Program::Ours).unwrap();
+    promote(&first, id).await;
+    remove(&first, id).await;
+    new.wipe().unwrap();
+    wait_for_voters(&[&first]).await;
+    writer.check(&[first]).await.unwrap();
+}
+
+/// The test takes the first step of a removal itself, and kills the adapters before the second.
+#[tokio::test]
+async fn an_interrupted_removal_is_finished_by_the_next_call() {
+    let members = start(2).await;
+    let (leaving, staying, writer) = (&members[0], &members[1], members.writer().unwrap());
+    let (id, node) = (listed_id(leaving).await, NodeId(node_status(leaving).await.unwrap().node_id));
+    let admin = journal(staying);
+    let asked = async || admin.change_members(Change::Remove { node }).await.is_ok();
+    staying.wait_until("removing the node", asked).await.unwrap();
+    members.iter().for_each(|member| member.kill_child("child").unwrap());
+    writer.wait_for_write(leaving).await.unwrap();
+    assert!(!is_unlisted(staying, id).await);
+    remove(staying, id).await;
+    leaving.wipe().unwrap();
+    wait_for_voters(&[staying]).await;
+    writer.check(&members[1..]).await.unwrap();
+}
+
+/// At first the wiped member keeps its old flags, as a static pod does.
+#[tokio::test]
+async fn a_wiped_member_is_refused_until_it_is_added_again() {
+    let members = start(3).await;
+    let ([wiped, second, third], writer) = ([&members[0], &members[1], &members[2]], members.writer().unwrap());
+    let (id, third_id) = (listed_id(wiped).await, listed_id(third).await);
+    wiped.wipe().unwrap();
+    for (starts, state) in [(1, "new"), (2, "existing")] {
+        wiped.set_flag("initial-cluster-state", state);
+        wiped.start(Program::Ours).unwrap();
+        assert!(!wiped.wait_end().await.unwrap().success());
+        assert_eq!(wiped.log_text().matches("has lost its data: remove it and add it again").count(), starts);
+    }
+    let is_missed = async || node_status(second).await.is_some_and(|it| it.members.iter().any(|it| !it.reachable));
+    second.wait_until("missing the wiped node", is_missed).await.unwrap();
+    let is_missed = async || node_status(third).await.is_some_and(|it| it.members.iter().any(|it| !it.reachable));
+    third.wait_until("missing the wiped node", is_missed).await.unwrap();
+    assert_eq!(try_remove(second, third_id).await.unwrap_err().message(), "etcdserver: unhealthy cluster");
+
+    remove(second, id).await;
+    add(second, wiped, false).await;
+    wiped.start(Program::Ours).unwrap();
+    wait_for_voters(&[second, third, wiped]).await;
+    writer.check(&members).await.unwrap();
+}
+
+/// kubespray renumbers the names when its inventory changes.
+#[tokio::test]
+async fn members_keep_their_ids_when_names_and_addresses_change() {
+    let mut members = start(3).await;
+    let writer = members.writer().unwrap();
+    let mut ids = Vec::new();
+    for (number, member) in members.iter().enumerate() {
+        ids.push(listed_id(member).await);
+        member.set_flag("name", &format!("m{}", number + 1));
+        member.replace(Program::Ours).await.unwrap();
+        wait_for_id(member, ids[number]).await;
+        assert_eq!(record_of(member, member).await.unwrap().name, format!("m{}", number + 1));
+    }
+    // The last member moves to the peer port of a member that never starts.
+    let (place, moved) = (members.add().unwrap(), members[2].clone());
+    let update = MemberUpdateRequest { id: ids[2], peer_ur_ls: vec![place.peer_url()] };
+    moved.stop().await.unwrap();
+    let updated = async || cluster(&members[0]).member_update(update.clone()).await.is_ok();
+    members[0].wait_until("updating the member", updated).await.unwrap();
+    moved.set_flag("listen-peer-urls", &place.peer_url());
+    moved.set_flag("initial-advertise-peer-urls", &place.peer_url());
+    moved.start(Program::Ours).unwrap();
+    wait_for_voters(&[&members[0], &members[1], &place]).await;
+    members[0].kill9();
+    writer.check(&members[1..3]).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stock_etcd_that_joins_fails_and_can_be_removed() {
+    let Some(stock) = stock("3.6") else { return };
+    let options = MemberOptions { stock: Some(stock), ..Default::default() };
+    let mut members = Members::start(options, Program::Ours).await.unwrap();
+    let (first, writer) = (members[0].clone(), members.writer().unwrap());
+    let new = members.add().unwrap();
+    let id = add(&first, &new, false).await;
+    new.start(Program::Stock).unwrap();
+    assert!(!new.wait_end().await.unwrap().success());
+    try_remove(&first, id).await.unwrap();
+    wait_for_voters(&[&first]).await;
+    writer.check(&[first]).await.unwrap();
+}

@@ -1,0 +1,147 @@
+//! Runs the commands of `grow.md` as they are written, in the page's order and in the wrong ones. Only addresses and
+//! paths are replaced.
+
+use std::process::Command;
+
+use local_cluster::members::{Member, MemberOptions, Members, Program, Writer};
+use local_cluster::{CertificateFiles, Ports, Process, certificate_files, sibling_program};
+
+use crate::operator::{add, list, listed_id, promote, remove};
+
+const PAGE: &str = include_str!("../../../docs/operations/grow.md");
+
+/// Three members under writes, and three nodes that wait to be added.
+struct Growth {
+    members: Members,
+    writer: Writer,
+    replacements: Vec<(String, String)>,
+    _nodes: (Vec<Process>, Ports),
+}
+
+impl Growth {
+    async fn begin() -> Growth {
+        let options = MemberOptions { count: 3, tls: true, ..Default::default() };
+        let (members, ports) = (Members::start(options, Program::Ours).await.unwrap(), Ports::claim().unwrap());
+        let tls = members.dir().join("tls");
+        let CertificateFiles { ca, cert, key } = certificate_files(&tls, "m0");
+        let files = [("ca.crt", ca), ("peer.crt", cert), ("peer.key", key)];
+        let mut replacements: Vec<_> =
+            files.map(|(name, file)| (format!("/etc/kubernetes/pki/etcd/{name}"), file.display().to_string())).into();
+        let mut nodes = Vec::new();
+        for (number, member) in members.iter().enumerate() {
+            let (name, address) = (format!("m{}", number + 7), format!("127.0.0.1:{}", ports.of(number, 0)));
+            let CertificateFiles { ca, cert, key } = certificate_files(&tls, &name);
+            let mut node = Command::new(sibling_program("journal-server").unwrap());
+            node.args(["--join", "--name", &name, "--listen", &address, "--advertise", &address]);
+            node.arg("--tls-peer-names=m*").arg("--data-dir").arg(members.dir().join(&name));
+            node.arg("--ca-file").arg(ca).arg("--cert-file").arg(cert).arg("--key-file").arg(key);
+            nodes.push(Process::spawn(node, &members.dir().join(format!("{name}.log"))).unwrap());
+            replacements.push((format!("10.0.0.{}:7400", number + 1), address));
+            replacements.push((format!("10.0.0.1{}:2380", number + 1), member.peer_endpoint().to_string()));
+        }
+        Growth { writer: members.writer().unwrap(), members, replacements, _nodes: (nodes, ports) }
+    }
+
+    /// The part of the page's section that follows `after`, up to `until`.
+    fn text(&self, section: &str, after: &str, until: &str) -> String {
+        let section = PAGE.split("\n## ").find(|it| it.starts_with(section)).unwrap();
+        let text = section.split(after).nth(1).unwrap().split(until).next().unwrap().to_owned();
+        self.replacements.iter().fold(text, |text, (from, to)| text.replace(from, to))
+    }
+
+    /// Runs the commands of a step, and returns their output.
+    async fn run(&self, step: &str) -> Result<String, String> {
+        let script = ["Set up", step].map(|section| self.text(section, "```sh", "```")).concat();
+        let tool = sibling_program("journal").unwrap();
+        let path = format!("{}:{}", tool.parent().unwrap().display(), std::env::var("PATH").unwrap());
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", &script]).env("PATH", path).env("JOURNAL_TIMEOUT", "60s");
+        let output = tokio::task::spawn_blocking(move || shell.output().unwrap()).await.unwrap();
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        if output.status.success() { Ok(printed) } else { Err(printed) }
+    }
+
+    fn set_endpoints(&self, member: &Member) {
+        member.set_variable("ETCD_JOURNAL_ENDPOINTS", &self.text("2.", "ETCD_JOURNAL_ENDPOINTS=", "\n"));
+    }
+
+    async fn tell_members(&self) {
+        self.members.iter().for_each(|member| self.set_endpoints(member));
+        self.members.replace_all(Program::Ours).await.unwrap();
+    }
+
+    async fn all_serve(&self) {
+        for member in self.members.iter() {
+            self.writer.wait_for_write(member).await.unwrap();
+        }
+    }
+
+    /// Checks that the members have no vote any more: one serves alone, also after a restart.
+    async fn end(self) {
+        self.all_serve().await;
+        assert_eq!(list(&self.members[0]).await.unwrap().len(), 3);
+        self.members.iter().for_each(Member::kill9);
+        self.members[0].start(Program::Ours).unwrap();
+        self.writer.check(&self.members[..1]).await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn the_page_on_growing_works_as_written() {
+    let mut growth = Growth::begin().await;
+    growth.run("1.").await.unwrap();
+    growth.tell_members().await;
+    growth.run("3.").await.unwrap();
+    growth.all_serve().await;
+
+    // kubeadm still replaces machines, and the new member gets no node.
+    let (first, new) = (growth.members[0].clone(), growth.members.add().unwrap());
+    growth.set_endpoints(&new);
+    let id = add(&first, &new, true).await;
+    new.start(Program::Ours).unwrap();
+    promote(&first, id).await;
+    remove(&first, listed_id(&growth.members[1]).await).await;
+    growth.members[1].wait_end().await.unwrap();
+    assert!(first.data_dir().join("member/journal").exists() && !new.data_dir().join("member/journal").exists());
+    growth.members.iter().for_each(Member::kill9);
+    new.start(Program::Ours).unwrap();
+    growth.writer.add(&new).unwrap();
+    growth.writer.check(&[new]).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn members_that_are_told_too_early_keep_their_nodes() {
+    let growth = Growth::begin().await;
+    growth.tell_members().await;
+    growth.all_serve().await;
+    growth.run("1.").await.unwrap();
+    growth.run("3.").await.unwrap();
+    growth.end().await;
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn members_that_are_told_too_late_use_the_nodes_that_they_know() {
+    let growth = Growth::begin().await;
+    growth.run("1.").await.unwrap();
+    growth.run("3.").await.unwrap();
+    growth.members[0].replace(Program::Ours).await.unwrap();
+    growth.members[0].wait_log("this member's node has left the journal").await.unwrap();
+    growth.all_serve().await;
+    growth.tell_members().await;
+    growth.end().await;
+}
+
+/// Step 3 comes first, and then step 2.
+#[tokio::test]
+async fn the_last_node_of_the_members_is_not_removed() {
+    let growth = Growth::begin().await;
+    let refused = growth.run("3.").await.unwrap_err();
+    assert!(refused.contains("last voter"), "{refused}");
+    growth.all_serve().await;
+    growth.tell_members().await;
+    growth.run("1.").await.unwrap();
+    growth.writer.check(&growth.members).await.unwrap();
+}
