@@ -60,6 +60,8 @@ const LONG_LOG_EVERY: u64 = 10;
 /// Exit code of an adapter process that must not be restarted, because another adapter has taken its place or its
 /// member was removed.
 pub const FOR_GOOD: u8 = 3;
+/// Like [`FOR_GOOD`], for the adapter of a removed member of the program `etcd`.
+pub const REMOVED: u8 = 4;
 
 /// The supervisor exits because its adapter process has exited. The adapter process has logged the reason.
 #[derive(Debug, thiserror::Error)]
@@ -215,7 +217,7 @@ impl Supervisor {
             // Give up if the exit code forbids a restart. While no adapter process has been ready yet, also give up
             // after any other exit code or a failed start, because an operator has to correct the logged problem first.
             // A process that was killed by a signal has no exit code, and is restarted.
-            if code == Some(FOR_GOOD.into()) || (code.is_some() && !self.was_ready) {
+            if code == Some(FOR_GOOD.into()) || code == Some(REMOVED.into()) || (code.is_some() && !self.was_ready) {
                 return Err(why);
             }
             let reached = reached(&self.config);

@@ -240,7 +240,9 @@ impl ClusterService {
             }
             Change::SetAddress(set) => {
                 let record = context.groups.with_catalogue(|c| c.members.get(&set.node_id).cloned());
-                let name = record.ok_or_else(|| invalid("that node is not a member"))?.member.name;
+                let old = record.ok_or_else(|| invalid("that node is not a member"))?.member;
+                // A name that is the address moves with it, so that another node can join at the old address.
+                let name = if old.name == old.address { set.address.clone() } else { old.name };
                 MemberChange::SetAddress { node: set.node_id, member: Member { name, address: set.address } }
             }
         })

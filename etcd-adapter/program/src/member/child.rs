@@ -16,6 +16,8 @@ use async_trait::async_trait;
 use etcd_adapter::config::request_bytes_max;
 use etcd_adapter::front::passed;
 use etcd_adapter::process::store_space;
+use etcd_adapter::replica::apply::Fatal;
+use etcd_adapter::supervisor;
 use journal_log::disk::real::RealFs;
 use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, SpaceThreshold, SpaceThresholds, Start};
 use journal_server::process::env::{BoxedIo, Env, Listener, Net};
@@ -24,7 +26,6 @@ use journal_server::server::Server;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::children::{AdapterPlan, Assignment, Role, STOP};
 use super::directory::{Directory, NodePlan, create_dir};
@@ -59,7 +60,7 @@ pub fn main(assignment: &str) -> ExitCode {
     log.level = format!("openraft=off,{}", log.level);
     match role {
         Role::Node(plan) => adapter::run(log, true, run_node(settings, plan, supervisor), code_of_node),
-        Role::Adapter(plan) => adapter::run(log, true, run_adapter(settings, plan), adapter::code_of),
+        Role::Adapter(plan) => adapter::run(log, true, run_adapter(settings, plan), code_of_adapter),
     }
 }
 
@@ -92,6 +93,11 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
     }
 }
 
+fn code_of_adapter(error: &anyhow::Error) -> ExitCode {
+    let code = adapter::code_of(error);
+    if matches!(error.downcast_ref(), Some(Fatal::Removed)) { ExitCode::from(supervisor::REMOVED) } else { code }
+}
+
 fn code_of_node(error: &anyhow::Error) -> ExitCode {
     tracing::error!("the node exits with an error: {error:#}");
     ExitCode::from(error.downcast_ref::<Failure>().map_or(ExitReason::Start, |failure| failure.exit) as u8)
@@ -101,13 +107,15 @@ fn code_of_node(error: &anyhow::Error) -> ExitCode {
 /// sizes that etcd allows.
 fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     let mut config = Config::load(["node", "--name=node", "--data-dir=."], BTreeMap::new())?;
-    config.name = node_name(&plan.address);
+    // A node is named after its address, because some tools renumber the names of members. Adapters recognize the
+    // node of a member by such a name.
+    config.name.clone_from(&plan.address);
     config.advertise.clone_from(&settings.address);
     config.data_dir = Directory::of(settings).node;
     config.start = if plan.forms_with.is_empty() {
         Start::Join
     } else {
-        let members = plan.forms_with.iter().map(|address| (node_name(address), address.clone())).collect();
+        let members = plan.forms_with.iter().map(|address| (address.clone(), address.clone())).collect();
         Start::Form(InitialCluster { members, token: plan.token.clone() })
     };
     let limits = settings.config.limits;
@@ -124,13 +132,6 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
         config.space = SpaceThresholds { low, urgent, reserve, floor };
     }
     Ok(config)
-}
-
-/// A node is named after its address, because some tools renumber the names of members. The hash keeps the names of
-/// long addresses apart.
-fn node_name(address: &str) -> String {
-    let name = address.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
-    if name.len() <= 64 { name } else { format!("{}-{:016x}", &name[..47], xxh3_64(address.as_bytes())) }
 }
 
 /// The node's network: the queue of connections that this process has as its standard input.

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use etcd_adapter::config::{self, Config, Source};
-use etcd_adapter::supervisor::{self, Launch, MemberHooks, MemberLaunch};
+use etcd_adapter::config::{self, Config, OwnNode, Source};
+use etcd_adapter::supervisor::{self, AdapterExited, Launch, MemberHooks, MemberLaunch};
 use journal_server::process::fatal::ExitReason;
 use parking_lot::Mutex;
-use proto::Trouble;
+use proto::{NodeId, Trouble};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
@@ -77,6 +77,8 @@ impl AdapterPlan {
     pub fn config(&self, settings: &Settings) -> Config {
         let mut config = settings.config.clone();
         config.joins_existing = self.joins_existing;
+        let is_retiring = !settings.journal_endpoints.is_empty();
+        config.node = self.node_id.map(|id| OwnNode { id: NodeId(id), is_retiring });
         config.peers.known = self.peers.iter().filter_map(|url| config::url(url).ok()).collect();
         if let Source::Cluster(journal) = &mut config.source {
             journal.endpoints.clone_from(&self.endpoints);
@@ -243,12 +245,19 @@ pub struct Adapter {
     notes: watch::Receiver<String>,
     /// Whether authentication is enabled, as the adapter last reported.
     pub has_users: watch::Sender<bool>,
+    /// Stops the whole member.
+    stop_member: CancellationToken,
     handle: Handle,
 }
 
 impl Adapter {
-    pub fn new(settings: Arc<Settings>, ports: Arc<Ports>, notes: watch::Receiver<String>) -> Adapter {
-        Adapter { settings, ports, notes, has_users: watch::Sender::new(false), handle: Handle::default() }
+    pub fn new(
+        settings: Arc<Settings>,
+        ports: Arc<Ports>,
+        notes: watch::Receiver<String>,
+        stop_member: CancellationToken,
+    ) -> Adapter {
+        Adapter { settings, ports, notes, has_users: watch::Sender::new(false), stop_member, handle: Handle::default() }
     }
 
     /// Starts the adapter, which accepts clients and tunnels as soon as it can, and restarts it as any supervisor does.
@@ -261,9 +270,16 @@ impl Adapter {
         let (is_ready, has_users) = (ports.adapter_serves.clone(), self.has_users.clone());
         let (config, hooks) =
             (plan.config(&self.settings), MemberHooks { notes: self.notes.clone(), is_ready, has_users });
+        let stop_member = self.stop_member.clone();
         self.handle.start(|stops| async move {
             let ended = supervisor::run_in_member(config, launch, listeners, stops, hooks).await;
-            ports.adapter_serves.send_replace(false);
+            let has_served = ports.adapter_serves.send_replace(false);
+            let exited = ended.as_ref().err().and_then(|error| error.downcast_ref::<AdapterExited>());
+            // As in etcd, a member that is removed while it runs exits with 0, so that systemd leaves it stopped.
+            if has_served && exited.is_some_and(|exited| exited.0.code() == Some(supervisor::REMOVED.into())) {
+                stop_member.cancel();
+                return Ok(());
+            }
             ended.context("the adapter cannot run")
         });
         Ok(())
@@ -280,7 +296,7 @@ impl Adapter {
         self.handle.stop().await;
     }
 
-    /// Waits until the adapter has failed in a way that needs an operator, or its member was removed.
+    /// Waits until the adapter has failed in a way that needs an operator.
     pub async fn failed(&self) -> anyhow::Error {
         self.handle.failed().await
     }

@@ -54,11 +54,11 @@ impl Member {
                 "the peer port is as open as etcd's: a program that reaches it can read and change all data"
             );
         }
-        let notes = watch::Sender::new(String::new());
+        let (notes, stop) = (watch::Sender::new(String::new()), CancellationToken::new());
         Ok(Arc::new(Member {
             node: Node::new(settings.clone(), ports.clone()),
-            adapter: Adapter::new(settings.clone(), ports.clone(), notes.subscribe()),
-            stop: CancellationToken::new(),
+            adapter: Adapter::new(settings.clone(), ports.clone(), notes.subscribe(), stop.clone()),
+            stop,
             was_ready: CancellationToken::new(),
             status: Mutex::default(),
             settings,
