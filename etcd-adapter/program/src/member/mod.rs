@@ -16,6 +16,7 @@ mod journal;
 mod peers;
 mod ports;
 mod settings;
+mod stock;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -32,6 +33,7 @@ use crate::{USAGE, adapter};
 use context::Member;
 use directory::{Origin, State};
 use settings::{Engine, Given, Settings};
+use stock::{Pages, Stock};
 
 /// Whether a program that was started under this name is a member: `etcd`, also with a suffix such as a version.
 pub fn is_named(program: &Path) -> bool {
@@ -111,7 +113,9 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
     while !stop.is_cancelled() {
         match member.directory.state()? {
             State::Empty => {
+                let pages = Pages::open(member)?;
                 if stop.run_until_cancelled(begin::decide(member)).await.transpose()? == Some(Engine::Etcd) {
+                    drop(pages);
                     run_etcd(member).await?;
                 }
             }
@@ -122,6 +126,7 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
                 member.directory.member.display()
             ),
             State::Journal(record) if record.origin == Origin::Forming => {
+                let _pages = Pages::open(member)?;
                 stop.run_until_cancelled(begin::form(member, record)).await.transpose()?;
             }
             State::Journal(record) => {
@@ -133,5 +138,11 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
 }
 
 async fn run_etcd(member: &Arc<Member>) -> anyhow::Result<()> {
-    bail!("{} belongs to a cluster of stock etcd. Nothing was changed", member.directory.root.display())
+    let mut stock = Stock::start(member)?;
+    tokio::select! {
+        biased;
+        () = member.stop.cancelled() => stock.shut_down().await,
+        error = stock.ended() => return Err(error),
+    }
+    Ok(())
 }

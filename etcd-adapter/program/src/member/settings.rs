@@ -88,7 +88,7 @@ pub struct Settings {
     pub journal_endpoints: Vec<String>,
 }
 
-fn etcd_flags() -> impl Iterator<Item = (&'static str, bool)> {
+pub fn etcd_flags() -> impl Iterator<Item = (&'static str, bool)> {
     let flags = ETCD_FLAGS.lines().map(|line| line.strip_suffix('?').map_or((line, false), |name| (name, true)));
     flags.filter(|(name, _)| *name != "version")
 }
@@ -130,8 +130,9 @@ impl Given {
         let (mut values, mut problems) = (BTreeMap::new(), Vec::new());
         if let Some(path) = by_flag(FILE).or_else(|| by_variable(FILE)).filter(|path| !path.is_empty()) {
             let unreadable = |error| vec![format!("{FILE}: {path} cannot be read: {error}")];
-            let text = std::fs::read_to_string(&path).map_err(unreadable);
-            values = text.and_then(|text| config::parse_file(&text)).map_err(LoadError::Invalid)?;
+            let text = std::fs::read_to_string(&path).map_err(unreadable).map_err(LoadError::Invalid)?;
+            values = config::parse_file(&text).map_err(LoadError::Invalid)?;
+            values.insert(FILE.to_owned(), text);
             values.retain(|name, _| !OWN.contains(&name.as_str()));
         } else {
             // The adapter's own flags, such as --checkpoint-tail-bytes, can be set by their variables.
@@ -153,6 +154,11 @@ impl Given {
 
     pub fn text(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(|text| text.trim())
+    }
+
+    /// The text of the configuration file, if there is one.
+    pub fn file(&self) -> Option<&str> {
+        self.0.get(FILE).map(String::as_str)
     }
 
     /// The items of a list. `default` stands for a list that was not given.

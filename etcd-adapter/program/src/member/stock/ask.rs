@@ -1,0 +1,117 @@
+//! Questions to etcd over HTTP. They use only its peer and metrics pages, which need no login.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use http::{Request, Response, header};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_util::rt::TokioIo;
+use journal_client::transport::Io;
+use serde::Deserialize;
+
+/// How long a question may take. etcd gives up a health check after its request timeout, which is 7 s by default.
+pub const TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit on the size of a page, in bytes. The largest is `/metrics`, with a few hundred KiB.
+const PAGE_BYTES_MAX: usize = 32 << 20;
+
+/// etcd's member list, in the order of the ids.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Members {
+    pub cluster_id: u64,
+    pub members: Vec<Member>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Member {
+    pub id: u64,
+    /// Empty if the member has never started.
+    pub name: String,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+    #[serde(rename = "clientURLs")]
+    pub client_urls: Vec<String>,
+    #[serde(rename = "isLearner")]
+    pub is_learner: bool,
+}
+
+impl Members {
+    /// Reads the page `/members`.
+    pub fn of(page: Response<Bytes>) -> anyhow::Result<Members> {
+        let id = page.headers().get("x-etcd-cluster-id").and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
+        let members = serde_json::from_slice(&body_of(page)?).context("etcd's member list is malformed")?;
+        Ok(Members { cluster_id: id.context("etcd names no cluster id")?, members })
+    }
+}
+
+/// What one member says about itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Status {
+    pub id: u64,
+    pub is_leader: bool,
+    /// The size of the database without its free pages.
+    pub bytes_in_use: u64,
+    pub keys: u64,
+}
+
+impl Status {
+    /// Reads the page `/metrics`.
+    pub fn of(page: Response<Bytes>) -> anyhow::Result<Status> {
+        let body = body_of(page)?;
+        let text = String::from_utf8_lossy(&body);
+        let after = |start: &str| text.lines().find_map(|line| line.strip_prefix(start));
+        let value = |name: &str| {
+            let value = after(&format!("{name} ")).and_then(|value| value.parse::<f64>().ok());
+            value.map(|value| value as u64).with_context(|| format!("etcd's metrics lack {name}"))
+        };
+        let id =
+            after("etcd_server_id{server_id=\"").and_then(|id| u64::from_str_radix(id.split_once('"')?.0, 16).ok());
+        Ok(Status {
+            id: id.context("etcd's metrics lack etcd_server_id")?,
+            is_leader: value("etcd_server_is_leader")? == 1,
+            bytes_in_use: value("etcd_mvcc_db_total_size_in_use_in_bytes")?,
+            keys: value("etcd_debugging_mvcc_keys_total")?,
+        })
+    }
+}
+
+/// etcd's `HashKV` of all versions up to `revision`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Hash {
+    pub revision: i64,
+    pub compact_revision: i64,
+    pub hash: u32,
+}
+
+impl Hash {
+    /// Reads the page `/members/hashkv`. It omits fields whose value is 0.
+    pub fn of(page: Response<Bytes>) -> anyhow::Result<Hash> {
+        let page: serde_json::Value = serde_json::from_slice(&body_of(page)?).context("etcd's hash is malformed")?;
+        Ok(Hash {
+            revision: page["header"]["revision"].as_i64().context("etcd's hash names no revision")?,
+            compact_revision: page["compact_revision"].as_i64().unwrap_or(0),
+            hash: page["hash"].as_u64().unwrap_or(0).try_into()?,
+        })
+    }
+}
+
+/// The body of a page. Fails unless its status is a success.
+pub fn body_of(page: Response<Bytes>) -> anyhow::Result<Bytes> {
+    let status = page.status();
+    ensure!(status.is_success(), "etcd answers {status}: {}", String::from_utf8_lossy(page.body()).trim());
+    Ok(page.into_body())
+}
+
+/// Sends one GET request over this connection. The caller sets the time limit.
+pub async fn get(connection: impl Io, path: &str, body: &'static str) -> anyhow::Result<Response<Bytes>> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(connection)).await?;
+    let request = Request::get(path).header(header::HOST, "localhost").body(Full::new(Bytes::from(body)))?;
+    // The connection ends when `sender` is dropped.
+    let answer = async move {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, PAGE_BYTES_MAX).collect().await.map_err(anyhow::Error::from_boxed)?;
+        anyhow::Ok(Response::from_parts(head, body.to_bytes()))
+    };
+    tokio::join!(answer, connection).0
+}
