@@ -305,7 +305,7 @@ pub(super) fn check_continues(record: &Record, description: &Description) -> Res
 }
 
 /// Whether a journal has never had an entry. Its tail does not show that, because Raft's own records take positions.
-pub(super) async fn is_unused(journal: &dyn Journal) -> Result<bool, Error> {
+pub async fn is_unused(journal: &dyn Journal) -> Result<bool, Error> {
     let tail = journal.check_tail().await?;
     if !is_whole(tail.start) {
         return Ok(false);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use etcd_adapter::replica::boot::find;
 use etcd_adapter::replica::env::DataDirectory;
 use etcd_archive::moment::Moment;
 use journal_client::{Description, FillingKind, Journal, JournalIdentity};
@@ -69,10 +70,17 @@ impl Disasters {
     async fn is_usable(&mut self) -> bool {
         let Some(journal) = self.look_at_journal().await else { return false };
         // An empty journal is of no use to adapters that refuse to begin a cluster.
-        let is_unused = journal.generation == 0 && self.adapters.iter().all(|adapter| adapter.keys().is_empty());
+        let is_unused = self.adapters.iter().all(|adapter| adapter.keys().is_empty())
+            && (journal.generation == 0 || self.is_empty().await);
         let cluster = self.nodes.client(OPERATOR);
         let answers = timeout(Duration::from_secs(3), cluster.journal_with_id(journal.id).check_tail()).await;
         matches!(answers, Ok(Ok(_))) && !is_unused && self.adapters.iter().all(|adapter| adapter.may_run_on(&journal))
+    }
+
+    /// Whether the site's journal has no entry, as after the salvage of a node that had received none.
+    async fn is_empty(&self) -> bool {
+        let is_unused = async { find::is_unused(&self.nodes.client(OPERATOR).journal(&name()).await?).await };
+        matches!(timeout(Duration::from_secs(3), is_unused).await, Ok(Ok(true)))
     }
 
     /// Restores from the best source. Returns the keys that the adapters of that source's journal held.
@@ -98,6 +106,7 @@ impl Disasters {
         sources.extend((0..self.snapshots.len()).rev().map(Source::Snapshot));
         for source in sources {
             match self.restore(&source, FillingKind::Replacement, Kill::Never).await {
+                Ok(()) if self.is_empty().await => self.log("finds the restored journal empty"),
                 Ok(()) => return Ok(BTreeSet::new()),
                 Err(error) => self.log(format_args!("gets: {error:#}")),
             }
