@@ -31,6 +31,7 @@ use super::children::{AdapterPlan, Assignment, Role, STOP};
 use super::directory::{Directory, NodePlan, create_dir};
 use super::peers::{Nodes, Peers, TLS};
 use super::settings::Settings;
+use super::switch;
 use crate::{USAGE, adapter, adapter_process};
 
 /// Admitted connections that may wait for the node.
@@ -54,13 +55,19 @@ pub fn main(assignment: &str) -> ExitCode {
         }
     };
     // The name that `top` shows, which would be `exe`.
-    let _ = std::fs::write("/proc/self/comm", if matches!(role, Role::Node(_)) { "etcd-node" } else { "etcd-adapter" });
+    let name = match role {
+        Role::Node(_) => "etcd-node",
+        Role::Adapter(_) => "etcd-adapter",
+        Role::Job(_) => "etcd-switch",
+    };
+    let _ = std::fs::write("/proc/self/comm", name);
     let mut log = settings.config.log.clone();
     // openraft logs dozens of warnings a second while another node is down.
     log.level = format!("openraft=off,{}", log.level);
     match role {
         Role::Node(plan) => adapter::run(log, true, run_node(settings, plan, supervisor), code_of_node),
         Role::Adapter(plan) => adapter::run(log, true, run_adapter(settings, plan), code_of_adapter),
+        Role::Job(order) => adapter::run(log, true, run_job(settings, order, supervisor), |_| ExitCode::FAILURE),
     }
 }
 
@@ -69,6 +76,14 @@ async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()
     let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
     let nodes = Nodes { peers, own, address: settings.address.clone(), directory };
     adapter_process::run(plan.config(&settings), Some(Arc::new(nodes))).await
+}
+
+async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) -> anyhow::Result<()> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    ensure!(std::os::unix::process::parent_id() == supervisor, "the supervisor is gone");
+    // If memory runs out, the kernel should end this process, and not the engine or the node.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    switch::work(serde_json::from_value(order)?, &settings).await
 }
 
 async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow::Result<()> {

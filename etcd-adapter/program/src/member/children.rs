@@ -57,6 +57,8 @@ pub struct Assignment {
 pub enum Role {
     Node(NodePlan),
     Adapter(AdapterPlan),
+    /// A step of a switch.
+    Job(serde_json::Value),
 }
 
 /// How a member's adapter starts.
@@ -89,7 +91,7 @@ impl AdapterPlan {
 
 /// Makes the commands that start a child. They run the supervisor's own file, even if it was replaced on disk, because
 /// the replacement may be stock etcd.
-fn commands(settings: &Settings, role: Role) -> io::Result<impl Fn() -> Command + Send + Sync + use<>> {
+pub fn commands(settings: &Settings, role: Role) -> io::Result<impl Fn() -> Command + Send + Sync + use<>> {
     let assignment = Assignment { given: settings.given.clone(), role, supervisor: std::process::id() };
     let assignment = serde_json::to_string(&assignment)?;
     Ok(move || {

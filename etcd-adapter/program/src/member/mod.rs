@@ -2,7 +2,8 @@
 //!
 //! The process that an operator starts is a supervisor. It reads etcd's [`settings`], locks the [`directory`], and owns
 //! the [`ports`]. What the directory holds decides which engine serves. On the engine [`journal`], the supervisor has
-//! two [`children`], a node and an adapter. An empty directory must [`begin`] first.
+//! two [`children`], a node and an adapter. An empty directory must [`begin`] first. The [`switch`]
+//! changes the engine.
 
 // The engine `etcd` and the switch use the rest of the frame.
 #![allow(dead_code)]
@@ -17,6 +18,7 @@ mod peers;
 mod ports;
 mod settings;
 mod stock;
+mod switch;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -110,7 +112,7 @@ async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> 
 /// when the member must stop.
 async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
     let stop = &member.stop;
-    while !stop.is_cancelled() {
+    while !stop.is_cancelled() && stop.run_until_cancelled(switch::resume(member)).await.transpose()?.is_some() {
         match member.directory.state()? {
             State::Empty => {
                 let pages = Pages::open(member)?;
@@ -129,20 +131,12 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
                 let _pages = Pages::open(member)?;
                 stop.run_until_cancelled(begin::form(member, record)).await.transpose()?;
             }
-            State::Journal(record) => {
-                stop.run_until_cancelled(journal::serve(member, record)).await.transpose()?;
-            }
+            State::Journal(record) => switch::serve_journal(member, record).await?,
         }
     }
     Ok(())
 }
 
 async fn run_etcd(member: &Arc<Member>) -> anyhow::Result<()> {
-    let mut stock = Stock::start(member)?;
-    tokio::select! {
-        biased;
-        () = member.stop.cancelled() => stock.shut_down().await,
-        error = stock.ended() => return Err(error),
-    }
-    Ok(())
+    switch::serve_etcd(member, Stock::start(member)?).await
 }

@@ -48,6 +48,16 @@ pub fn beside(name: &str) -> Option<PathBuf> {
     places.map(|program| program.with_file_name(name)).find(|path| path.is_file())
 }
 
+/// Fails if the file of stock etcd does not run on this machine.
+pub async fn check_runs(member: &Member) -> anyhow::Result<()> {
+    let (program, dir) = (beside(PROGRAM).context("stock etcd is gone")?, WorkDir::below(&member.settings.data_dir)?);
+    let output = command(&program, &member.settings, dir.path())?.arg("--version").output().await;
+    let output = output.with_context(|| format!("cannot start {}", program.display()))?;
+    let why = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "stock etcd would not start: {}", why.lines().next().unwrap_or_default());
+    Ok(())
+}
+
 /// A process of stock etcd. It is killed on drop.
 pub struct Stock {
     process: Child,
