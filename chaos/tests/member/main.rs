@@ -10,4 +10,5 @@ mod grow;
 mod operator;
 mod stock;
 mod support;
+mod switch;
 mod takeover;

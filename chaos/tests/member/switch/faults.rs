@@ -1,0 +1,212 @@
+//! Switches whose processes are killed or paused.
+
+use local_cluster::members::{Engine, Member, Members, Program};
+use rustix::process::Signal;
+use tokio::time::{sleep, timeout};
+
+use super::{AFTER, Log, begin_switch, first_at, is_undecided, other, outcome, signal, three, tried};
+use super::{switch, wait_engine, wait_reason};
+
+/// The lines that a member logs before and after each step. Only the switch to the journal imports.
+const STEPS: [&str; 10] = [
+    "joining",
+    "stopping",
+    "stopped",
+    "importing",
+    "imported",
+    "checking",
+    "fencing",
+    "checked",
+    "committed",
+    "settled",
+];
+
+#[derive(Clone, Copy, Debug)]
+enum Kill {
+    Children,
+    Supervisor,
+    /// All processes of one member.
+    Member,
+    AllMembers,
+}
+
+/// Kills at each step of both directions. A switch that commits leaves the cluster ready for the other direction.
+async fn kill_at_each_step(kill: Kill) {
+    let Some(members) = three(1).await else { return };
+    let mut to_journal = STEPS.to_vec();
+    let mut to_etcd: Vec<_> = STEPS.into_iter().filter(|step| !step.starts_with("import")).collect();
+    let (mut engine, mut written) = (Engine::Etcd, Vec::new());
+    while !to_journal.is_empty() || !to_etcd.is_empty() {
+        let to = other(engine);
+        let steps = if to == Engine::Etcd { &mut to_etcd } else { &mut to_journal };
+        let step = (!steps.is_empty()).then(|| steps.remove(0));
+        let writer = members.writer().unwrap();
+        let mut logs = begin_switch(&members, to).await;
+        if let Some(step) = step {
+            let victim = first_at(&mut logs, step).await;
+            strike(&members, victim, kill).await;
+        }
+        engine = outcome(&members, to).await;
+        written.push(writer.check(&members).await.unwrap());
+        match step {
+            Some(step) => println!("to {to:?}, {kill:?} killed at `{step}`: {engine:?} serves"),
+            None => assert_eq!(engine, to),
+        }
+        assert!(engine == to || !matches!(step, Some("committed" | "settled")), "a commit was undone");
+    }
+    for written in written {
+        written.check(&members[0]).await.unwrap();
+    }
+}
+
+async fn strike(members: &Members, victim: usize, kill: Kill) {
+    let member = &members[victim];
+    match kill {
+        Kill::Children => {
+            member.children().into_iter().for_each(|child| signal(child, Signal::KILL));
+            // The supervisor exits if stock etcd dies while it serves.
+            let _ = timeout(5 * AFTER, member.wait_end()).await;
+        }
+        Kill::Supervisor => assert!(member.kill_supervisor(), "a child has outlived its supervisor"),
+        Kill::Member => member.kill9(),
+        Kill::AllMembers => {
+            members.iter().for_each(|member| member.send(local_cluster::Signal::Stop));
+            members.iter().for_each(|member| member.kill9());
+        }
+    }
+    for member in members.iter().filter(|member| !member.runs()) {
+        member.kill9();
+        member.start(Program::Ours).unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn children_are_killed_at_each_step() {
+    kill_at_each_step(Kill::Children).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn a_supervisor_is_killed_at_each_step() {
+    kill_at_each_step(Kill::Supervisor).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn a_member_is_killed_at_each_step() {
+    kill_at_each_step(Kill::Member).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn all_members_are_killed_at_each_step() {
+    kill_at_each_step(Kill::AllMembers).await;
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn the_others_return_to_etcd_if_the_importer_dies() {
+    let Some(members) = three(4).await else { return };
+    let writer = members.writer().unwrap();
+    let mut others = members.to_vec();
+    others.remove(first_at(&mut begin_switch(&members, Engine::Journal).await, "importing").await).kill9();
+    assert_eq!(outcome(&others, Engine::Journal).await, Engine::Etcd);
+    writer.check(&others).await.unwrap();
+}
+
+/// The kernel ends a process that runs out of memory with the same signal.
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn a_killed_import_costs_one_pause_and_no_second() {
+    let Some(members) = three(4).await else { return };
+    let writer = members.writer().unwrap();
+    let mut logs = begin_switch(&members, Engine::Journal).await;
+    let importer = first_at(&mut logs, "importing").await;
+    signal(job_of(&members[importer], &mut logs[importer]), Signal::KILL);
+    assert_eq!(outcome(&members, Engine::Journal).await, Engine::Etcd);
+    wait_reason(&members[0], "SIGKILL").await;
+    members[0].replace(Program::Ours).await.unwrap();
+    sleep(5 * AFTER).await;
+    assert!(logs.iter_mut().all(|log| log.count("stopping") == 1));
+
+    members.iter().for_each(|member| std::fs::remove_file(tried(member)).unwrap());
+    wait_engine(&members, Engine::Journal).await;
+    writer.check(&members).await.unwrap();
+}
+
+/// Returns when the first two members have said `Checked`. The job of the last is paused, and its process is returned.
+async fn two_have_checked(members: &Members, to: Engine) -> u32 {
+    let mut logs = begin_switch(members, to).await;
+    first_at(&mut logs[2..], "checking").await;
+    let job = job_of(&members[2], &mut logs[2]);
+    signal(job, Signal::STOP);
+    first_at(&mut logs[..1], "checked").await;
+    first_at(&mut logs[1..2], "checked").await;
+    assert_eq!(logs[2].count("checked"), 0, "the check was too fast");
+    job
+}
+
+fn job_of(member: &Member, log: &mut Log) -> u32 {
+    loop {
+        if let Some(job) = member.child("switch-job") {
+            return job;
+        }
+        assert!(member.runs() && log.count("fencing") == 0, "the job was too fast");
+    }
+}
+
+/// The others commit while the member is down. It then starts alone, first as stock etcd.
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn a_fenced_member_serves_nothing_before_the_verdict() {
+    let Some(members) = three(4).await else { return };
+    let writer = members.writer().unwrap();
+    for to in [Engine::Journal, Engine::Etcd] {
+        let job = two_have_checked(&members, to).await;
+        members[0].kill9();
+        signal(job, Signal::CONT);
+        assert_eq!(outcome(&members[1..], to).await, to);
+        writer.wait_for_write(&members[1]).await.unwrap();
+        members.iter().for_each(|member| member.kill9());
+
+        members[0].start(Program::Stock).unwrap();
+        assert!(!members[0].wait_end().await.unwrap().success());
+        members[0].start(Program::Ours).unwrap();
+        wait_reason(&members[0], "the verdict").await;
+        sleep(2 * AFTER).await;
+        assert!(is_undecided(&members[0]));
+        assert_eq!((members[0].child("stock"), members[0].child("adapter")), (None, None));
+        members[1].start(Program::Ours).unwrap();
+        members[2].start(Program::Ours).unwrap();
+        wait_engine(&members, to).await;
+    }
+    writer.check(&members).await.unwrap();
+}
+
+/// First the last member wakes up after the others' `Abort`. Then its `Checked` races with a restart's `Abort`.
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn a_late_check_and_an_abort_lead_to_one_verdict() {
+    let Some(members) = three(4).await else { return };
+    let writer = members.writer().unwrap();
+    for to in [Engine::Journal, Engine::Etcd] {
+        two_have_checked(&members, to).await;
+        members[2].send(local_cluster::Signal::Stop);
+        assert_eq!(outcome(&members[..2], to).await, other(to));
+        members[2].send(local_cluster::Signal::Continue);
+        assert_eq!(outcome(&members, to).await, other(to));
+
+        let job = two_have_checked(&members, to).await;
+        members[0].kill9();
+        members[0].start(Program::Ours).unwrap();
+        signal(job, Signal::CONT);
+        let engine = outcome(&members, to).await;
+        println!("to {to:?}, a check has raced with an abort: {engine:?} serves");
+        if engine != to {
+            members.iter().for_each(|member| std::fs::remove_file(tried(member)).unwrap());
+            switch(&members, to).await;
+        }
+    }
+    writer.check(&members).await.unwrap();
+}

@@ -1,0 +1,163 @@
+//! The switch from etcd to the journal and back, always under writes whose acknowledgements are recorded.
+//!
+//! The tests find the steps of a switch by the members' log lines `switch: STEP`.
+
+mod both_ways;
+mod faults;
+mod validation;
+
+use std::io::{Read, Seek, SeekFrom};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use local_cluster::members::{Engine, Member, MemberOptions, Members, Program};
+use proto::etcd::PutRequest;
+use proto::etcd::kv_client::KvClient;
+use tokio::time::{Instant, sleep};
+
+use crate::support::stock;
+
+/// The value of `ETCD_SWITCH_AFTER`.
+const AFTER: Duration = Duration::from_secs(1);
+/// Time limit for a switch with its validation, which is many steps in a row on a machine that may be busy.
+const SWITCH_MAX: Duration = Duration::from_secs(300);
+
+fn options(version: &str, count: usize) -> Option<MemberOptions> {
+    let limits = [("ETCD_SWITCH_AFTER", AFTER), ("ETCD_SWITCH_PAUSE_MAX", SWITCH_MAX)];
+    let variables = limits.map(|(name, time)| (name.to_owned(), format!("{}s", time.as_secs()))).into();
+    Some(MemberOptions { count, stock: Some(stock(version)?), variables, ..Default::default() })
+}
+
+/// Three members of stock etcd 3.6 with this many MiB of values. Values make the steps long enough to be hit.
+async fn three(mebibytes: usize) -> Option<Members> {
+    let members = Members::start(options("3.6", 3)?, Program::Stock).await.unwrap();
+    fill(&members[0], mebibytes).await;
+    Some(members)
+}
+
+async fn fill(member: &Member, mebibytes: usize) {
+    let mut kv = KvClient::new(member.channel().unwrap());
+    for number in 0..4 * mebibytes {
+        let value = number.to_le_bytes().repeat(32 << 10);
+        let put = PutRequest { key: format!("fill/{number}").into(), value: value.into(), ..Default::default() };
+        kv.put(put).await.unwrap();
+    }
+}
+
+fn other(engine: Engine) -> Engine {
+    if engine == Engine::Etcd { Engine::Journal } else { Engine::Etcd }
+}
+
+fn want(members: &Members, engine: Engine) {
+    members.set_variable("ETCD_ENGINE", if engine == Engine::Etcd { "etcd" } else { "journal" });
+}
+
+/// Asks for an engine by a rolling change, and waits until it serves.
+async fn switch(members: &Members, to: Engine) {
+    want(members, to);
+    members.replace_all(Program::Ours).await.unwrap();
+    wait_engine(members, to).await;
+}
+
+/// Asks for an engine by restarting all members at once. Returns their logs from before the switch on.
+async fn begin_switch(members: &Members, to: Engine) -> Vec<Log> {
+    want(members, to);
+    for member in members.iter() {
+        member.kill9();
+        let _ = std::fs::remove_file(tried(member));
+    }
+    let logs = members.iter().map(Log::from_now).collect();
+    members.iter().for_each(|member| member.start(Program::Ours).unwrap());
+    logs
+}
+
+fn tried(member: &Member) -> PathBuf {
+    member.data_dir().join("member/switch-tried")
+}
+
+fn is_undecided(member: &Member) -> bool {
+    std::fs::read_to_string(member.data_dir().join("member/snap")).is_ok_and(|fence| fence.contains("undecided: "))
+}
+
+/// Waits until the switch has committed or was rolled back. Returns the engine that serves on all these members.
+async fn outcome(members: &[Member], to: Engine) -> Engine {
+    let mut found = to;
+    let has_ended = async || {
+        let reasons: Vec<_> = members.iter().flat_map(|member| std::fs::read_to_string(tried(member))).collect();
+        let has_failed = !reasons.is_empty() && !reasons.iter().any(|why| why.contains("under way"));
+        found = if has_failed { other(to) } else { to };
+        for member in members {
+            if member.engine().await != Some(found) {
+                return false;
+            }
+        }
+        true
+    };
+    wait_until(&members[0], "the switch has ended", has_ended).await;
+    found
+}
+
+async fn wait_engine(members: &[Member], engine: Engine) {
+    for member in members {
+        wait_until(member, &format!("{engine:?} serves"), async || member.engine().await == Some(engine)).await;
+    }
+}
+
+async fn wait_until(member: &Member, what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + SWITCH_MAX;
+    while !condition().await {
+        if !member.runs() || Instant::now() > deadline {
+            panic!("{} has waited in vain for `{what}`: {:?}", member.name(), member.page("/readyz?verbose").await);
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Waits until `/readyz?verbose` contains this text.
+async fn wait_reason(member: &Member, text: &str) {
+    let shows = async || member.page("/readyz?verbose").await.is_ok_and(|page| page.body.contains(text));
+    wait_until(member, text, shows).await;
+}
+
+/// Sends a signal to one process, which may have ended meanwhile.
+fn signal(process: u32, signal: rustix::process::Signal) {
+    let _ = rustix::process::kill_process(rustix::process::Pid::from_raw(process as i32).unwrap(), signal);
+}
+
+/// What a member has logged since some moment.
+struct Log {
+    file: std::fs::File,
+    unread: Vec<u8>,
+    steps: Vec<String>,
+}
+
+impl Log {
+    fn from_now(member: &Member) -> Log {
+        let mut file = std::fs::File::open(member.log()).unwrap();
+        file.seek(SeekFrom::End(0)).unwrap();
+        Log { file, unread: Vec::new(), steps: Vec::new() }
+    }
+
+    /// How often the member has reached this step.
+    fn count(&mut self, step: &str) -> usize {
+        self.file.read_to_end(&mut self.unread).unwrap();
+        let end = self.unread.iter().rposition(|byte| *byte == b'\n').unwrap_or(0);
+        let lines: Vec<u8> = self.unread.drain(..end).collect();
+        let lines = String::from_utf8_lossy(&lines);
+        let steps = lines.split(r#""msg":"switch: "#).skip(1).filter_map(|rest| rest.split_once('"'));
+        self.steps.extend(steps.map(|(step, _)| step.to_owned()));
+        self.steps.iter().filter(|reached| *reached == step).count()
+    }
+}
+
+/// Returns the first of these members that reaches the step, within about a millisecond.
+async fn first_at(logs: &mut [Log], step: &str) -> usize {
+    let deadline = Instant::now() + SWITCH_MAX;
+    loop {
+        if let Some(first) = logs.iter_mut().position(|log| log.count(step) > 0) {
+            return first;
+        }
+        assert!(Instant::now() < deadline, "no member has reached the step `{step}`");
+        sleep(Duration::from_millis(1)).await;
+    }
+}
