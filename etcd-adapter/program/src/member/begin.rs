@@ -11,7 +11,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use etcd_adapter::config::{self, Url};
 use futures::future::join_all;
 use http::StatusCode;
-use journal_client::{NodeStatus, TrimPolicy};
+use journal_client::{Cluster, NodeStatus, TrimPolicy};
 use tokio::time::sleep;
 
 use super::context::Member;
@@ -114,10 +114,7 @@ pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
 
 /// Every forming member creates the journal, because any other may die first. A journal that exists stays as it is.
 async fn create_journal(member: &Member) -> anyhow::Result<()> {
-    while member.directory.node_file()?.is_none_or(|file| file.cluster.is_none()) {
-        sleep(CREATE_AGAIN).await;
-    }
-    let (cluster, name) = (member.cluster(vec![member.settings.address.clone()])?, member.journal_name()?);
+    let (cluster, name) = (wait_for_cluster(member).await?, member.journal_name()?);
     let mut logged = String::new();
     while let Err(error) = cluster.admin().create(&name, TrimPolicy::Checkpointed, 0).await {
         if std::mem::replace(&mut logged, error.to_string()) != logged {
@@ -126,6 +123,19 @@ async fn create_journal(member: &Member) -> anyhow::Result<()> {
         sleep(CREATE_AGAIN).await;
     }
     Ok(())
+}
+
+/// Waits until the member's node belongs to a cluster that has a leader. The client knows no other node at first, so it
+/// cannot reach another cluster.
+pub async fn wait_for_cluster(member: &Member) -> anyhow::Result<Cluster> {
+    while member.directory.node_file()?.is_none_or(|file| file.cluster.is_none()) {
+        sleep(CREATE_AGAIN).await;
+    }
+    let cluster = member.cluster(vec![member.settings.address.clone()])?;
+    while cluster.admin().list().await.is_err() {
+        sleep(CREATE_AGAIN).await;
+    }
+    Ok(cluster)
 }
 
 /// Empties the directory of a member that has formed nothing. The node must not run.

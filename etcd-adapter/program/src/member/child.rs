@@ -103,7 +103,10 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
         _ = stop.recv() => {}
     }
     match server.shutdown().await {
-        ExitReason::Clean => Ok(()),
+        ExitReason::Clean => {
+            tracing::info!("the node has stopped");
+            Ok(())
+        }
         exit => Err(Failure { exit, why: "a fatal error, see above".into() }.into()),
     }
 }

@@ -27,6 +27,10 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
     if !directory.is_fenced() {
         directory.set_fence("")?;
     }
+    if record.was_forced != member.settings.force_new_cluster {
+        record.was_forced = member.settings.force_new_cluster;
+        directory.keep_record(&record)?;
+    }
     member.set_engine(Engine::Journal);
     let serving = async {
         if let Some(plan) = record.node.clone() {

@@ -13,6 +13,7 @@ mod child;
 mod children;
 mod context;
 mod directory;
+mod force;
 mod journal;
 mod peers;
 mod ports;
@@ -33,7 +34,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{USAGE, adapter};
 use context::Member;
-use directory::{Origin, State};
+use directory::{Origin, Record, State};
 use settings::{Engine, Given, Settings};
 use stock::{Pages, Stock};
 
@@ -112,7 +113,12 @@ async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> 
 /// when the member must stop.
 async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
     let stop = &member.stop;
+    let mut is_start = true;
     while !stop.is_cancelled() && stop.run_until_cancelled(switch::resume(member)).await.transpose()?.is_some() {
+        if std::mem::take(&mut is_start) && stop.run_until_cancelled(force::decide(member)).await.transpose()?.is_none()
+        {
+            break;
+        }
         match member.directory.state()? {
             State::Empty => {
                 let pages = Pages::open(member)?;
@@ -130,6 +136,10 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
             State::Journal(record) if record.origin == Origin::Forming => {
                 let _pages = Pages::open(member)?;
                 stop.run_until_cancelled(begin::form(member, record)).await.transpose()?;
+            }
+            State::Journal(ref record @ Record { origin: Origin::Forcing(ref kept), .. }) => {
+                let _pages = Pages::open(member)?;
+                stop.run_until_cancelled(force::finish(member, record.clone(), kept)).await.transpose()?;
             }
             State::Journal(record) => switch::serve_journal(member, record).await?,
         }
