@@ -6,7 +6,9 @@
 #![allow(clippy::unwrap_used)]
 
 mod changes;
+mod directory;
 mod grow;
+mod new;
 mod operator;
 mod stock;
 mod support;

@@ -10,6 +10,7 @@ mod failover;
 mod killed;
 mod last_copy;
 mod lost_for_good;
+mod member;
 mod metrics_page;
 mod private_files;
 mod restores;

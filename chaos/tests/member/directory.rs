@@ -1,0 +1,169 @@
+//! The data directory under an operator who errs: stock etcd meets the fence, files are deleted, and
+//! `--force-new-cluster` is used and forgotten.
+
+use std::process::Command;
+
+use local_cluster::Signal;
+use local_cluster::members::{Member, MemberOptions, Members, Program, Stock, Writer};
+use proto::etcd::RangeRequest;
+use proto::etcd::kv_client::KvClient;
+
+use crate::operator::{join, list, status, wait_for_voters};
+use crate::support::stock;
+
+/// The name, size and time of change of each file. Stock etcd touches the directories to see whether it may write.
+fn files(member: &Member) -> String {
+    let listed =
+        Command::new("find").arg(member.data_dir()).args(["-type", "f", "-printf", "%p %s %T@\n"]).output().unwrap();
+    String::from_utf8(listed.stdout).unwrap()
+}
+
+/// Starts the member, which must exit with an error that contains `why`.
+async fn refuses(member: &Member, why: &str) {
+    let before = member.log_text().len();
+    member.start(Program::Ours).unwrap();
+    assert!(!member.wait_end().await.unwrap().success());
+    assert!(member.log_text()[before..].contains(why), "{why}");
+}
+
+async fn stock_etcd_exits(member: &Member) {
+    let before = files(member);
+    member.start(Program::Stock).unwrap();
+    assert!(!member.wait_end().await.unwrap().success());
+    assert_eq!(files(member), before);
+}
+
+#[tokio::test]
+async fn stock_etcd_exits_on_a_forming_and_on_a_formed_directory() {
+    for version in Stock::VERSIONS {
+        let Some(stock) = stock(version) else { continue };
+        let members = Members::prepare(MemberOptions { count: 2, stock: Some(stock), ..Default::default() }).unwrap();
+        let member = &members[0];
+        member.start(Program::Ours).unwrap();
+        member.wait_log("forming the cluster").await.unwrap();
+        member.kill9();
+        stock_etcd_exits(member).await;
+
+        member.set_flag("initial-cluster", &format!("m0={}", member.peer_url()));
+        member.start(Program::Ours).unwrap();
+        member.wait_ready().await.unwrap();
+        member.stop().await.unwrap();
+        stock_etcd_exits(member).await;
+        member.set_flag("force-new-cluster", "true");
+        member.set_flag("wal-dir", members.dir().join("wal").to_str().unwrap());
+        stock_etcd_exits(member).await;
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_fence_is_set_again_unless_stock_etcd_came_first() {
+    let Some(stock) = stock("3.7") else { return };
+    let options = MemberOptions { stock: Some(stock), ..Default::default() };
+    let members = Members::start(options, Program::Ours).await.unwrap();
+    let (member, writer) = (&members[0], members.writer().unwrap());
+    let fence = member.data_dir().join("member/snap");
+    std::fs::remove_file(&fence).unwrap();
+    member.wait_until("fenced again", async || fence.is_file()).await.unwrap();
+    let written = writer.check(&members).await.unwrap();
+
+    member.stop().await.unwrap();
+    std::fs::remove_file(&fence).unwrap();
+    member.replace(Program::Stock).await.unwrap();
+    member.stop().await.unwrap();
+    let before = files(member);
+    refuses(member, "holds both etcd's data and a journal that replaced it: move one away").await;
+    assert_eq!(files(member), before);
+
+    for name in ["snap", "wal"] {
+        std::fs::rename(member.data_dir().join("member").join(name), members.dir().join(name)).unwrap();
+    }
+    member.replace(Program::Ours).await.unwrap();
+    written.check(member).await.unwrap();
+    assert!(fence.is_file());
+}
+
+#[tokio::test]
+async fn a_directory_that_has_lost_a_part_begins_no_empty_cluster() {
+    let members = Members::prepare(MemberOptions::default()).unwrap();
+    let (member, wal, away) = (&members[0], members.dir().join("wal"), members.dir().join("away"));
+    member.set_flag("discovery-srv", "example.org");
+    refuses(member, "use --initial-cluster").await;
+    assert!(!member.data_dir().join("member").exists());
+    member.remove_flag("discovery-srv");
+    member.set_flag("wal-dir", wal.to_str().unwrap());
+    member.start(Program::Ours).unwrap();
+    let written = members.writer().unwrap().check(&members).await.unwrap();
+    member.stop().await.unwrap();
+
+    for (part, why) in [
+        (wal, "has lost its data: remove it and add it again"),
+        (member.data_dir().join("member"), "member.json is gone"),
+        (member.data_dir().join("member/member.json"), "has the fence, but no member.json"),
+    ] {
+        std::fs::rename(&part, &away).unwrap();
+        refuses(member, why).await;
+        std::fs::rename(&away, &part).unwrap();
+    }
+    // The store is only a copy. Discovery counts only for an empty directory.
+    std::fs::remove_dir_all(member.data_dir().join("member/adapter")).unwrap();
+    member.set_flag("discovery-srv", "example.org");
+    member.replace(Program::Ours).await.unwrap();
+    written.check(member).await.unwrap();
+}
+
+async fn keys(member: &Member) -> Vec<bytes::Bytes> {
+    let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
+    let found = KvClient::new(member.channel().unwrap()).range(all).await.unwrap().into_inner();
+    found.kvs.into_iter().map(|pair| pair.key).collect()
+}
+
+#[tokio::test]
+async fn force_new_cluster_acts_once_and_only_without_a_majority() {
+    let mut members = Members::start(MemberOptions { count: 3, ..Default::default() }, Program::Ours).await.unwrap();
+    let member = members[0].clone();
+    members.writer().unwrap().check(&members).await.unwrap();
+    member.stop().await.unwrap();
+    member.set_flag("force-new-cluster", "true");
+    let before = files(&member);
+    refuses(&member, "the cluster still works without this member").await;
+    assert_eq!(files(&member), before);
+
+    let (had, revision) = (keys(&members[1]).await, status(&members[1]).await.header.unwrap().revision);
+    members[1..].iter().for_each(|lost| lost.wipe().unwrap());
+    // The first attempt is interrupted.
+    member.start(Program::Ours).unwrap();
+    member.wait_log("forcing a new cluster").await.unwrap();
+    member.kill9();
+    member.replace(Program::Ours).await.unwrap();
+    assert_eq!((keys(&member).await, list(&member).await.unwrap().len()), (had, 1));
+    assert!(status(&member).await.header.unwrap().revision > revision);
+    assert!(member.data_dir().join("member/journal-before-force/node").exists());
+
+    // With two members, the other has no majority, so only the record keeps the flag from acting again.
+    let mut writer = Writer::begin(&members[..1]).unwrap();
+    let (new, _) = join(&mut members, &member, &mut writer).await;
+    wait_for_voters(&[&member, &new]).await;
+    member.replace(Program::Ours).await.unwrap();
+    wait_for_voters(&[&member, &new]).await;
+    writer.check(&[member, new]).await.unwrap();
+}
+
+/// As with etcd, the member that continues has every write that it has acknowledged.
+#[tokio::test]
+async fn force_new_cluster_keeps_what_only_the_store_holds() {
+    let members = Members::start(MemberOptions { count: 3, ..Default::default() }, Program::Ours).await.unwrap();
+    let member = &members[0];
+    members.writer().unwrap().check(&members).await.unwrap();
+    // The member's node hangs until it is killed. The adapter uses the other nodes.
+    let node = member.child("node").unwrap().to_string();
+    assert!(Command::new("kill").args(["-STOP", &node]).status().unwrap().success());
+    let written = Writer::begin(&members[..1]).unwrap().check(&members[..1]).await.unwrap();
+    member.send(Signal::Terminate);
+    member.wait_end().await.unwrap();
+    members[1..].iter().for_each(|lost| lost.wipe().unwrap());
+
+    member.set_flag("force-new-cluster", "true");
+    member.replace(Program::Ours).await.unwrap();
+    assert!(member.log_text().contains("the store is further than the node"));
+    written.check(member).await.unwrap();
+}
