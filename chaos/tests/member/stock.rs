@@ -20,7 +20,7 @@ async fn a_rolling_change_keeps_the_cluster_on_etcd() {
     let writer = members.writer().unwrap();
     members.replace_all(Program::Ours).await.unwrap();
     members.wait_engine(Engine::Etcd).await.unwrap();
-    let explains = async || members[1].page("/readyz?verbose").await.unwrap().body.contains("[+]waits for: ");
+    let explains = async || members[1].page("/readyz?verbose").await.unwrap().body.contains("[+]switch ");
     members[1].wait_until("saying what it waits for", explains).await.unwrap();
     assert_eq!(members[1].page("/readyz").await.unwrap().body, "ok\n");
     assert!(members[1].page("/metrics").await.unwrap().body.contains("etcd_server_has_leader 1"));

@@ -61,7 +61,7 @@ async fn revisions_leases_users_and_the_member_id_are_kept() {
         assert!(as_root(&format!("lease timetolive {lease} --keys")).contains("attached keys([b])"), "{version}");
         assert!(as_root("auth status").contains("Authentication Status: true"), "{version}");
         assert_eq!(as_root("member list"), listed, "{version}");
-        let before = member.data_dir().join("member/etcd-before");
+        let before = member.data_dir().join("member/etcd-before/member");
         assert!(std::fs::read(before.join("snap/db")).unwrap() == database, "{version}");
         assert!(before.join("wal").read_dir().unwrap().next().is_some(), "{version}");
 

@@ -5,9 +5,6 @@
 //! two [`children`], a node and an adapter. An empty directory must [`begin`] first. The [`switch`]
 //! changes the engine.
 
-// The engine `etcd` and the switch use the rest of the frame.
-#![allow(dead_code)]
-
 mod begin;
 mod child;
 mod children;
@@ -126,6 +123,9 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
                     drop(pages);
                     run_etcd(member).await?;
                 }
+            }
+            State::Etcd if member.settings.engine == Engine::Journal && stock::beside(stock::PROGRAM).is_none() => {
+                stop.run_until_cancelled(switch::take_over(member)).await.transpose()?;
             }
             State::Etcd => run_etcd(member).await?,
             State::Fenced => bail!(

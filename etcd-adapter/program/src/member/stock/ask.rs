@@ -52,7 +52,6 @@ pub struct Status {
     pub is_leader: bool,
     /// The size of the database without its free pages.
     pub bytes_in_use: u64,
-    pub keys: u64,
 }
 
 impl Status {
@@ -71,7 +70,6 @@ impl Status {
             id: id.context("etcd's metrics lack etcd_server_id")?,
             is_leader: value("etcd_server_is_leader")? == 1,
             bytes_in_use: value("etcd_mvcc_db_total_size_in_use_in_bytes")?,
-            keys: value("etcd_debugging_mvcc_keys_total")?,
         })
     }
 }

@@ -19,6 +19,7 @@ use anyhow::{Context, ensure};
 use etcd_adapter::replica::boot;
 use etcd_adapter::replica::env::DataDirectory;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::rule::{Node, Terms, Verdict};
@@ -27,6 +28,8 @@ use crate::member::settings::{Engine, Settings};
 
 /// The line of a fence that names an attempt begins with this.
 const UNDECIDED: &str = "undecided: ";
+/// The line of a fence that commits a takeover begins with this, and continues with the member's record.
+const TAKEN_OVER: &str = "taken over: ";
 /// The plan of a spare node: one that holds nothing of value, because etcd has the data.
 const SPARE: &str = "switch-node.json";
 /// Why the last attempt has failed.
@@ -82,12 +85,7 @@ impl<'a> Files<'a> {
     pub fn undecided(&self) -> anyhow::Result<Option<Undecided>> {
         let (fence, root) = (self.path("snap"), self.directory.root.display());
         if self.directory.is_fenced() {
-            let text = fs::read_to_string(&fence).with_context(|| format!("cannot read {}", fence.display()))?;
-            let json = text.lines().find_map(|line| line.strip_prefix(UNDECIDED));
-            return json
-                .map(serde_json::from_str)
-                .transpose()
-                .with_context(|| format!("{} is damaged", fence.display()));
+            return self.note(UNDECIDED);
         }
         let state = self.directory.state()?;
         let names = if matches!(state, State::Journal(_)) { [NEXT, SPARE] } else { [NEXT, ETCD_SNAP] };
@@ -182,13 +180,7 @@ impl<'a> Files<'a> {
     pub fn settle(&self, undecided: &Undecided, verdict: &Verdict) -> anyhow::Result<()> {
         let directory = &self.directory;
         match (verdict, undecided.terms.to) {
-            (Verdict::Committed, Engine::Journal) => {
-                directory.keep_etcd_files()?;
-                directory.keep_record(&self.record(undecided))?;
-                directory.remove(SPARE)?;
-                directory.remove(TRIED)?;
-                directory.set_fence("")
-            }
+            (Verdict::Committed, Engine::Journal) => self.commit(&self.record(undecided)),
             (Verdict::Committed, Engine::Etcd) => {
                 create_dir(&directory.wal)?;
                 for file in fs::read_dir(self.next_wal())? {
@@ -205,6 +197,37 @@ impl<'a> Files<'a> {
             (Verdict::Aborted(_), Engine::Journal) => self.lift_fence(),
             (Verdict::Aborted(_), Engine::Etcd) => directory.set_fence(""),
         }
+    }
+
+    /// Gives a fenced directory to the journal. Can be repeated, until the last step has removed the fence's note.
+    fn commit(&self, record: &Record) -> anyhow::Result<()> {
+        self.directory.keep_etcd_files()?;
+        self.directory.keep_record(record)?;
+        self.directory.remove(SPARE)?;
+        self.directory.remove(TRIED)?;
+        self.directory.set_fence("")
+    }
+
+    /// Commits the takeover of a single member, which needs no verdict.
+    pub fn take_over(&self, record: &Record) -> anyhow::Result<()> {
+        self.directory.set_fence(&format!("{TAKEN_OVER}{}", serde_json::to_string(record)?))?;
+        self.commit(record)
+    }
+
+    /// Completes a takeover that was interrupted after it had set the fence.
+    pub fn complete_takeover(&self) -> anyhow::Result<()> {
+        self.note(TAKEN_OVER)?.map_or(Ok(()), |record| self.commit(&record))
+    }
+
+    /// The value in the fence's line that begins with `start`.
+    fn note<T: DeserializeOwned>(&self, start: &str) -> anyhow::Result<Option<T>> {
+        if !self.directory.is_fenced() {
+            return Ok(None);
+        }
+        let fence = self.path("snap");
+        let text = fs::read_to_string(&fence).with_context(|| format!("cannot read {}", fence.display()))?;
+        let json = text.lines().find_map(|line| line.strip_prefix(start));
+        json.map(serde_json::from_str).transpose().with_context(|| format!("{} is damaged", fence.display()))
     }
 
     fn record(&self, Undecided { node, plan, terms, .. }: &Undecided) -> Record {

@@ -2,7 +2,8 @@
 //!
 //! While its engine serves, a member checks whether the cluster may switch ([`validate`]). When all are ready, they
 //! stop, move the data ([`job`]), and commit or roll back ([`steps`]). The entries of the small journal `switch` decide
-//! which ([`rule`], [`reader`]). The member's directory survives a crash at any point ([`files`]).
+//! which ([`rule`], [`reader`]). The member's directory survives a crash at any point ([`files`]). A single
+//! member that has no stock etcd needs none of that, and imports its directory at once ([`takeover`]).
 //!
 //! There are never two histories:
 //!
@@ -20,11 +21,13 @@ mod model;
 mod reader;
 mod rule;
 mod steps;
+mod takeover;
 mod validate;
 
 use std::sync::Arc;
 
 pub use job::work;
+pub use takeover::take_over;
 
 use super::context::Member;
 use super::directory::Record;
@@ -36,6 +39,7 @@ use steps::UNDER_WAY;
 /// Call this before any engine starts. If the fence names an attempt, waits for its verdict, and carries it out.
 pub async fn resume(member: &Arc<Member>) -> anyhow::Result<()> {
     let files = Files::of(&member.settings);
+    files.complete_takeover()?;
     if let Some(undecided) = files.undecided()? {
         let _pages = Pages::open(member)?;
         member.node.start(&undecided.plan)?;
