@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_adapter::adapter::Adapter;
-use etcd_adapter::config::{Config, Url};
+use etcd_adapter::config::{Config, OwnNode, Url};
 use etcd_adapter::front::listen::ClientListener;
 use etcd_adapter::replica::apply::{Fatal, SharedApplyStatus};
 use etcd_adapter::replica::boot::Replaced;
@@ -404,6 +404,9 @@ fn config(name: &str, host: Host, endpoints: &[String], nearest: bool) -> Config
         forget_after: Duration::from_secs(1),
         checkpoint_every: Duration::from_secs(1),
         checkpoint_idle: Duration::from_secs(10),
+        // The third adapter is a member of the program `etcd` after the growth into a separate journal. Its `Hello`
+        // names a node, which has left.
+        node: (name == "a3").then_some(OwnNode { id: proto::NodeId(host.0.into()), is_retiring: true }),
         ..config
     }
 }
