@@ -5,6 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use local_cluster::members::{Engine, Member, MemberOptions, Members, Program, Stock};
+use proto::etcd::MemberRemoveRequest;
+use proto::etcd::cluster_client::ClusterClient;
 use tokio::time::{Instant, sleep};
 
 use crate::support::stock;
@@ -13,7 +15,7 @@ use crate::support::stock;
 async fn without_a_child(stock: Stock, count: usize) -> Members {
     // With a short election timeout, a single member starts sooner.
     let flags = vec!["--heartbeat-interval=20".into(), "--election-timeout=200".into()];
-    let flags = if count == 1 { flags } else { Vec::new() };
+    let flags = if count == 1 { flags } else { vec!["--strict-reconfig-check=false".into()] };
     let options = MemberOptions { count, stock: Some(stock), flags, ..Default::default() };
     let members = Members::start(options, Program::Stock).await.unwrap();
     members.iter().for_each(|member| std::fs::remove_file(member.bin().join("etcd.stock")).unwrap());
@@ -119,6 +121,24 @@ async fn a_member_of_several_is_refused_without_stock_etcd() {
     let log = members[0].log_text();
     assert!(log.contains("this directory belongs to an etcd cluster") && log.contains("Nothing was changed"));
     assert_eq!(files(&members[0]), before);
+}
+
+/// The database of a removed leader lists one member, but that is the other one, which has the cluster's history.
+#[tokio::test]
+async fn a_removed_member_is_not_taken_over() {
+    let Some(stock) = stock("3.5") else { return };
+    let members = without_a_child(stock, 2).await;
+    let leads = members[1].page("/metrics").await.unwrap().body.contains("etcd_server_is_leader 1");
+    let removed = &members[usize::from(leads)];
+    let list = etcdctl(removed, "member list");
+    let id = list.lines().find(|line| line.contains(&removed.peer_url())).unwrap().split(',').next().unwrap();
+    let request = MemberRemoveRequest { id: u64::from_str_radix(id, 16).unwrap() };
+    // The member may stop before it answers.
+    let _ = ClusterClient::new(removed.channel().unwrap()).member_remove(request).await;
+    removed.wait_end().await.unwrap();
+    removed.start(Program::Ours).unwrap();
+    assert!(!removed.wait_end().await.unwrap().success());
+    assert!(removed.log_text().contains("this member is not in its etcd cluster's member list"));
 }
 
 /// A snapshot of the journal is restored as etcd's operators do it, first with `etcd.stock` and then without.

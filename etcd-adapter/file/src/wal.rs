@@ -40,6 +40,7 @@ const TTL_MIN: i64 = 2;
 
 /// Kinds of records.
 mod kind {
+    pub const METADATA: i64 = 1;
     pub const ENTRY: i64 = 2;
     pub const STATE: i64 = 3;
     pub const CRC: i64 = 4;
@@ -55,6 +56,13 @@ struct Record {
     crc: u32,
     #[prost(bytes = "bytes", tag = "3")]
     data: Bytes,
+}
+
+/// `etcdserverpb.Metadata`
+#[derive(Clone, Copy, PartialEq, Message)]
+struct Metadata {
+    #[prost(uint64, tag = "1")]
+    member: u64,
 }
 
 /// `raftpb.HardState`
@@ -114,6 +122,8 @@ pub struct Tail<R> {
     has_auth: bool,
     /// Whether an entry that was taken changes the membership. The database's member list is then out of date.
     pub changes_members: bool,
+    /// The id of the member that wrote the log, once the log has shown it.
+    pub member: Option<u64>,
 }
 
 struct Segment<R> {
@@ -173,6 +183,7 @@ impl<R: Read> Tail<R> {
             committed: 0,
             has_auth: false,
             changes_members: false,
+            member: None,
         }
     }
 
@@ -240,6 +251,7 @@ impl<R: Read> Tail<R> {
                     return Err(Unreadable::Malformed("log (too many uncommitted entries)"));
                 }
             }
+            kind::METADATA => self.member = Metadata::decode(record.data).ok().map(|metadata| metadata.member),
             kind::STATE => {
                 let state = HardState::decode(record.data).map_err(|_| Unreadable::Malformed("Raft state"))?;
                 self.committed = state.commit.max(self.committed);

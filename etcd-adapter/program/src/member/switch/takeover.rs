@@ -47,6 +47,8 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
     let ([only], false) = (&members[..], newer.changes_members) else {
         bail!("this directory belongs to an etcd cluster whose members were changing: {advice}");
     };
+    // A member that was removed from a cluster of two lists only the other one, which goes on serving.
+    ensure!(newer.member == Some(only.id), "this member is not in its etcd cluster's member list. Nothing was changed");
 
     tracing::info!(engine = "none", "taking over etcd's data");
     member.set_switch_status("imports etcd's data");
