@@ -266,6 +266,7 @@ pub(crate) fn dirty_end(window: &mut Window, from: u64) -> io::Result<u64> {
 }
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
-    let (chunks, rest) = bytes.as_chunks::<64>();
-    chunks.iter().all(|chunk| chunk.iter().fold(0, |all, byte| all | byte) == 0) && rest.iter().all(|byte| *byte == 0)
+    // A comparison of slices is a `memcmp`, which is fast even in a build that is hardly optimised.
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|chunk| *chunk == ZEROS[..chunk.len()])
 }
