@@ -41,6 +41,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// On a disk below this size in bytes, the node's thresholds of free space are shares of the disk, because etcd often
 /// runs on volumes of a few GiB.
 const SMALL_DISK_BYTES: u64 = 10 << 30;
+/// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and checkpoint first fills a
+/// spare segment with zeros, which takes time in the pause of a switch, and space on a small volume.
+const SEGMENT_BYTES: u64 = 16 << 20;
 
 pub fn main(assignment: &str) -> ExitCode {
     let read = || {
@@ -140,6 +143,7 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     if limits.request_bytes as u64 > request_bytes_max(config.limits.entry_bytes) {
         (config.limits.entry_bytes, config.limits.inflight_bytes) = (ENTRY_BYTES_CEILING, 2 * ENTRY_BYTES_CEILING);
     }
+    config.limits.segment_bytes = SEGMENT_BYTES.max(2 * config.limits.entry_bytes);
     // Operators raise etcd's election timeout for slow disks or long distances.
     if limits.election_timeout > config.raft.election_max {
         (config.raft.election_min, config.raft.election_max) = (limits.election_timeout / 2, limits.election_timeout);
