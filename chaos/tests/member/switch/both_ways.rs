@@ -24,6 +24,7 @@ const LEASE: i64 = 7;
 
 /// With kubeadm's TLS. The login is a signed token, because etcd keeps simple tokens only in memory.
 #[tokio::test]
+#[ignore = "run by `make soak`"]
 async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
     let Some(options) = options("3.6", 3) else { return };
     let secret = tempfile::NamedTempFile::new().unwrap();
