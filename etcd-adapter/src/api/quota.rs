@@ -30,7 +30,8 @@ impl Shared {
             None if is_essential => {}
             None => self.check_quota(command)?,
         }
-        if self.replica.lacks_space(is_essential) && command::quota_cost(command) > 0 {
+        let heals = || is_essential && partitions::only_frees_space(command);
+        if self.replica.lacks_space(is_essential) && command::quota_cost(command) > 0 && !heals() {
             return Err(status::NO_SPACE.into());
         }
         Ok(caller)

@@ -134,6 +134,7 @@ async fn essential_writes_pass_the_alarm_until_half_of_the_reserve() {
 
     one.set_free_bytes(70_000);
     until("essential writes stop", async || connect(&one.adapter).put(LEASE).await == NO_SPACE).await;
+    assert_eq!(connect(&one.adapter).put(COMPACTOR_KEY).await, "", "only a compaction can heal the cluster");
 }
 
 #[tokio::test]

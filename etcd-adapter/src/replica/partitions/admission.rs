@@ -83,6 +83,17 @@ fn frees_space(put: &Put) -> bool {
     put.key == TABLE_KEY || (put.key == COMPACTOR_KEY && !put.ignore_value && put.value.len() <= REVISION_BYTES_MAX)
 }
 
+/// Whether the command has puts, and each is a step towards free space. It may then use the store's whole reserve.
+pub fn only_frees_space(command: &Command) -> bool {
+    let (mut any, mut all) = (false, true);
+    writes(command, &mut |write| {
+        if let Write::Put(put) = write {
+            (any, all) = (true, all && frees_space(put));
+        }
+    });
+    any && all
+}
+
 /// The number of keys that the command's range deletes cover, in both branches. `keys_in` counts those of one range.
 pub fn deleted_keys(command: &Command, keys_in: impl Fn(&KeyRange) -> u64) -> u64 {
     let mut keys = 0;

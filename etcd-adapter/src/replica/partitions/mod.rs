@@ -16,7 +16,7 @@ mod table;
 mod tests;
 mod tier;
 
-pub use admission::{DELETED_KEYS_MAX, Growth, TableWrites, deleted_keys};
+pub use admission::{DELETED_KEYS_MAX, Growth, TableWrites, deleted_keys, only_frees_space};
 pub use in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source, Write, writes};
 pub use refresh::{Refresh, source};
 pub use table::{
