@@ -20,11 +20,11 @@ async fn events_on_their_own_journal_fill_and_crash_alone() {
     let (admin, name) = (cluster.client().unwrap().admin(), "events".parse().unwrap());
     until("the journal is created", async || admin.create(&name, TrimPolicy::Checkpointed, 0).await.is_ok()).await;
     let dir = tempfile::tempdir().unwrap();
-    let flags = vec!["--journal=events".into(), "--quota-backend-bytes=2097152".into()];
+    let flags = vec!["--journal=events".into()];
     let second = adapter(&dir, &cluster, "events", cluster.adapter_port(0, 0), flags);
     second.wait_ready(TIMEOUT).await.unwrap();
     let (main, events) = (Store::of(&stack.adapters[0]), Store::of(&second));
-    events.set_table("events default /registry/events/").await;
+    events.set_table("events 2MiB /registry/events/").await;
     let overrides = format!("--etcd-servers-overrides=/events#http://{}", second.endpoint());
     let (server, api) = Api::start(&stack, 0, &[overrides]).await;
 

@@ -149,7 +149,6 @@ impl InForce {
     /// Returns `None` for the empty table. All sizes are 0 until they are measured. `earlier` is the table that this
     /// one replaces.
     pub fn new(mut table: Table, origin: Origin, defaults: Defaults, earlier: Option<&InForce>) -> Option<InForce> {
-        let is_built_in = table.partitions.is_empty() || !matches!(origin, Origin::Key(_));
         if table.partitions.is_empty() {
             table = Table { tier: Some(table.tier?), ..Table::built_in() };
         }
@@ -158,9 +157,7 @@ impl InForce {
             (Quota::Bytes(bytes), _) => Some(bytes),
             _ if definition.name == SYSTEM => default_quota.map(|quota| quota.max(SYSTEM_QUOTA_MIN)),
             // The store is often on a tmpfs that is smaller than the quota, and events must not be able to fill it.
-            (_, Some(total)) if is_built_in && definition.name == EVENTS => {
-                Some(default_quota.unwrap_or(u64::MAX).min(total / 4))
-            }
+            (_, Some(total)) if definition.name == EVENTS => Some(default_quota.unwrap_or(u64::MAX).min(total / 4)),
             _ => default_quota,
         };
         let fixed = |name: &str, is_essential| Definition {

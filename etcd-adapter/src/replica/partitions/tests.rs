@@ -86,7 +86,7 @@ fn the_store_decides_which_table_is_in_force() {
     );
 
     let own = of("events default /e/\nother 5").unwrap();
-    assert_eq!((quota(&own, "/e/a"), quota(&own, "/registry/pods/a")), (1 << 30, 5));
+    assert_eq!((quota(&own, "/e/a"), quota(&own, "/registry/pods/a")), (100 << 20, 5));
 }
 
 #[test]
