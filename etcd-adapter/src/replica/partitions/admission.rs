@@ -35,6 +35,8 @@ impl InForce {
             {
                 let partition = self.of_key(&put.key);
                 let (bytes, quota) = (partition.size().bytes, partition.quota.unwrap_or(u64::MAX));
+                // Most of `system` is kept for leases. Otherwise any tenant could fill it through the compactor's key.
+                let quota = if std::ptr::eq(partition, self.system()) { quota / 4 } else { quota };
                 if bytes >= quota.saturating_add(quota / 4) || (bytes >= quota && !exists(&put.key)) {
                     refusing = Some(partition);
                 }

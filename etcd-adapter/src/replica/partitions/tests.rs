@@ -115,6 +115,15 @@ fn a_full_system_partition_takes_tables_and_compactions() {
 }
 
 #[test]
+fn large_values_in_the_compactors_key_stop_before_lease_grants_do() {
+    let in_force = of("a 1000 /a/").unwrap();
+    fill(in_force.system(), 1 << 29);
+    let large = Command::Put(Put { value: vec![0; 20].into(), ..put(COMPACTOR_KEY) });
+    assert!(in_force.refusing(&large, |_| true).is_some());
+    assert!(in_force.refusing(&Command::LeaseGrant { id: 0, ttl: 9 }, |_| true).is_none());
+}
+
+#[test]
 fn a_txn_is_essential_only_if_all_its_writes_are() {
     let in_force = of("a 1MiB essential /a/\nb 1MiB /b/").unwrap();
     let name = |success, failure| &*in_force.of_command(&Command::Txn(Txn { compare: vec![], success, failure })).name;
