@@ -8,6 +8,8 @@
 //! The extra quarter lets deletions finish, because Kubernetes updates an object before it deletes it. Reads, deletes
 //! and compactions are never refused. Sizes depend on how much an adapter has forgotten, so apply must not check them.
 
+use std::sync::atomic::Ordering;
+
 use etcd_state::command::{Command, DeleteRange, Op, Put};
 use etcd_state::mvcc::{Answer, KeyRange, Reply, VERSION_BYTES};
 
@@ -37,7 +39,9 @@ impl InForce {
                 let (bytes, quota) = (partition.size().bytes, partition.quota.unwrap_or(u64::MAX));
                 // Most of `system` is kept for leases. Otherwise any tenant could fill it through the compactor's key.
                 let quota = if std::ptr::eq(partition, self.system()) { quota / 4 } else { quota };
-                if bytes >= quota.saturating_add(quota / 4) || (bytes >= quota && !exists(&put.key)) {
+                // A burst of creations must not use up the extra quarter, because no compaction would free it.
+                let expected = bytes.saturating_add(partition.pending().load(Ordering::Relaxed));
+                if bytes >= quota.saturating_add(quota / 4) || (expected >= quota && !exists(&put.key)) {
                     refusing = Some(partition);
                 }
             }
@@ -52,15 +56,19 @@ impl InForce {
         let of_ops = |ops: &[Op]| -> Vec<_> {
             ops.iter().filter_map(|op| if let Op::Put(put) = op { Some(of_put(put)) } else { None }).collect()
         };
-        match command {
+        let growth = match command {
             Command::Put(put) => Growth { success: vec![of_put(put)], failure: Vec::new() },
             Command::Txn(txn) => Growth { success: of_ops(&txn.success), failure: of_ops(&txn.failure) },
             _ => Growth { success: Vec::new(), failure: Vec::new() },
+        };
+        for (partition, bytes) in &growth.success {
+            partition.pending().fetch_add(*bytes, Ordering::Relaxed);
         }
+        growth
     }
 }
 
-/// The bytes that each branch of a command adds to partitions.
+/// The bytes that each branch of a command adds to partitions. Those of `success` are pending until this is dropped.
 pub struct Growth<'a> {
     success: Vec<(&'a Partition, u64)>,
     failure: Vec<(&'a Partition, u64)>,
@@ -69,12 +77,20 @@ pub struct Growth<'a> {
 impl Growth<'_> {
     pub fn on_applied(self, reply: &Reply) {
         let puts = match &reply.result {
-            Ok(Answer::Txn(txn)) if !txn.succeeded => self.failure,
-            Ok(_) => self.success,
+            Ok(Answer::Txn(txn)) if !txn.succeeded => &self.failure,
+            Ok(_) => &self.success,
             Err(_) => return,
         };
         for (partition, bytes) in puts {
-            partition.grow(bytes, reply.revision);
+            partition.grow(*bytes, reply.revision);
+        }
+    }
+}
+
+impl Drop for Growth<'_> {
+    fn drop(&mut self) {
+        for (partition, bytes) in &self.success {
+            partition.pending().fetch_sub(*bytes, Ordering::Relaxed);
         }
     }
 }

@@ -127,6 +127,7 @@ struct Counters {
     writes: AtomicU64,
     refusals: AtomicU64,
     overloads: AtomicU64,
+    pending: AtomicU64,
 }
 
 impl InForce {
@@ -239,6 +240,11 @@ impl Partition {
         if revision > size.revision {
             size.bytes += bytes;
         }
+    }
+
+    /// Bytes of the puts that this adapter has admitted and not yet answered.
+    pub(super) fn pending(&self) -> &AtomicU64 {
+        &self.counters.pending
     }
 
     /// Whether it has reached its quota, and refuses to create keys.

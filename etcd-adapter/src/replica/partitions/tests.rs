@@ -101,6 +101,16 @@ fn a_full_partition_refuses_creations_first() {
     }
 }
 
+#[test]
+fn creations_that_are_under_way_count_towards_the_quota() {
+    let in_force = of("a 1000 /a/").unwrap();
+    let is_refused = |key| in_force.refusing(&Command::Put(put(key)), |key| key == b"/a/old").is_some();
+    let growth = in_force.growth(&Command::Put(Put { value: vec![0; 2000].into(), ..put("/a/large") }));
+    assert_eq!(["/a/new", "/a/old"].map(is_refused), [true, false]);
+    drop(growth);
+    assert!(!is_refused("/a/new"));
+}
+
 /// The API servers of all tenants share the compactor's key, so none of them may be able to close it.
 #[test]
 fn a_full_system_partition_takes_tables_and_compactions() {
