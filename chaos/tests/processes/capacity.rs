@@ -46,6 +46,8 @@ async fn only_a_valid_and_current_table_replaces_the_table() {
     assert_has(&wrong, &format!("line {}: write the quota", printed.lines().count() + 1));
     assert_has(&run_with(adapter, "partitions set -", "").unwrap_err(), "no partition");
     assert_has(&run_with(adapter, "partitions set -", "tier large\na 1MiB /a/").unwrap_err(), "tier set");
+    assert_has(&run(adapter, "partitions put leases 4 GiB").unwrap_err(), "with its unit");
+    assert_has(&run(adapter, "partitions put a 1GiB essentail /a/").unwrap_err(), "has no `/`");
     assert_eq!(stored(&mut client).await, None);
 
     let edited = format!("{printed}# a tenant\nacme 1MiB /acme/\n");
@@ -77,6 +79,7 @@ async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
     }
     let table = "# ours\nacme default /acme/\n";
     run_with(first, "partitions set -", table).unwrap();
+    assert_has(&run(first, "partitions reset").unwrap_err(), "no built-in table");
     run(first, "tier set small").unwrap();
     assert_eq!(stored(&mut client).await.unwrap(), format!("tier small\n{table}"));
     wait_until("the other adapter has the tier", async || {

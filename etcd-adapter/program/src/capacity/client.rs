@@ -36,7 +36,7 @@ pub struct Stored {
     pub text: String,
     /// 0 if the key does not exist.
     pub revision: i64,
-    is_kubernetes: bool,
+    pub is_kubernetes: bool,
 }
 
 impl Stored {

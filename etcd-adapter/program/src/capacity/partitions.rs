@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use etcd_adapter::front::capacity::{Capacity, PartitionUsage};
-use etcd_adapter::replica::partitions::{Quota, Table};
+use etcd_adapter::replica::partitions::{Quota, TABLE_KEY, Table};
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
@@ -125,6 +125,10 @@ pub async fn run(Args { command, connection }: Args) -> anyhow::Result<()> {
         }
         Some(Command::Reset(connection)) => {
             let (client, stored) = connection.open().await?;
+            ensure!(
+                stored.is_kubernetes || stored.tier().is_some() || stored.revision == 0,
+                "this store has no built-in table: to turn partitions off, run `etcdctl del {TABLE_KEY}`"
+            );
             client.write(&stored, &text::with_tier("", stored.tier())).await
         }
     }
@@ -135,6 +139,18 @@ async fn change(client: &Client<'_>, stored: &Stored, new: &str) -> anyhow::Resu
     // An empty table turns partitions off. That must not be the effect of an empty file or a broken pipe.
     ensure!(!table.partitions.is_empty(), "the table would have no partition: use `partitions reset`");
     ensure!(table.tier == stored.tier(), "the table would have another tier: use `etcd-adapter tier set`");
+    // Words without a slash, and tiny quotas, are valid. But they come from typos such as `4 GiB` or `essentail`.
+    let old = Table::parse(stored.explicit().as_bytes()).unwrap_or_default().partitions;
+    for changed in table.partitions.iter().filter(|partition| !old.contains(partition)) {
+        let name = &changed.name;
+        ensure!(!matches!(changed.quota, Quota::Bytes(..1024)), "`{name}`: write the quota with its unit, as in 4GiB");
+        if let Some(word) = changed.prefixes.iter().find(|prefix| !prefix.contains('/')) {
+            bail!("`{name}`: the prefix `{word}` has no `/`: if you mean it, put the table with etcdctl");
+        }
+        if let Some(before) = old.iter().find(|before| before.name == *name) {
+            print!("Before: {}", Table { tier: None, partitions: vec![before.clone()] });
+        }
+    }
     client.write(stored, new).await
 }
 
