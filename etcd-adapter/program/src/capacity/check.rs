@@ -14,7 +14,7 @@ use etcd_adapter::process::store_space;
 use etcd_adapter::replica::partitions::Tier;
 use etcd_adapter::transfer::unless_stopped;
 use futures::future::try_join_all;
-use journal_client::{Cluster, Journal, TrimPolicy};
+use journal_client::{Cluster, Error, Journal, Reason, TrimPolicy};
 use journal_service::values;
 use proto::JournalName;
 use tokio::time::sleep;
@@ -122,7 +122,10 @@ async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<
     journals.retain(|journal| journal.parent.is_none());
     let grows = journals.iter().map(|info| async move {
         let journal = cluster.journal_with_id(info.id);
-        let before = journal.check_tail().await?.tail;
+        let before = match journal.check_tail().await {
+            Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => return Ok(false),
+            answer => answer?.tail,
+        };
         sleep(WATCHED).await;
         anyhow::Ok(journal.check_tail().await?.tail != before)
     });
