@@ -214,11 +214,13 @@ async fn attack_every_method(calls: fn(&Method, &str) -> Option<Vec<bytes::Bytes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "minutes of load: part of `make soak`"]
 async fn no_grpc_method_takes_memory_beyond_the_budget() {
     attack_every_method(grpc_calls).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "minutes of load: part of `make soak`"]
 async fn no_gateway_method_takes_memory_beyond_the_budget() {
     attack_every_method(json_calls).await;
 }
