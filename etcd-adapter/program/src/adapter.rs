@@ -29,6 +29,12 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
             return ExitCode::from(USAGE);
         }
     };
+    // A stray ETCD_EPHEMERAL must not put an empty cluster in the place of a member.
+    let member = config.data_dir.join("member");
+    if matches!(config.source, Source::Ephemeral) && member.exists() {
+        eprintln!("etcd-adapter: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL", member.display());
+        return ExitCode::from(USAGE);
+    }
     run(
         config.log.clone(),
         is_child,

@@ -252,6 +252,18 @@ async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
     }
 }
 
+#[test]
+fn an_ephemeral_adapter_refuses_the_directory_of_a_member() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("member")).unwrap();
+    // No machine has this address, so an adapter that does not refuse ends with another error.
+    let urls = ["listen", "advertise"].map(|flag| format!("--{flag}-client-urls=http://192.0.2.1:1"));
+    let mut command = Command::new(program());
+    let output = command.args(urls).arg("--data-dir").arg(dir.path()).env("ETCD_EPHEMERAL", "true").output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("holds a cluster"), "{error}");
+}
+
 /// kubeadm and other programs parse this output.
 #[test]
 fn the_version_is_printed_as_by_etcd() {
