@@ -13,17 +13,16 @@ use etcd_adapter::transfer::{Content, Destination};
 use etcd_archive::metrics::now_ms;
 use etcd_file::{Reader, Tail, Unreadable};
 use journal_client::FillingKind;
-use tokio::time::{Instant, sleep};
+use tokio::time::timeout;
 
 use super::files::Files;
 use crate::import::summary;
+use crate::member::begin::wait_for_cluster;
 use crate::member::context::Member;
 use crate::member::directory::{NodePlan, Origin, Record};
 use crate::member::stock::{PROGRAM, Pages};
 
-/// Interval between checks whether the new node has formed its cluster.
-const FORMED_CHECK_EVERY: Duration = Duration::from_millis(20);
-/// How long the new node may take for that. It waits for no other node.
+/// How long the new node may take to form its cluster. It waits for no other node.
 const FORMED_MAX: Duration = Duration::from_secs(60);
 
 /// Imports etcd's database and log, and commits the directory to the journal.
@@ -63,8 +62,9 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         let content = Content::read(&mut reader, Some(newer), store, &mut |_, _| ()).await;
         let mut content = content.context("cannot read etcd's files")?;
         content.members = members.clone();
-        let node = formed(member).await?;
-        let cluster = member.cluster(vec![member.settings.address.clone()])?;
+        let formed = timeout(FORMED_MAX, wait_for_cluster(member)).await;
+        let cluster = formed.context("the node does not start: see its errors above")??;
+        let node = member.directory.node_file()?.context("the node's file is gone")?.node_id.0;
         let destination = Destination::new(cluster, member.journal_name()?, FillingKind::Import);
         destination.publish(&mut content, now_ms(), &mut |_, _| ()).await?;
         anyhow::Ok((node, summary(&content)))
@@ -85,18 +85,4 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
     member.set_switch_status("");
     tracing::info!("etcd's data is taken over: {summary}");
     Ok(())
-}
-
-/// Waits until the node has formed its cluster and leads it. Returns its id.
-async fn formed(member: &Member) -> anyhow::Result<u64> {
-    let (cluster, deadline) = (member.cluster(vec![member.settings.address.clone()])?, Instant::now() + FORMED_MAX);
-    loop {
-        if let Some(file) = member.directory.node_file()?.filter(|file| file.cluster.is_some())
-            && cluster.admin().list().await.is_ok()
-        {
-            return Ok(file.node_id.0);
-        }
-        ensure!(Instant::now() < deadline, "the node does not start: see its errors above");
-        sleep(FORMED_CHECK_EVERY).await;
-    }
 }
