@@ -8,7 +8,7 @@ use http::{Request, Response, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
 use journal_client::transport::Io;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// How long a question may take. etcd gives up a health check after its request timeout, which is 7 s by default.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,7 +75,7 @@ impl Status {
 }
 
 /// etcd's `HashKV` of all versions up to `revision`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Hash {
     pub revision: i64,
     pub compact_revision: i64,

@@ -40,6 +40,7 @@ use crate::member::context;
 use crate::member::directory::{Directory, create_dir};
 use crate::member::peers::{Nodes, PLAIN, Peers};
 use crate::member::settings::Settings;
+use crate::member::stock::Hash;
 
 /// The sample of a rehearsal has this many bytes, or this part of the database if that is more. The result is
 /// multiplied by at most that part, and so is its error.
@@ -64,21 +65,13 @@ pub enum Job {
     /// Fills the journal from this member's stopped etcd. Returns the journal's id.
     Import,
     /// Fills the adapter's store from that journal, and compares it with etcd's hash. Returns the state hash.
-    Check { journal: u64, etcd: EtcdHash },
+    Check { journal: u64, etcd: Hash },
     /// Makes `etcd-next` from the stopped adapter's store and the journal. Returns the state hash.
     Export { etcdutl: PathBuf, token: String },
     /// Returns the seconds that a switch to the journal would pause the cluster, with a database of this size.
     RehearseImport { bytes: u64 },
     /// The same for the way back.
     RehearseExport { etcdutl: PathBuf },
-}
-
-/// etcd's `HashKV` shortly before it stopped.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct EtcdHash {
-    pub revision: i64,
-    pub compact_revision: i64,
-    pub hash: u32,
 }
 
 /// A job with the members of its attempt.
@@ -181,7 +174,7 @@ impl Worker<'_> {
         }
     }
 
-    async fn check(&self, journal: JournalId, etcd: EtcdHash) -> anyhow::Result<String> {
+    async fn check(&self, journal: JournalId, etcd: Hash) -> anyhow::Result<String> {
         self.files.clear_adapter().context("cannot empty the adapter's directory")?;
         let content = self.load(journal, &self.settings.config.data_dir).await?;
         let state = content.state();

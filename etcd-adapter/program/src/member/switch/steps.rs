@@ -12,12 +12,12 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::files::{Files, Undecided};
-use super::job::{self, EtcdHash, Job, Order};
+use super::job::{self, Job, Order};
 use super::reader::Reader;
 use super::rule::{Action, Done, Entry, Node, Step, Terms, Verdict};
 use crate::member::context::Member;
 use crate::member::settings::Engine;
-use crate::member::stock::{Handle, Pages, Stock, beside};
+use crate::member::stock::{Handle, Hash, Pages, Stock, beside};
 
 /// The text of `switch-tried` until the attempt has ended.
 pub const UNDER_WAY: &str = "an attempt is under way";
@@ -47,7 +47,7 @@ pub struct Part<'a> {
 /// What a member has learned from its etcd just before the stop.
 #[derive(Default)]
 pub struct LastSeen {
-    hash: EtcdHash,
+    hash: Hash,
     is_leader: bool,
 }
 
@@ -62,9 +62,7 @@ impl Part<'_> {
             reached("joining", self.attempt);
             let mut last = LastSeen::default();
             if let Some(stock) = stock {
-                let hash = stock.hash().await.context("etcd does not hash its data")?;
-                last.hash =
-                    EtcdHash { revision: hash.revision, compact_revision: hash.compact_revision, hash: hash.hash };
+                last.hash = stock.hash().await.context("etcd does not hash its data")?;
             }
             self.say(Step::Joined).await;
             ensure!(self.next(Done::Joined).await? == Action::Stop, "the attempt has ended");
@@ -145,7 +143,7 @@ impl Part<'_> {
     }
 
     /// Returns the content of the fence if the attempt has committed.
-    async fn prepare(&self, etcd: EtcdHash) -> anyhow::Result<Undecided> {
+    async fn prepare(&self, etcd: Hash) -> anyhow::Result<Undecided> {
         let (lineage, attempt, node) = (self.reader.lineage, self.attempt, self.node);
         let plan = self.files.plan()?.context("this member has no node")?;
         let (undecided, mut done) =
@@ -170,7 +168,7 @@ impl Part<'_> {
         Ok(())
     }
 
-    async fn check(&self, etcd: EtcdHash, undecided: &Undecided) -> anyhow::Result<()> {
+    async fn check(&self, etcd: Hash, undecided: &Undecided) -> anyhow::Result<()> {
         reached("checking", self.attempt);
         let Undecided { lineage, attempt, .. } = *undecided;
         let job = match self.terms.to {
