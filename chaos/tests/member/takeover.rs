@@ -80,6 +80,8 @@ async fn revisions_leases_users_and_the_member_id_are_kept() {
 async fn a_takeover_may_be_killed_at_any_time() {
     let Some(stock) = stock("3.6") else { return };
     let members = without_a_child(stock, 1).await;
+    // A clean stop writes the member list to the database. A takeover is refused while it is only in the log.
+    members[0].replace(Program::Stock).await.unwrap();
     let (member, writer) = (&members[0], members.writer().unwrap());
     let (dir, mut delay) = (member.data_dir().join("member"), Duration::ZERO);
     let mut rounds = 0;
