@@ -169,7 +169,7 @@ pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
 /// have space to run.
 pub async fn watch_store_space(replica: Arc<Replica>) {
     let Some(store_space) = &replica.store_space else { return };
-    let (mut ballast, mut checks_alone) = (false, 0u32);
+    let (mut ballast, mut standby) = (false, StandbyChecks::default());
     loop {
         if !ballast {
             ballast = store_space.keep_ballast().unwrap_or_else(|error| {
@@ -192,18 +192,61 @@ pub async fn watch_store_space(replica: Arc<Replica>) {
                 // Raise the alarm now if the store has no compacted rows left to delete. Otherwise the deletion will
                 // soon free space, so raise the alarm only once half of the reserve is used.
                 let is_lasting = replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true);
-                checks_alone = if replica.fails_over_for_space() { 0 } else { checks_alone.saturating_add(1) };
-                if is_lasting && (!replica.config.shares_disk || checks_alone > STANDBY_CHECKS) {
+                standby.count(replica.fails_over_for_space());
+                if is_lasting && (!replica.config.shares_disk || standby.is_missing()) {
                     replica.raise_no_space();
                 }
             }
             Ok(false) if was_below_reserve => {
-                checks_alone = 0;
+                standby = StandbyChecks::default();
                 tracing::info!("enough disk space is free again, the NOSPACE alarm can be disarmed")
             }
             Ok(false) => {}
             Err(error) => tracing::warn!("cannot measure the free disk space: {error}"),
         }
         tokio::time::sleep(STORE_SPACE_TICK).await;
+    }
+}
+
+/// Counts whether a store that lacks space has a standby adapter.
+///
+/// Two adapters that both lack space can take each other for a standby: both become unready, so both lose their standby
+/// and become ready again. So only a standby that stays resets the count.
+#[derive(Default)]
+struct StandbyChecks {
+    without: u32,
+    /// Consecutive checks that found a standby.
+    with: u32,
+}
+
+impl StandbyChecks {
+    fn count(&mut self, has_standby: bool) {
+        self.with = if has_standby { self.with.saturating_add(1) } else { 0 };
+        self.without = self.without.saturating_add(u32::from(!has_standby));
+        if self.with > STANDBY_CHECKS {
+            self.without = 0;
+        }
+    }
+
+    fn is_missing(&self) -> bool {
+        self.with == 0 && self.without > STANDBY_CHECKS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_standby_that_comes_and_goes_does_not_prevent_the_alarm() {
+        let is_ever_missing = |has_standby: fn(u32) -> bool| {
+            let mut standby = StandbyChecks::default();
+            (0..1000).any(|check| {
+                standby.count(has_standby(check));
+                standby.is_missing()
+            })
+        };
+        assert!(is_ever_missing(|check| check % 2 == 0));
+        assert!(!is_ever_missing(|check| check % 60 > 5), "an election now and then is no reason for the alarm");
     }
 }
