@@ -148,6 +148,27 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
     writer.check(&[member, new]).await.unwrap();
 }
 
+/// The other members were only down. One of them has also lost its store, and so its record of the journal.
+#[tokio::test]
+async fn a_majority_does_not_follow_a_member_that_was_forced_by_mistake() {
+    let members = Members::start(MemberOptions { count: 3, ..Default::default() }, Program::Ours).await.unwrap();
+    let (forced, others) = (&members[0], &members[1..]);
+    members.writer().unwrap().check(&members).await.unwrap();
+    forced.stop().await.unwrap();
+    let written = Writer::begin(others).unwrap().check(others).await.unwrap();
+    others.iter().for_each(Member::kill9);
+    forced.set_flag("force-new-cluster", "true");
+    forced.replace(Program::Ours).await.unwrap();
+
+    std::fs::remove_dir_all(others[0].data_dir().join("member/adapter")).unwrap();
+    others.iter().for_each(|member| member.start(Program::Ours).unwrap());
+    for member in others {
+        member.wait_ready().await.unwrap();
+        written.check(member).await.unwrap();
+    }
+    Writer::begin(others).unwrap().check(others).await.unwrap();
+}
+
 /// As with etcd, the member that continues has every write that it has acknowledged.
 #[tokio::test]
 async fn force_new_cluster_keeps_what_only_the_store_holds() {

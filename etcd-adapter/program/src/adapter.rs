@@ -40,7 +40,7 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
         is_child,
         async {
             match config.source {
-                _ if is_child => adapter_process::run(config, None).await,
+                _ if is_child => adapter_process::run(config, Default::default()).await,
                 Source::Ephemeral => alone::run(config).await,
                 Source::Cluster(_) => {
                     let launch = Launch::again(args, &config)?;

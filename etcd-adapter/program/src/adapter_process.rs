@@ -18,9 +18,8 @@ use etcd_adapter::failover::supervisor_stats::NOTES;
 use etcd_adapter::front::listen::ClientListener;
 use etcd_adapter::front::listen::{OpenListeners, Role};
 use etcd_adapter::process::liveness::{self, Liveness};
-use etcd_adapter::replica::env::{Env, Replays};
+use etcd_adapter::replica::env::Env;
 use etcd_adapter::supervisor::{self, Inside, Link, Order, Report};
-use journal_client::Connector;
 use parking_lot::Mutex;
 use proto::Trouble;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -37,8 +36,8 @@ const ORDERS_MAX: usize = 4;
 /// that entry.
 const LONG_APPLY: Duration = Duration::from_secs(1);
 
-/// Runs the adapter until the supervisor stops it. Nodes are reached through `connector`, or by TCP if there is none.
-pub async fn run(config: Config, connector: Option<Arc<dyn Connector>>) -> anyhow::Result<()> {
+/// Runs the adapter until the supervisor stops it.
+pub async fn run(config: Config, env: Env) -> anyhow::Result<()> {
     // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor died before
     // this call, this process finds the link to the supervisor closed instead.
     set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -49,8 +48,8 @@ pub async fn run(config: Config, connector: Option<Arc<dyn Connector>>) -> anyho
     let sockets = supervisor::take(&stream)?;
     let status = Arc::new(Status::default());
     tokio::spawn(status.liveness.clone().watch("main".into()));
-    let mut process =
-        AdapterProcess { orders: start_link(stream, status.clone())?, status, replays: Replays::default(), connector };
+    let env = Env { liveness: status.liveness.clone(), ..env };
+    let mut process = AdapterProcess { orders: start_link(stream, status.clone())?, status, env };
     while process.run_adapter(&config, &sockets).await? {}
     Ok(())
 }
@@ -153,9 +152,8 @@ async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<
 struct AdapterProcess {
     status: Arc<Status>,
     orders: mpsc::Receiver<Order>,
-    /// Counts the replays after disagreements with other adapters. The count survives adapter restarts in this process.
-    replays: Replays,
-    connector: Option<Arc<dyn Connector>>,
+    /// All adapters of this process share it, so its count of replays survives their restarts.
+    env: Env,
 }
 
 impl AdapterProcess {
@@ -166,12 +164,7 @@ impl AdapterProcess {
             .iter()
             .map(|(socket, url, role)| ClientListener::inherited(socket.try_clone()?, url.clone(), *role))
             .collect();
-        let env = Env {
-            liveness: self.status.liveness.clone(),
-            replays: self.replays.clone(),
-            connector: self.connector.clone(),
-            ..Env::default()
-        };
+        let env = self.env.clone();
         let Some(mut adapter) = self.begin(Adapter::prepare(config.clone(), env, None, Some(listeners?))).await? else {
             return Ok(false);
         };

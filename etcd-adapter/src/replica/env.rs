@@ -22,6 +22,8 @@ use crate::replica::store::{Memory, Store, StoreError};
 pub struct Env {
     /// How nodes are reached, instead of TCP.
     pub connector: Option<Arc<dyn Connector>>,
+    /// Confines the adapter to the journals of one cluster.
+    pub own_cluster: Option<OwnCluster>,
     /// Wraps the adapter's journal.
     pub wrap_journal: Option<WrapJournal>,
     /// Where the store is, instead of the data directory.
@@ -35,6 +37,9 @@ pub struct Env {
     /// Reports to the supervisor that this process makes progress.
     pub liveness: Liveness,
 }
+
+/// Returns the id of the cluster that a member's node belongs to, once it belongs to one.
+pub type OwnCluster = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Wraps a journal in another one.
 pub type WrapJournal = Arc<dyn Fn(Arc<dyn Journal>) -> Arc<dyn Journal> + Send + Sync>;

@@ -30,8 +30,23 @@ impl Cluster {
         name: &JournalName,
         own: Option<&JournalIdentity>,
     ) -> Result<(RemoteJournal, Description), Error> {
+        self.latest_in(None, name, own).await
+    }
+
+    /// Like [`Cluster::latest`], but if `cluster_id` is given, the journals of other clusters do not count.
+    pub async fn latest_in(
+        &self,
+        cluster_id: Option<&str>,
+        name: &JournalName,
+        own: Option<&JournalIdentity>,
+    ) -> Result<(RemoteJournal, Description), Error> {
         let (addresses, asking) = (self.nodes.addresses(), self.nodes.fresh());
         let answers = join_all(addresses.iter().map(|address| self.describe_at(&asking, address, name))).await;
+        let unless_foreign = |description: Description| match cluster_id {
+            Some(id) if id != description.cluster_id => Err(Error::Unavailable("it is in another cluster".into())),
+            _ => Ok(description),
+        };
+        let answers: Vec<_> = answers.into_iter().map(|answer| answer.and_then(unless_foreign)).collect();
         let found: Vec<&Description> = answers.iter().flatten().collect();
         let Some(best) = best(&found, own) else {
             let errors = addresses.iter().zip(&answers).filter_map(|(address, it)| Some((address, it.as_ref().err()?)));

@@ -17,6 +17,7 @@ use etcd_adapter::config::request_bytes_max;
 use etcd_adapter::front::passed;
 use etcd_adapter::process::store_space;
 use etcd_adapter::replica::apply::Fatal;
+use etcd_adapter::replica::env::{Env as AdapterEnv, OwnCluster};
 use etcd_adapter::supervisor;
 use journal_log::disk::real::RealFs;
 use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, SpaceThreshold, SpaceThresholds, Start};
@@ -77,8 +78,13 @@ pub fn main(assignment: &str) -> ExitCode {
 async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()> {
     let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
-    let nodes = Nodes { peers, own, address: settings.address.clone(), directory };
-    adapter_process::run(plan.config(&settings), Some(Arc::new(nodes))).await
+    let nodes = Nodes { peers, own, address: settings.address.clone(), directory: directory.clone() };
+    // A member that was forced into a cluster of its own offers a replacement of the journal at an address that the
+    // others know. They must not follow it, because they may still be a majority, with writes that it lacks.
+    let own_cluster: OwnCluster = Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
+    let own_cluster = settings.journal_endpoints.is_empty().then_some(own_cluster);
+    let env = AdapterEnv { connector: Some(Arc::new(nodes)), own_cluster, ..Default::default() };
+    adapter_process::run(plan.config(&settings), env).await
 }
 
 async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) -> anyhow::Result<()> {

@@ -23,7 +23,7 @@ use crate::config::{self, Config, Source};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingConnector;
 use crate::replica::Replica;
-use crate::replica::env::Env;
+use crate::replica::env::{Env, OwnCluster};
 
 /// Interval between two searches for a replacement while the journal is lost, and between two checks during a start
 /// that the journal still answers.
@@ -66,7 +66,7 @@ enum Past {
 pub enum Finder {
     /// A journal that is open already. It has no replacements.
     Given(Arc<dyn Journal>),
-    Cluster(Box<(Cluster, config::Journal)>),
+    Cluster(Box<(Cluster, config::Journal, Option<OwnCluster>)>),
 }
 
 /// A journal that the adapter may run on.
@@ -97,7 +97,7 @@ impl Finder {
         let connector = Arc::new(CountingConnector { connector, metrics });
         let tail_from = if source.nearest { TailFrom::Nearest } else { TailFrom::Leader };
         let cluster = Cluster::new(source.endpoints.clone(), connector, Settings { tail_from, ..Settings::default() })?;
-        Ok(Finder::Cluster(Box::new((cluster, source.clone()))))
+        Ok(Finder::Cluster(Box::new((cluster, source.clone(), env.own_cluster.clone()))))
     }
 
     /// Looks for the journal once. If the adapter cannot run yet, returns the step in which it waits.
@@ -148,8 +148,9 @@ impl Finder {
                 Ok(Found { journal: journal.clone(), description: journal.describe().await?, cluster: None })
             }
             Finder::Cluster(nodes) => {
-                let (cluster, source) = &**nodes;
-                let (journal, description) = cluster.latest(&source.name, own).await?;
+                let (cluster, source, own_cluster) = &**nodes;
+                let own_cluster = own_cluster.as_ref().and_then(|id| id());
+                let (journal, description) = cluster.latest_in(own_cluster.as_deref(), &source.name, own).await?;
                 Ok(Found { cluster: Some(journal.cluster()), journal: Arc::new(journal), description })
             }
         }
