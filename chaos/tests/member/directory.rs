@@ -124,11 +124,19 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
     members.writer().unwrap().check(&members).await.unwrap();
     member.stop().await.unwrap();
     member.set_flag("force-new-cluster", "true");
-    let before = files(&member);
     refuses(&member, "the cluster still works without this member").await;
-    assert_eq!(files(&member), before);
+    // The service manager repeats the start while the others are down for a moment.
+    members[1..].iter().for_each(Member::kill9);
+    member.start(Program::Ours).unwrap();
+    member.wait_log("was set at the last start too").await.unwrap();
+    members[1..].iter().for_each(|other| other.start(Program::Ours).unwrap());
+    member.remove_flag("force-new-cluster");
+    member.replace(Program::Ours).await.unwrap();
+    members.writer().unwrap().check(&members).await.unwrap();
 
-    let (had, revision) = (keys(&members[1]).await, status(&members[1]).await.header.unwrap().revision);
+    let (had, revision) = (keys(&member).await, status(&member).await.header.unwrap().revision);
+    member.stop().await.unwrap();
+    member.set_flag("force-new-cluster", "true");
     members[1..].iter().for_each(|lost| lost.wipe().unwrap());
     // The first attempt is interrupted.
     member.start(Program::Ours).unwrap();

@@ -2,15 +2,15 @@
 //!
 //! The member sets its node's directory aside, forms a new cluster of one node, and salvages the journal into it. That
 //! is a restore, so the adapter raises the revision and drops the other members. Nothing is deleted: the old directory
-//! stays. If the adapter's store holds more than the node did, the store is restored instead. The record names the old directory
-//! before anything moves, so an interrupted start is finished by the next one.
+//! stays. If the adapter's store holds more than the node did, the store is restored instead. The record names the old
+//! directory before anything moves, so an interrupted start is finished by the next one.
 //!
-//! The flag acts once. It counts again only after a start without it, so a flag that is left in place cannot take a
-//! member out of the cluster that has grown since.
+//! The flag counts once, also if it is refused. It counts again only after a start without it, so a flag that is left
+//! in place cannot take a member out of its cluster later.
 
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use etcd_adapter::replica::boot::read_stopped;
 use etcd_adapter::transfer::{Content, Destination};
 use futures::future::join_all;
@@ -52,11 +52,14 @@ pub async fn decide(member: &Member) -> anyhow::Result<()> {
         return Ok(());
     }
     tracing::info!("--force-new-cluster: checking whether the other members have a majority");
-    ensure!(
-        !have_majority(member, &file, others).await?,
-        "--force-new-cluster: the cluster still works without this member: start it without the flag. Nothing was \
-         changed"
-    );
+    if have_majority(member, &file, others).await? {
+        // A service manager starts the member again and again, until some day the others happen to be down.
+        directory.keep_record(&Record { was_forced: true, ..record })?;
+        bail!(
+            "--force-new-cluster: the cluster still works without this member: start it without the flag. No data was \
+             changed"
+        );
+    }
     let kept = free_name(KEPT, |name| directory.node.with_file_name(name).exists());
     let address = settings.address.clone();
     let node = NodePlan { forms_with: vec![address.clone()], address, token: String::new() };
