@@ -151,8 +151,9 @@ async fn a_wiped_member_is_refused_until_it_is_added_again() {
     let ([wiped, second, third], writer) = ([&members[0], &members[1], &members[2]], members.writer().unwrap());
     let (id, third_id) = (listed_id(wiped).await, listed_id(third).await);
     wiped.wipe().unwrap();
-    for (starts, state) in [(1, "new"), (2, "existing")] {
+    for (starts, state, engine) in [(1, "new", "etcd"), (2, "new", "journal"), (3, "existing", "journal")] {
         wiped.set_flag("initial-cluster-state", state);
+        wiped.set_variable("ETCD_ENGINE", engine);
         wiped.start(Program::Ours).unwrap();
         assert!(!wiped.wait_end().await.unwrap().success());
         assert_eq!(wiped.log_text().matches("has lost its data: remove it and add it again").count(), starts);

@@ -44,16 +44,20 @@ enum Seen {
 /// Decides how an empty directory begins. For the journal, writes the record. For stock etcd, changes nothing.
 pub async fn decide(member: &Member) -> anyhow::Result<Engine> {
     let Member { settings, directory, .. } = member;
-    if settings.engine == Engine::Etcd && !is_existing(settings)? {
-        return Ok(Engine::Etcd);
-    }
-    let initial = Initial::of(settings)?;
     ensure!(
         directory.node_file()?.is_none_or(|file| file.cluster.is_none()),
         "{} holds the journal of a member, but {} is gone: bring that back, or move the journal away too",
         directory.node.display(),
         directory.member.join("member.json").display()
     );
+    if settings.engine == Engine::Etcd && !is_existing(settings)? {
+        // The others may still run on the journal. Stock etcd decides about flags that only it knows, as for discovery.
+        if let Ok(initial) = Initial::of(settings) {
+            look(member, &initial).await?;
+        }
+        return Ok(Engine::Etcd);
+    }
+    let initial = Initial::of(settings)?;
     let has_node = settings.journal_endpoints.is_empty();
     let mut has_logged = false;
     while settings.journal_endpoints.is_empty() {
