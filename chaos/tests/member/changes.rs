@@ -5,7 +5,9 @@ use local_cluster::members::{Member, MemberOptions, Members, Program};
 use proto::NodeId;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
-use proto::etcd::{MemberPromoteRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest};
+use proto::etcd::{
+    MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
+};
 
 use crate::operator::*;
 use crate::support::stock;
@@ -163,6 +165,8 @@ async fn a_wiped_member_is_refused_until_it_is_added_again() {
     let is_missed = async || node_status(third).await.is_some_and(|it| it.members.iter().any(|it| !it.reachable));
     third.wait_until("missing the wiped node", is_missed).await.unwrap();
     assert_eq!(try_remove(second, third_id).await.unwrap_err().message(), "etcdserver: unhealthy cluster");
+    let fourth = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: false };
+    assert_eq!(cluster(second).member_add(fourth).await.unwrap_err().message(), "etcdserver: unhealthy cluster");
 
     remove(second, id).await;
     add(second, wiped, false).await;

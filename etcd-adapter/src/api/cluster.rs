@@ -24,7 +24,7 @@ const LIVE_WITHIN: Duration = Duration::from_secs(3);
 /// and states how far its sender had applied the journal. The lag is the distance from that applied position to the
 /// report's own position. The limit is not 0, because some entries are in flight at any moment.
 const BEHIND_MAX: u64 = 1000;
-/// How long a promotion waits for the member's node to catch up, and then to get its vote. kubeadm allows a call 2 s.
+/// How long a call waits for the members' nodes. A promotion waits twice, and kubeadm allows a call 2 s.
 const NODE_WAIT_MAX: Duration = Duration::from_millis(900);
 
 /// The metric labels for refused promotions: the error texts that clients get, or `other`.
@@ -186,8 +186,16 @@ impl Cluster for ClusterService {
         let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request;
         check_urls(&peer_urls)?;
         self.0.check_root(&client).await?;
-        if self.0.config.limits.strict_members && !learner && !self.may_add_a_voter() {
-            return Err(status::NOT_ENOUGH_STARTED.into());
+        if self.0.config.limits.strict_members && !learner {
+            if !self.may_add_a_voter() {
+                return Err(status::NOT_ENOUGH_STARTED.into());
+            }
+            // As in etcd, a voter that is down must be removed before another is added, or the majority would grow.
+            if let Some(nodes) = self.0.replica.nodes.as_ref().filter(|_| self.0.config.node.is_some())
+                && timeout(NODE_WAIT_MAX, nodes.do_voters_answer()).await != Ok(true)
+            {
+                return Err(status::UNHEALTHY.into());
+            }
         }
         let learners_max = u32::try_from(self.0.config.limits.learners).unwrap_or(u32::MAX);
         let command = Command::MemberAdd { peer_urls, learner, learners_max };

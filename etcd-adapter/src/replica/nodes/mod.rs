@@ -176,6 +176,18 @@ impl Nodes {
         self.cluster.admin().status(&node.address).await.is_ok_and(|status| status.node_id == id.0 && status.ready)
     }
 
+    /// Whether the nodes of all voting members answer.
+    pub async fn do_voters_answer(&self) -> bool {
+        let Ok(roster) = self.roster().await else { return false };
+        let admin = self.cluster.admin();
+        for node in roster.nodes.iter().filter(|node| node.votes && node.is_of_member) {
+            if !admin.status(&node.address).await.is_ok_and(|status| status.node_id == node.id.0) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Returns once the node votes in every Raft group.
     pub async fn wait_for_vote(&self, id: NodeId) {
         let votes = |roster: Roster| !roster.is_changing && roster.node(id).is_some_and(|node| node.votes);
