@@ -61,6 +61,29 @@ async fn a_member_added_just_before_the_stop_aborts_the_switch() {
     writer.check(&members).await.unwrap();
 }
 
+/// After the commit, nothing could serve any more.
+#[tokio::test]
+async fn the_way_back_waits_until_stock_etcd_would_serve() {
+    let Some(options) = options("3.6", 1) else { return };
+    let members = Members::start(options, Program::Ours).await.unwrap();
+    let (member, writer) = (&members[0], members.writer().unwrap());
+    let (stock, away) = (member.bin().join("etcd.stock"), member.bin().join("away"));
+    std::fs::rename(&stock, &away).unwrap();
+    std::os::unix::fs::symlink(member.bin().join("etcd"), &stock).unwrap();
+    member.set_flag("election-timeout", "1000");
+    member.set_flag("heartbeat-interval", "900");
+    begin_switch(&members, Engine::Etcd).await;
+    wait_reason(member, "etcd.stock is a copy of this program").await;
+    std::fs::rename(&away, &stock).unwrap();
+    wait_reason(member, "heartbeat-interval").await;
+    writer.wait_for_write(member).await.unwrap();
+
+    member.remove_flag("heartbeat-interval");
+    begin_switch(&members, Engine::Etcd).await;
+    wait_engine(&members, Engine::Etcd).await;
+    writer.check(&members).await.unwrap();
+}
+
 /// Adds a learner, and returns its id.
 async fn add(through: &Member, url: &str) -> u64 {
     let (mut cluster, mut id) = (ClusterClient::new(through.channel().unwrap()), None);

@@ -46,6 +46,10 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     if let Some(assignment) = environment.get(children::ASSIGNMENT) {
         return child::main(assignment);
     }
+    if args.first().is_some_and(|program| Path::new(program).ends_with(stock::PROGRAM)) {
+        eprintln!("etcd: {} is a copy of this program: put the etcd that ran here in its place", stock::PROGRAM);
+        return ExitCode::from(USAGE);
+    }
     let matches = settings::parse(args.clone()).unwrap_or_else(|error| error.exit());
     if matches.get_flag("version") {
         adapter::print_version();

@@ -29,12 +29,14 @@ pub struct Rewrite<'a> {
     pub settings: &'a Settings,
     /// The directory that relative paths begin at.
     pub current_dir: &'a Path,
+    /// The operator's settings that etcd does not get.
+    pub omitted: &'a [&'a str],
 }
 
 impl Rewrite<'_> {
     /// All settings as variables. Unlike a flag, a variable that this version of etcd lacks does not make it exit.
     pub fn variables(&self) -> BTreeMap<String, String> {
-        let given = etcd_flags().filter(|(name, _)| *name != HTTP_URLS);
+        let given = etcd_flags().filter(|(name, _)| *name != HTTP_URLS && !self.omitted.contains(name));
         let given = given.filter_map(|(name, _)| Some((name, self.settings.given.text(name)?.to_owned())));
         let all = given.chain(self.replaced());
         all.map(|(name, value)| (variable("ETCD_", name), self.absolute(name, &value))).collect()
@@ -44,6 +46,9 @@ impl Rewrite<'_> {
     pub fn file(&self, text: &str) -> anyhow::Result<String> {
         let top = YamlLoader::load_from_str(text)?.into_iter().next();
         let mut settings = top.and_then(Yaml::into_hash).unwrap_or_default();
+        for name in self.omitted {
+            settings.remove(&Yaml::String((*name).into()));
+        }
         for (name, value) in self.replaced() {
             settings.insert(Yaml::String(name.into()), Yaml::String(value));
         }
@@ -118,7 +123,7 @@ mod tests {
             --listen-client-http-urls=http://127.0.0.1:2 --advertise-client-urls=http://127.0.0.1:1";
         let listen = ("ETCD_LISTEN_CLIENT_URLS", "http://127.0.0.1:1,https://127.0.0.1:1");
         let settings = load(flags, &[listen, ("ETCD_WAL_DIR", "w"), ("ETCD_ENGINE", "etcd")]).unwrap();
-        let variables = Rewrite { settings: &settings, current_dir: "/here".as_ref() }.variables();
+        let variables = Rewrite { settings: &settings, current_dir: "/here".as_ref(), omitted: &[] }.variables();
         let expected = [
             "ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:1",
             "ETCD_CERT_FILE=/here/c.pem",
@@ -141,7 +146,8 @@ mod tests {
         let text = "name: '7'\nsnapshot-count: 5\nclient-transport-security:\n  cert-file: c\n  key-file: /k\n";
         std::fs::write(&file, text).unwrap();
         let settings = load(&format!("--config-file {}", file.path().display()), &[]).unwrap();
-        let text = Rewrite { settings: &settings, current_dir: "/here".as_ref() }.file(settings.given.file().unwrap());
+        let text = Rewrite { settings: &settings, current_dir: "/here".as_ref(), omitted: &[] }
+            .file(settings.given.file().unwrap());
         let top = &YamlLoader::load_from_str(&text.unwrap()).unwrap()[0];
         assert_eq!((top["name"].as_str(), top["snapshot-count"].as_i64()), (Some("7"), Some(5)));
         assert_eq!(top["client-transport-security"]["cert-file"].as_str(), Some("/here/c"));

@@ -40,6 +40,12 @@ const FILE: &str = "etcd.yaml";
 const STOP_MAX: Duration = Duration::from_secs(28);
 /// Interval between checks whether etcd has begun to serve.
 const READY_CHECK_EVERY: Duration = Duration::from_millis(100);
+/// How long etcd may take to serve in a trial. It first reads its whole database.
+const TRIAL_MAX: Duration = Duration::from_secs(300);
+/// The settings that a trial leaves out, because with them it would write to the member's own files.
+const NOT_IN_TRIAL: [&str; 3] = ["wal-dir", "log-outputs", "enable-log-rotation"];
+/// How much of etcd's last log line is shown after a failed trial.
+const WHY_CHARS_MAX: usize = 400;
 
 /// The file of this name in the directory of this program. If the program was started through a link, the link's
 /// directory comes first.
@@ -49,14 +55,25 @@ pub fn beside(name: &str) -> Option<PathBuf> {
     places.map(|program| program.with_file_name(name)).find(|path| path.is_file())
 }
 
-/// Fails if the file of stock etcd does not run on this machine.
-pub async fn check_runs(member: &Member) -> anyhow::Result<()> {
-    let (program, dir) = (beside(PROGRAM).context("stock etcd is gone")?, WorkDir::below(&member.settings.data_dir)?);
-    let output = command(&program, &member.settings, dir.path())?.arg("--version").output().await;
-    let output = output.with_context(|| format!("cannot start {}", program.display()))?;
-    let why = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "stock etcd would not start: {}", why.lines().next().unwrap_or_default());
-    Ok(())
+/// Fails unless stock etcd serves from `data_dir` with the member's settings. That directory must be a scratch copy
+/// that lists no other member.
+pub async fn try_out(settings: &Settings, data_dir: &Path) -> anyhow::Result<()> {
+    let (program, sockets) = (beside(PROGRAM).context("stock etcd is gone")?, WorkDir::below(data_dir)?);
+    let settings = Settings { data_dir: data_dir.to_owned(), ..settings.clone() };
+    let (handle, log) = (Handle::new(sockets.path())?, sockets.path().join("log"));
+    let mut command = command(&program, &settings, sockets.path(), &NOT_IN_TRIAL)?;
+    let process = command.stdout(Stdio::null()).stderr(std::fs::File::create(&log)?).spawn();
+    let mut process = process.with_context(|| format!("cannot start {}", program.display()))?;
+    tokio::select! {
+        biased;
+        status = process.wait() => {
+            let log = std::fs::read_to_string(log).unwrap_or_default();
+            let why: String = log.lines().last().unwrap_or_default().chars().take(WHY_CHARS_MAX).collect();
+            bail!("stock etcd would not start ({}): {why}", status?)
+        }
+        served = timeout(TRIAL_MAX, until_ready(&handle)) => served.context("stock etcd would not serve")?,
+    }
+    Ok(process.kill().await?)
 }
 
 /// A process of stock etcd. It is killed on drop.
@@ -85,7 +102,7 @@ impl Stock {
         let sockets = sockets.context("cannot create a directory for the sockets of stock etcd: set TMPDIR")?;
         let handle = Handle::new(sockets.path())?;
         member.set_engine(Engine::Etcd);
-        let process = command(&program, settings, sockets.path())?.spawn();
+        let process = command(&program, settings, sockets.path(), &[])?.spawn();
         let process = process.with_context(|| format!("cannot start {}", program.display()))?;
         let (mut tasks, mut peers) = (JoinSet::new(), JoinSet::new());
         for listener in &ports.clients {
@@ -159,7 +176,7 @@ impl Drop for Stock {
     }
 }
 
-fn command(program: &Path, settings: &Settings, sockets: &Path) -> anyhow::Result<Command> {
+fn command(program: &Path, settings: &Settings, sockets: &Path, omitted: &[&str]) -> anyhow::Result<Command> {
     let mut command = Command::new(std::path::absolute(program)?);
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_")) {
         // etcd reads this variable itself, and has no flag for it.
@@ -167,7 +184,7 @@ fn command(program: &Path, settings: &Settings, sockets: &Path) -> anyhow::Resul
             command.env_remove(name);
         }
     }
-    let rewrite = command::Rewrite { settings, current_dir: &std::env::current_dir()? };
+    let rewrite = command::Rewrite { settings, current_dir: &std::env::current_dir()?, omitted };
     if let Some(text) = settings.given.file() {
         std::fs::write(sockets.join(FILE), rewrite.file(text)?).context("cannot write stock etcd's configuration")?;
         command.args(["--config-file", FILE]);
@@ -195,8 +212,12 @@ fn die_with_parent(command: &mut Command) {
 
 /// Waits until etcd serves. etcd cannot tell the service manager itself, because it is not the unit's main process.
 async fn report_ready(handle: Handle, was_ready: CancellationToken) {
+    until_ready(&handle).await;
+    was_ready.cancel();
+}
+
+async fn until_ready(handle: &Handle) {
     while handle.page("/health?exclude=NOSPACE&exclude=CORRUPT").await.and_then(ask::body_of).is_err() {
         sleep(READY_CHECK_EVERY).await;
     }
-    was_ready.cancel();
 }

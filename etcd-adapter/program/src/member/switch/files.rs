@@ -265,6 +265,14 @@ impl<'a> Files<'a> {
     }
 }
 
+/// `dir` need not exist yet.
+pub fn check_free(dir: &Path, needed: u64) -> anyhow::Result<()> {
+    let found = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok());
+    let free = found.map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize));
+    ensure!(free >= needed, "{} needs {} MiB of free space", dir.display(), needed >> 20);
+    Ok(())
+}
+
 fn unless_absent(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

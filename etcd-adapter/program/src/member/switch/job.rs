@@ -40,7 +40,7 @@ use crate::member::context;
 use crate::member::directory::{Directory, create_dir};
 use crate::member::peers::{Nodes, PLAIN, Peers};
 use crate::member::settings::Settings;
-use crate::member::stock::Hash;
+use crate::member::stock::{self, Hash};
 
 /// The sample of a rehearsal has this many bytes, or this part of the database if that is more. The result is
 /// multiplied by at most that part, and so is its error.
@@ -59,6 +59,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const RESULT_BYTES_MAX: u64 = 64 << 10;
 /// The part of a pause that no rehearsal includes: the old engine stops, and the new one finds its leader.
 const RESTART: Duration = Duration::from_millis(700);
+/// The cluster token of the etcd directory that a rehearsal makes.
+const REHEARSAL: &str = "rehearsal";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Job {
@@ -226,14 +228,24 @@ impl Worker<'_> {
         let began = Instant::now();
         let content = self.replay(store).await?;
         let (replayed, state, snapshot) = (began.elapsed(), content.state(), work.join("snapshot.db"));
+        // The snapshot and etcd's database are not compressed.
+        files::check_free(work, 2 * state.logical_bytes())?;
         let written = content.write_file(&mut File::create(&snapshot)?, &mut |_, _| ());
         written.context("cannot write etcd's database")?;
+        // Partitions and tiers may allow more than etcd does, which would refuse all writes.
+        let bytes = snapshot.metadata()?.len();
+        ensure!(
+            self.settings.config.limits.quota_bytes.is_none_or(|quota| bytes < quota),
+            "etcd's database would have {} MiB: raise --quota-backend-bytes, or compact",
+            bytes >> 20
+        );
 
-        // The names only need to differ, because etcd replaces them with each member's --name.
-        let urls =
-            state.members().flat_map(|member| member.peer_urls.iter().map(|url| format!("{:x}={url}", member.id)));
         let address = self.order.nodes.get(&self.order.node).map(String::as_str);
         let own = state.members().find(|member| member.address() == address).context("this member is not listed")?;
+        // The etcd of a rehearsal is alone, so that it calls no other member.
+        let members = state.members().filter(|member| token != REHEARSAL || member.id == own.id);
+        // The names only need to differ, because etcd replaces them with each member's --name.
+        let urls = members.flat_map(|member| member.peer_urls.iter().map(|url| format!("{:x}={url}", member.id)));
         let mut command = tokio::process::Command::new(etcdutl);
         command.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir").arg(work.join("restored"));
         command.args(["--name", &format!("{:x}", own.id), "--initial-advertise-peer-urls", &own.peer_urls.join(",")]);
@@ -293,13 +305,16 @@ impl Worker<'_> {
         Ok((took, bytes))
     }
 
-    /// Exports a second store, because the adapter's is in use. That also shows that `etcdutl` works.
+    /// Exports a second store, because the adapter's is in use. That also shows that `etcdutl` and stock etcd
+    /// work, which would be too late to find out after the commit.
     async fn rehearse_export(&self, etcdutl: &Path, work: &Path) -> anyhow::Result<Duration> {
         drop(self.replay(work).await?);
         let began = Instant::now();
-        let (_, replayed) = self.export(work, etcdutl, "rehearsal", work).await?;
+        let (_, replayed) = self.export(work, etcdutl, REHEARSAL, work).await?;
         // etcd builds its index at its start, which takes about as long as the replay took to build ours.
-        Ok(began.elapsed() + replayed)
+        let pause = began.elapsed() + replayed;
+        stock::try_out(self.settings, &work.join("restored")).await?;
+        Ok(pause)
     }
 }
 

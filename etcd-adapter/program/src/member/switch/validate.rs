@@ -3,7 +3,6 @@
 //! Each round checks all conditions in turn. The first that fails is what the member waits for.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use futures::future::join_all;
 use journal_client::{Cluster, NodeStatus};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::files::Files;
+use super::files::{Files, check_free};
 use super::job::{self, Job, Order};
 use super::reader::{self, Reader};
 use super::rule::{Entry, Node, Step, Terms};
@@ -299,8 +298,6 @@ impl<'a> Validation<'a> {
                 (Job::RehearseImport { bytes }, bytes)
             }
             None => {
-                // After the commit it would be too late to find out.
-                stock::check_runs(self.member).await?;
                 let store = std::fs::read_dir(adapter.join("store"))?.flatten();
                 (
                     Job::RehearseExport { etcdutl: steps::etcdutl()? },
@@ -374,12 +371,4 @@ async fn check_journals(cluster: &Cluster, own: &str) -> anyhow::Result<()> {
         Some(other) => bail!("the nodes also hold the journal `{}`: move or delete it first", other.name),
         None => Ok(()),
     }
-}
-
-/// `dir` need not exist yet.
-fn check_free(dir: &Path, needed: u64) -> anyhow::Result<()> {
-    let found = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok());
-    let free = found.map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize));
-    ensure!(free >= needed, "{} needs {} MiB of free space", dir.display(), needed >> 20);
-    Ok(())
 }
