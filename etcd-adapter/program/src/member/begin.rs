@@ -12,14 +12,17 @@ use etcd_adapter::config::{self, Url};
 use futures::future::join_all;
 use http::StatusCode;
 use journal_client::{Cluster, NodeStatus, TrimPolicy};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::context::Member;
 use super::directory::{NodePlan, Origin, Record};
 use super::settings::{Engine, Settings, address_of};
+use super::stock;
 
 /// Pause between two rounds of questions to the other members.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
+/// Time limit of such a question.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
 /// Pause between two attempts to create the journal. The node is local, and a short pause makes the first start fast.
 const CREATE_AGAIN: Duration = Duration::from_millis(20);
 
@@ -157,9 +160,9 @@ fn undo(member: &Member) -> anyhow::Result<()> {
 
 /// Asks the other members. Fails if their cluster has no place for this directory.
 async fn look(member: &Member, initial: &Initial) -> anyhow::Result<Seen> {
-    let pages = join_all(initial.others.iter().map(|url| member.peers.get(url, "/members")));
+    let pages = join_all(initial.others.iter().map(|url| members_page(member, url)));
     let (pages, nodes) = tokio::join!(pages, join_all(initial.others.iter().map(|url| node_at(member, url))));
-    let answered = |status| pages.iter().flatten().any(|(answered, _)| *answered == status);
+    let answered = |status| pages.contains(&Some(status));
     // Ask for stock etcd first, because its members have nodes too while they prepare a switch.
     if answered(StatusCode::OK) {
         return Ok(Seen::StockEtcd);
@@ -176,6 +179,12 @@ async fn look(member: &Member, initial: &Initial) -> anyhow::Result<Seen> {
         }
     }
     Ok(if answered(StatusCode::NOT_FOUND) { Seen::Journal } else { Seen::Nothing })
+}
+
+/// How a peer port answers the question that stock etcd asks first. A member whose adapter serves answers with 404.
+async fn members_page(member: &Member, url: &Url) -> Option<StatusCode> {
+    let asked = async { stock::get(member.peers.open(url, None).await?, "/members", "").await };
+    Some(timeout(ANSWER_MAX, asked).await.ok()?.ok()?.status())
 }
 
 async fn node_at(member: &Member, url: &Url) -> Option<NodeStatus> {

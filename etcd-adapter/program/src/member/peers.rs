@@ -11,13 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use etcd_adapter::config::{self, Place, Url};
 use etcd_adapter::front::connection::{Certificates, Stream, admitted, certificates};
 use etcd_adapter::front::passed;
-use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
 use journal_client::tls::{FrontTls, Identity, Reloading, log_refused};
 use journal_client::transport::Io;
 use journal_client::{Connector, TcpConnector};
@@ -38,10 +34,8 @@ pub const TLS: u8 = 1;
 /// The protocol (ALPN) of connections to a node.
 pub const NODE_PROTOCOL: &[u8] = b"h2";
 
-/// Time limit of an HTTP request to a peer, and of the DNS lookups that admit a peer.
+/// Time limit of the DNS lookups that admit a peer.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// Size limit of an HTTP response of a peer, in bytes.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// This member's side of all connections with peers. As a [`Connector`], it connects to the nodes of other members.
 pub struct Peers {
@@ -104,20 +98,6 @@ impl Peers {
         let mut config = ClientConfig::clone(&*tokio::task::spawn_blocking(move || tls.current()).await?);
         config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
         Ok(Box::new(tokio_rustls::TlsConnector::from(Arc::new(config)).connect(host, stream).await?))
-    }
-
-    /// Sends `GET path` to a peer port, as stock etcd does. A member whose adapter serves answers with 404.
-    pub async fn get(&self, url: &Url, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
-        let asked = async {
-            let io = TokioIo::new(self.open(url, None).await?);
-            let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
-            let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
-            let request = Request::get(path).header(header::HOST, "localhost").body(Full::new(Bytes::new()))?;
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(io::Error::other)?;
-            anyhow::Ok((head.status, body.to_bytes()))
-        };
-        timeout(ANSWER_MAX, asked).await?
     }
 }
 

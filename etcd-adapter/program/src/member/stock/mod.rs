@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use ask::Hash;
+pub use ask::{Hash, get};
 pub use handle::Handle;
 pub use pages::Pages;
 
