@@ -184,6 +184,37 @@ async fn a_fenced_member_serves_nothing_before_the_verdict() {
     writer.check(&members).await.unwrap();
 }
 
+/// The procedure of drop-in.md. The survivor's verdict can never be read.
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn an_undecided_survivor_is_restored_from_its_database() {
+    for (to, database) in [(Engine::Journal, "snap.etcd/db"), (Engine::Etcd, "etcd-next/snap/db")] {
+        let Some(members) = three(4).await else { return };
+        if to == Engine::Etcd {
+            switch(&members, Engine::Journal).await;
+        }
+        let (survivor, written) = (&members[0], members.writer().unwrap().check(&members).await.unwrap());
+        two_have_checked(&members, to).await;
+        survivor.kill9();
+        members[1..].iter().for_each(|lost| lost.wipe().unwrap());
+        survivor.start(Program::Ours).unwrap();
+        wait_reason(survivor, "see drop-in.md").await;
+        survivor.stop().await.unwrap();
+
+        let old = members.dir().join("old");
+        std::fs::rename(survivor.data_dir(), &old).unwrap();
+        let mut restore = std::process::Command::new(survivor.bin().join("etcdutl"));
+        restore.args(["snapshot", "restore", "--skip-hash-check"]).arg(old.join("member").join(database));
+        restore.args(["--bump-revision=1000000000", "--mark-compacted"]);
+        restore.arg("--data-dir").arg(survivor.data_dir()).args(["--name", "m0"]);
+        restore.arg(format!("--initial-cluster=m0={}", survivor.peer_url()));
+        restore.arg(format!("--initial-advertise-peer-urls={}", survivor.peer_url()));
+        assert!(restore.output().unwrap().status.success());
+        survivor.replace(Program::Ours).await.unwrap();
+        written.check(survivor).await.unwrap();
+    }
+}
+
 /// First the last member wakes up after the others' `Abort`. Then its `Checked` races with a restart's `Abort`.
 #[tokio::test]
 #[ignore = "run by `make soak`"]

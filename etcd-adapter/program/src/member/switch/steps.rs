@@ -274,7 +274,9 @@ pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()
     loop {
         let cluster = member.cluster(terms.nodes.values().cloned().collect())?;
         let read = async {
-            let reader = Reader::open(&cluster).await.context("a majority of the members must run this program")?;
+            let reader = Reader::open(&cluster).await;
+            let reader =
+                reader.context("a majority of the members must run this program; if it is lost, see drop-in.md")?;
             ensure!(
                 reader.lineage == lineage,
                 "the other members have forgotten it: remove this member, and add it again"
