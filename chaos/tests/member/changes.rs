@@ -58,35 +58,38 @@ async fn kubeadm_grows_a_cluster_to_three_and_shrinks_it_to_one() {
     writer.check(&[third]).await.unwrap();
 }
 
-/// Cluster API adds a machine, moves the leadership to it, and removes an old machine at once.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn cluster_api_replaces_the_leader_of_one_and_of_three() {
     for count in [1, 3] {
-        let mut members = start(count).await;
-        let (first, mut writer) = (members[0].clone(), members.writer().unwrap());
-        let (new, new_id) = join(&mut members, &first, &mut writer).await;
-        let old_id = status(&first).await.leader;
-        let name = list(&first).await.unwrap().into_iter().find(|member| member.id == old_id).unwrap().name;
-        let (old, staying): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.name() == name);
-        let mut maintenance = MaintenanceClient::new(old[0].channel().unwrap());
-        // On a busy machine, the call may time out, or another adapter may take the leadership first.
-        let moved = async || match maintenance.move_leader(MoveLeaderRequest { target_id: new_id }).await {
-            Err(status) if status.code() == tonic::Code::Unavailable => false,
-            Err(status) if status.message() == "etcdserver: not leader" => true,
-            answer => answer.map(|_| true).unwrap(),
-        };
-        old[0].wait_until("moving the leadership", moved).await.unwrap();
-        remove(&new, old_id).await;
-
-        assert!(old[0].wait_end().await.unwrap().success(), "etcd exits with 0, so that systemd leaves it stopped");
-        assert!(old[0].log_text().contains(REMOVED));
-        wait_for_voters(&staying.iter().collect::<Vec<_>>()).await;
-        old[0].start(Program::Ours).unwrap();
-        assert!(!old[0].wait_end().await.unwrap().success());
-        assert_eq!(old[0].log_text().matches(REMOVED).count(), 2);
-        writer.check(&staying).await.unwrap();
+        replace_the_leader(start(count).await).await;
     }
+}
+
+/// Cluster API adds a machine, moves the leadership to it, and removes an old machine at once.
+pub async fn replace_the_leader(mut members: Members) {
+    let (first, mut writer) = (members[0].clone(), members.writer().unwrap());
+    let (new, new_id) = join(&mut members, &first, &mut writer).await;
+    let old_id = status(&first).await.leader;
+    let name = list(&first).await.unwrap().into_iter().find(|member| member.id == old_id).unwrap().name;
+    let (old, staying): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.name() == name);
+    let mut maintenance = MaintenanceClient::new(old[0].channel().unwrap());
+    // On a busy machine, the call may time out, or another adapter may take the leadership first.
+    let moved = async || match maintenance.move_leader(MoveLeaderRequest { target_id: new_id }).await {
+        Err(status) if status.code() == tonic::Code::Unavailable => false,
+        Err(status) if status.message() == "etcdserver: not leader" => true,
+        answer => answer.map(|_| true).unwrap(),
+    };
+    old[0].wait_until("moving the leadership", moved).await.unwrap();
+    remove(&new, old_id).await;
+
+    assert!(old[0].wait_end().await.unwrap().success(), "etcd exits with 0, so that systemd leaves it stopped");
+    assert!(old[0].log_text().contains(REMOVED));
+    wait_for_voters(&staying.iter().collect::<Vec<_>>()).await;
+    old[0].start(Program::Ours).unwrap();
+    assert!(!old[0].wait_end().await.unwrap().success());
+    assert_eq!(old[0].log_text().matches(REMOVED).count(), 2);
+    writer.check(&staying).await.unwrap();
 }
 
 /// Unlike in etcd, a voter that never starts does not cost a cluster of one its majority.

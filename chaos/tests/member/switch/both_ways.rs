@@ -24,7 +24,6 @@ const LEASE: i64 = 7;
 
 /// With kubeadm's TLS. The login is a signed token, because etcd keeps simple tokens only in memory.
 #[tokio::test]
-#[ignore = "run by `make soak`"]
 async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
     let Some(options) = options("3.6", 3) else { return };
     let secret = tempfile::NamedTempFile::new().unwrap();
@@ -129,6 +128,17 @@ async fn each_version_of_etcd_switches_there_and_back() {
         let Some(options) = options(version, 3) else { continue };
         there_and_back(Members::start(options, Program::Stock).await.unwrap()).await;
         println!("etcd {version}: in, back and in again");
+    }
+}
+
+#[tokio::test]
+#[ignore = "run by `make soak`"]
+async fn cluster_api_replaces_the_leader_after_a_switch() {
+    for count in [1, 3] {
+        let Some(options) = options("3.6", count) else { return };
+        let members = Members::start(options, Program::Stock).await.unwrap();
+        switch(&members, Engine::Journal).await;
+        crate::changes::replace_the_leader(members).await;
     }
 }
 
