@@ -15,6 +15,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod quota;
+mod refusals;
 mod request_message;
 mod services;
 mod session;
@@ -44,6 +45,7 @@ use crate::replica::linearizable::Unconfirmed;
 use crate::replica::proposal::{ProposeError, Share};
 use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{Reply, Revision};
+use refusals::Refusals;
 use status::{answer_of, status_of_invalid, status_of_refusal, unexpected};
 
 pub use auth::{Passwords, Tokens};
@@ -70,6 +72,7 @@ pub struct Shared {
     /// The rate limit of the log lines about failed logins.
     failed_logins: Mutex<LogLimit>,
     random: Random,
+    refusals: Refusals,
 }
 
 impl Shared {
@@ -84,6 +87,7 @@ impl Shared {
             replica,
             config: config.clone(),
             calls: Arc::new(Calls::new(config.extensive_metrics)),
+            refusals: Refusals::new(memory.connections.bytes_max()),
             memory,
             metrics,
             tokens: Tokens::new(config.auth.tokens.clone(), env.random.clone(), env.wall_clock.clone()),
@@ -123,7 +127,7 @@ impl Shared {
             return Err(status::REQUEST_TOO_LARGE.into());
         }
         let in_force = self.replica.partitions.in_force();
-        let caller = self.admit(client, &command, in_force.as_deref()).await?;
+        let caller = self.admit(client, &command, bytes, in_force.as_deref()).await?;
         // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the Txn would be in the
         // journal, and would take space there until it is trimmed.
         if let Command::Txn(txn) = &command

@@ -10,11 +10,12 @@ use etcd_state::command::{self, Caller, Command};
 
 impl Shared {
     /// Checks the client's permissions, and then the space. Returns the caller on whose behalf the command is to be
-    /// proposed, with the mark of an essential command.
+    /// proposed, with the mark of an essential command. `bytes` is the length of the request.
     pub(super) async fn admit(
         &self,
         client: &Credentials,
         command: &Command,
+        bytes: usize,
         in_force: Option<&InForce>,
     ) -> Result<Caller, Status> {
         let table = TableWrites::of(command);
@@ -26,7 +27,13 @@ impl Shared {
         let caller = self.may_propose(client, command, is_essential).await?;
         self.check_table(client, &table).await?;
         match in_force {
-            Some(in_force) => self.check_partitions(command, in_force)?,
+            Some(in_force) if self.is_refused(command, in_force) => {
+                if !is_essential {
+                    self.refusals.wait_for_turn(bytes).await;
+                }
+                return Err(status::NO_SPACE.into());
+            }
+            Some(_) => self.check_deleted_keys(command)?,
             None if is_essential => {}
             None => self.check_quota(command)?,
         }
@@ -53,13 +60,15 @@ impl Shared {
         table.validate().map_err(|why| status::invalid_table(&why))
     }
 
-    fn check_partitions(&self, command: &Command, in_force: &InForce) -> Result<(), Status> {
+    /// Whether a full partition refuses the command. Counts the refusal.
+    fn is_refused(&self, command: &Command, in_force: &InForce) -> bool {
         let view = &self.replica.view;
         let exists = |key: &[u8]| view.with_state(|state| state.index().live_version(key).is_some());
-        if let Some(partition) = in_force.refusing(command, exists) {
-            partition.count_refusal();
-            return Err(status::NO_SPACE.into());
-        }
+        in_force.refusing(command, exists).inspect(|partition| partition.count_refusal()).is_some()
+    }
+
+    fn check_deleted_keys(&self, command: &Command) -> Result<(), Status> {
+        let view = &self.replica.view;
         let keys =
             partitions::deleted_keys(command, |range| view.with_state(|state| state.index().live_in(range).keys));
         if keys > DELETED_KEYS_MAX { Err(status::too_many_deleted(keys, DELETED_KEYS_MAX)) } else { Ok(()) }
