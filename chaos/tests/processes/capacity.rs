@@ -45,7 +45,7 @@ async fn only_a_valid_and_current_table_replaces_the_table() {
     let wrong = run_with(adapter, "partitions set -", &format!("{printed}acme lots /acme/\n")).unwrap_err();
     assert_has(&wrong, &format!("line {}: write the quota", printed.lines().count() + 1));
     assert_has(&run_with(adapter, "partitions set -", "").unwrap_err(), "no partition");
-    assert_has(&run_with(adapter, "partitions set -", "tier large\na 1MiB /a/").unwrap_err(), "tier set");
+    assert_has(&run_with(adapter, "partitions set -", "tier medium\na 1MiB /a/").unwrap_err(), "tier set");
     assert_has(&run(adapter, "partitions put leases 4 GiB").unwrap_err(), "with its unit");
     assert_has(&run(adapter, "partitions put a 1GiB essentail /a/").unwrap_err(), "has no `/`");
     assert_eq!(stored(&mut client).await, None);

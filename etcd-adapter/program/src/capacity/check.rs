@@ -41,7 +41,7 @@ and a checkpoint, and deletes the journal again. The exit status is 0 only if th
 
 Examples:
   etcd-adapter tier check small --data-dir /run --journal-endpoints 127.0.0.1:7400
-  etcd-adapter tier check large --data-dir /run --duration 30m --journal-endpoints 10.0.0.1:7400 \\
+  etcd-adapter tier check medium --data-dir /run --duration 30m --journal-endpoints 10.0.0.1:7400 \\
     --journal-ca-file ca.crt --journal-cert-file admin.crt --journal-key-file admin.key")]
 pub struct Args {
     #[arg(value_parser = tier_named)]

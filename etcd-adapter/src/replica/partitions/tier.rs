@@ -49,16 +49,6 @@ pub const TIERS: &[Tier] = &[
         store_bytes: 5 * GIB,
         disk_bytes: 18 * GIB,
     },
-    Tier {
-        name: "large",
-        bytes: 16 * GIB,
-        objects: 4_000_000,
-        writes_per_second: 10_000,
-        watchers: 5_000,
-        memory_bytes: 14 * GIB,
-        store_bytes: 10 * GIB,
-        disk_bytes: 34 * GIB,
-    },
 ];
 
 impl Tier {
