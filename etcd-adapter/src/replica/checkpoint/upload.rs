@@ -5,6 +5,8 @@
 //! So a checkpoint uses at most a quarter of the disks' time and of one core, however fast the disks are. This limits
 //! the rate without any setting. After a minute, the share rises to a half, because the journal grows until the
 //! checkpoint is registered, and the snapshot keeps compacted rows in the store.
+//!
+//! The next rows are encoded while the pieces of the last ones are appended (pipelining, one step ahead).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,26 +118,35 @@ impl Upload {
 
     /// Appends all pieces. Returns the content hash of the rows in them.
     pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GivenUp> {
+        let (drive, mut pieces) = (self.drive, Vec::new());
         loop {
             let began = Instant::now();
-            let next = self.drive.run(move || {
-                let pieces = source.next();
-                (source, pieces)
+            let next = drive.run(move || {
+                let encoded = source.next();
+                (source, encoded)
             });
-            let pieces;
-            (source, pieces) = next.await.ok_or(Closed::Stopped)?;
-            let pieces = pieces?;
-            self.rest(began).await;
-            let Some(pieces) = pieces else { break };
-            for piece in pieces {
-                self.append(piece).await?;
-            }
+            let next = async move { (next.await, began.elapsed()) };
+            let ((next, took), appended) = tokio::join!(next, self.append_all(pieces));
+            appended?;
+            let encoded;
+            (source, encoded) = next.ok_or(Closed::Stopped)?;
+            let encoded = encoded?;
+            self.rest_after(began, took).await;
+            let Some(encoded) = encoded else { break };
+            pieces = encoded;
         }
         let SnapshotPieces { encoder, manifest, .. } = source;
         for piece in encoder.finish(manifest)? {
             self.append(piece).await?;
         }
         Ok(manifest.content_hash)
+    }
+
+    async fn append_all(&mut self, pieces: Vec<Bytes>) -> Result<(), GivenUp> {
+        for piece in pieces {
+            self.append(piece).await?;
+        }
+        Ok(())
     }
 
     /// Appends one piece. An unknown outcome is an error and is not retried, because the piece may be in the journal
@@ -156,8 +167,13 @@ impl Upload {
 
     /// Rests after a step of work that began at this time.
     async fn rest(&mut self, began: Instant) {
+        self.rest_after(began, began.elapsed()).await;
+    }
+
+    /// The same for a step that may have ended earlier. The time since its end counts as rest.
+    async fn rest_after(&mut self, began: Instant, took: Duration) {
         let factor = if self.began.elapsed() < HURRY_AFTER { REST_FACTOR } else { 1 };
-        let rest = (factor * began.elapsed()).min(REST_MAX);
+        let rest = (took + (factor * took).min(REST_MAX)).saturating_sub(began.elapsed());
         self.rested += rest;
         sleep(rest).await;
     }
