@@ -42,6 +42,7 @@ use crate::process::drain::Drain;
 use crate::replica::Replica;
 use crate::replica::env::{Drive, Env, Random};
 use crate::replica::linearizable::Unconfirmed;
+use crate::replica::partitions::Partition;
 use crate::replica::proposal::{ProposeError, Share};
 use etcd_state::command::{self, Caller, Command, convert};
 use etcd_state::mvcc::{Reply, Revision};
@@ -127,7 +128,9 @@ impl Shared {
             return Err(status::REQUEST_TOO_LARGE.into());
         }
         let in_force = self.replica.partitions.in_force();
-        let caller = self.admit(client, &command, bytes, in_force.as_deref()).await?;
+        let in_force = in_force.as_deref();
+        let partition = in_force.map(|in_force| in_force.of_command(&command));
+        let caller = self.admit(client, &command, bytes, in_force.zip(partition)).await?;
         // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the Txn would be in the
         // journal, and would take space there until it is trimmed.
         if let Command::Txn(txn) = &command
@@ -137,11 +140,11 @@ impl Shared {
         }
         let is_write = matches!(Kind::of(&command), Some(Kind::Put | Kind::DeleteRange | Kind::Txn));
         let user = caller.user.clone();
-        let counted = in_force.as_deref().filter(|_| is_write).map(|it| (it.of_command(&command), it.growth(&command)));
-        let reply = self.submit(command, Some(caller)).await?;
+        let growth = in_force.filter(|_| is_write).map(|in_force| in_force.growth(&command));
+        let reply = self.submit_in(partition, command, Some(caller)).await?;
         if is_write && reply.result.is_ok() {
             self.metrics.writers.count(client.name(&user), bytes);
-            if let Some((partition, growth)) = counted {
+            if let Some((partition, growth)) = partition.zip(growth) {
                 partition.count_write();
                 growth.on_applied(&reply);
             }
@@ -158,14 +161,24 @@ impl Shared {
 
     /// Proposes a command and translates a failure into etcd's error.
     async fn submit(&self, command: Command, caller: Option<Caller>) -> Result<Reply, Status> {
+        let in_force = self.replica.partitions.in_force();
+        let partition = in_force.as_deref().map(|in_force| in_force.of_command(&command));
+        self.submit_in(partition, command, caller).await
+    }
+
+    /// Like [`Shared::submit`], for a command whose partition is known. `None` if there are no partitions.
+    async fn submit_in(
+        &self,
+        partition: Option<&Partition>,
+        command: Command,
+        caller: Option<Caller>,
+    ) -> Result<Reply, Status> {
         let (kind, key, began) = (Kind::of(&command), slow_requests::key(&command), Instant::now());
         let is_renewal = matches!(command, Command::KeepAlive { .. });
         let view = &self.replica.view;
         let is_limited =
             |caller: &Caller| view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err());
         let is_limited = caller.as_ref().is_some_and(is_limited);
-        let in_force = self.replica.partitions.in_force();
-        let partition = in_force.as_deref().map(|in_force| in_force.of_command(&command));
         let share = partition.map(|it| Share { name: it.name.clone(), is_essential: it.is_essential });
         let outcome = self.replica.proposer.propose_for(command, caller, is_limited, share).await;
         if let (Some(partition), Err(ProposeError::TooMany)) = (partition, &outcome) {

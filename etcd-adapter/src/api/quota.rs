@@ -5,29 +5,30 @@ use tonic::Status;
 
 use super::{Shared, status};
 use crate::auth::Credentials;
-use crate::replica::partitions::{self, DELETED_KEYS_MAX, InForce, Source, TableWrites};
+use crate::replica::partitions::{self, DELETED_KEYS_MAX, InForce, Partition, Source, TableWrites};
 use etcd_state::command::{self, Caller, Command};
 
 impl Shared {
     /// Checks the client's permissions, and then the space. Returns the caller on whose behalf the command is to be
-    /// proposed, with the mark of an essential command. `bytes` is the length of the request.
+    /// proposed, with the mark of an essential command. `bytes` is the length of the request. `in_force` is the table,
+    /// with the command's partition.
     pub(super) async fn admit(
         &self,
         client: &Credentials,
         command: &Command,
         bytes: usize,
-        in_force: Option<&InForce>,
+        in_force: Option<(&InForce, &Partition)>,
     ) -> Result<Caller, Status> {
         let table = TableWrites::of(command);
         let is_essential = match in_force {
-            Some(in_force) => in_force.of_command(command).is_essential,
+            Some((_, partition)) => partition.is_essential,
             // A store that is full must take its first table, because a table is a way to raise the quota.
             None => !table.puts.is_empty() && !table.has_others,
         };
         let caller = self.may_propose(client, command, is_essential).await?;
         self.check_table(client, &table).await?;
         match in_force {
-            Some(in_force) if self.is_refused(command, in_force) => {
+            Some((in_force, _)) if self.is_refused(command, in_force) => {
                 if !is_essential {
                     self.refusals.wait_for_turn(bytes).await;
                 }
