@@ -1,17 +1,18 @@
 //! etcd's Maintenance service: alarms, status, hashes, snapshots and leadership transfers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use proto::etcd::alarm_request::AlarmAction as WireAction;
 use proto::etcd::downgrade_request::DowngradeAction;
 use proto::etcd::maintenance_server::Maintenance;
 use proto::etcd::*;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::convert::alarm_kind;
-use super::{Shared, answer_of, snapshot, status, unexpected};
+use super::{Shared, answer_of, drain_of, snapshot, status, unexpected};
 use crate::auth::Credentials;
 use crate::config::{STORAGE_VERSION, VERSION};
 use crate::replica::view::ReadError;
@@ -21,6 +22,10 @@ use etcd_state::mvcc::{Alarm, Answer, At, HashKv, KvHash, Revision, State};
 /// Maximum number of rows, and of bytes, that are hashed before the task yields.
 const HASH_ROWS: usize = 1000;
 const HASH_BYTES: usize = 4 << 20;
+/// Longest wait of Defragment for its sweep, because the sweep may fail, and the call may have no deadline.
+const DEFRAGMENT_MAX: Duration = Duration::from_secs(900);
+/// Interval at which Defragment checks whether its sweep has ended.
+const DEFRAGMENT_POLL: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
 pub struct MaintenanceService(pub Arc<Shared>);
@@ -179,11 +184,24 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    /// Answers at once. The store then drops, in the background, the compacted values that its sweeps have skipped.
+    /// Asks for a full sweep, and answers when it has ended. The sweep goes on if the call ends earlier.
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
         self.0.check_root(&Credentials::of(&request)).await?;
-        let view = &self.0.replica.view;
-        view.store().request_full_sweep(view.compact_revision());
+        let (replica, drain, began) = (&self.0.replica, drain_of(&request), Instant::now());
+        let (store, revision) = (replica.view.store(), replica.view.compact_revision());
+        store.request_full_sweep(revision);
+        // No full sweep begins beside an open snapshot, and a checkpoint keeps one open for minutes. Then wait only for
+        // a shallow sweep, after which Status shows the same size.
+        let swept = || if replica.snapshots.any_open() { store.swept() } else { store.fully_swept() };
+        while swept() < revision {
+            if drain.leaving().is_cancelled() {
+                return Err(status::STOPPED.into());
+            }
+            if began.elapsed() > DEFRAGMENT_MAX {
+                return Err(status::TIMEOUT.into());
+            }
+            sleep(DEFRAGMENT_POLL).await;
+        }
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 

@@ -1,4 +1,4 @@
-//! Maintenance: automatic compaction (done by the leading adapter), defragmentation (a no-op), and snapshots.
+//! Maintenance: automatic compaction (done by the leading adapter), defragmentation, and snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{DefragmentRequest, HashKvRequest, MoveLeaderRequest, PutRequest, SnapshotRequest, StatusRequest};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::world::{World, bytes, config};
+use crate::world::{PATIENCE, World, bytes, config};
 
 async fn start(journal: &MemoryJournal, name: &str, flags: &[&str]) -> (Adapter, Channel) {
     let listen = "http://127.0.0.1:0";
@@ -105,17 +105,21 @@ async fn the_level_rises_once_all_adapters_support_it() {
 }
 
 #[tokio::test]
-async fn mt_7_defragmentation_answers_at_once() {
-    let mut world = World::new().await;
-    for number in 0..200 {
-        world.put(&format!("k/{number}"), "v").await;
+async fn mt_7_defragmentation_frees_space_and_blocks_nothing() {
+    let forget_after = Duration::from_secs(3600);
+    let mut world = World::of(Config { forget_after, ..config(&[], "http://127.0.0.1:0") }).await;
+    for _ in 0..200 {
+        world.put("k", &"v".repeat(1000)).await;
     }
-    world.compact(100).await;
+    world.compact(201).await;
     let mut maintenance = MaintenanceClient::new(world.channel.clone());
-    let defragmented = tokio::time::timeout(Duration::from_secs(1), maintenance.defragment(DefragmentRequest {}));
+    let defragmented = tokio::time::timeout(PATIENCE, maintenance.defragment(DefragmentRequest {}));
     let (defragmented, revision) = tokio::join!(defragmented, world.put("meanwhile", "v"));
     assert!(defragmented.unwrap().unwrap().into_inner().header.is_none());
     assert_eq!(revision, 202);
+    assert!(world.adapter.shared.replica.view.is_swept());
+    let size = maintenance.status(StatusRequest {}).await.unwrap().into_inner().db_size;
+    assert!(size < 2000, "{size}");
 }
 
 #[tokio::test]

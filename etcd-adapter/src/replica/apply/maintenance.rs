@@ -4,7 +4,7 @@
 //!
 //! 1. The index forgets them, which frees memory. This begins 10 s after the compaction (`FORGET_AFTER` in `config/`),
 //!    so that reads under way can finish, and only once the compaction is flushed. Forgetting pauses while another task
-//!    reads through the whole index, for a snapshot or a content hash.
+//!    reads through the whole index, for a snapshot or a content hash. Defragment skips the 10 s.
 //! 2. A sweep deletes their rows, which frees space in the store. It skips the parts of the store that hold little
 //!    garbage, unless the store is short of space or a client has called Defragment.
 
@@ -149,13 +149,13 @@ impl Applier {
 
     /// Lets the index forget some of the revisions that a compaction made unreadable.
     fn forget(&mut self) -> Result<(), Fatal> {
-        let after = self.forget_after;
-        let is_due = |applied: &Instant| applied.elapsed() >= after;
-        if self.forgetting.is_none() && self.compactions.front().is_some_and(|(applied, _)| is_due(applied)) {
+        let (after, requested) = (self.forget_after, self.store.requested_sweep());
+        let is_due = |&(applied, floor): &(Instant, i64)| applied.elapsed() >= after || floor <= requested;
+        if self.forgetting.is_none() && self.compactions.front().is_some_and(is_due) {
             // A compaction is ready only once it is flushed. Otherwise a crash could undo the compaction, and leave
             // revisions readable whose rows are gone.
             let flushed = self.store.flushed()?.map_or(0, |flushed| flushed.compact_revision);
-            let ready = self.compactions.partition_point(|(applied, floor)| is_due(applied) && *floor <= flushed);
+            let ready = self.compactions.partition_point(|compaction| is_due(compaction) && compaction.1 <= flushed);
             // Take only the newest ready compaction, because it covers all earlier ones. If none is ready, the oldest
             // one is due but not flushed yet, so backdate `last_flush` to make the next round flush.
             match self.compactions.drain(..ready).next_back() {

@@ -318,6 +318,11 @@ impl Store {
         self.sweeps.request_full(revision);
     }
 
+    /// The highest revision up to which a full sweep was requested, or 0.
+    pub fn requested_sweep(&self) -> Revision {
+        self.sweeps.requested()
+    }
+
     /// Whether a full sweep up to `floor` would fulfil a request that is still open.
     pub fn is_full_sweep_requested(&self, floor: Revision) -> bool {
         self.sweeps.is_full_requested(floor)

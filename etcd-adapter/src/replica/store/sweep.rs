@@ -214,8 +214,12 @@ impl Sweeps {
         self.requested.fetch_max(revision, Ordering::Relaxed);
     }
 
+    pub fn requested(&self) -> Revision {
+        self.requested.load(Ordering::Relaxed)
+    }
+
     pub fn is_full_requested(&self, floor: Revision) -> bool {
-        let requested = self.requested.load(Ordering::Relaxed);
+        let requested = self.requested();
         self.fully_swept() < requested && requested <= floor
     }
 
