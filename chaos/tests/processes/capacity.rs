@@ -124,7 +124,7 @@ async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
 }
 
 #[tokio::test]
-async fn with_authentication_only_root_sees_the_partitions() {
+async fn with_authentication_only_root_sees_partitions_and_usage() {
     let deployment = Deployment::ephemeral_with(|_| vec!["--bcrypt-cost=4".into()]).await;
     let adapter = &deployment.adapters[0];
     let mut auth = AuthClient::new(deployment.client(0).channel);
@@ -138,7 +138,10 @@ async fn with_authentication_only_root_sees_the_partitions() {
     assert_has(&run(adapter, "partitions put acme 1MiB /acme/ --user=alice:secret").unwrap_err(), "--user root");
     run(adapter, "partitions put acme 1MiB /acme/ --user=root:secret").unwrap();
     assert_has(&run(adapter, "partitions --user=root:secret").unwrap(), "acme");
+    assert_has(&run(adapter, "usage / --user=alice:secret").unwrap_err(), "role root");
+    assert_has(&run(adapter, "usage / --user=root:secret").unwrap(), "/etcd-adapter/");
     for address in [adapter.endpoint(), adapter.metrics_endpoint()] {
+        assert_eq!(get(address, "/adapter/usage", TIMEOUT).await.unwrap().status, 403);
         assert_eq!(get(address, "/adapter/capacity", TIMEOUT).await.unwrap().status, 403);
     }
     deployment.stop().await;

@@ -16,6 +16,7 @@ mod import;
 mod member;
 mod rescue;
 mod restore;
+mod usage;
 mod work;
 
 use std::process::ExitCode;
@@ -63,7 +64,7 @@ enum Command {
     /// List the tiers with the present use, change the tier, or check whether hardware holds one
     Tier(capacity::tier::Args),
     /// Show the store's usage by key prefix, and the writes by client
-    Usage(ask::UsageArgs),
+    Usage(usage::Args),
     /// Show each adapter's journal position and state hash; at equal positions, the hashes must be equal
     Hash(ask::HashArgs),
 }
@@ -115,7 +116,7 @@ fn start(command: Command) -> anyhow::Result<()> {
             Command::Rehearse(args) => archive::rehearse(args).await,
             Command::Partitions(args) => capacity::partitions::run(args).await,
             Command::Tier(args) => capacity::tier::run(args).await,
-            Command::Usage(args) => ask::usage(args).await,
+            Command::Usage(args) => usage::run(args).await,
             Command::Hash(args) => ask::hash(args).await,
         }
     });

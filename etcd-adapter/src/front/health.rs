@@ -216,10 +216,10 @@ impl HealthSource for Health {
         page.to_string()
     }
 
-    fn usage(&self, prefix: &str) -> Result<String, String> {
+    async fn usage(&self, client: &Credentials, prefix: &str) -> Result<String, String> {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
         if shared.replica.view.has_auth() {
-            return Err("this page is not available while authentication is enabled".to_owned());
+            check_root(shared, client).await?;
         }
         let prefix = Bytes::copy_from_slice(prefix.as_bytes());
         let usage = shared.replica.view.with_state(|state| state.index().usage(&prefix));
@@ -257,8 +257,7 @@ impl HealthSource for Health {
     async fn capacity(&self, client: &Credentials) -> Result<String, String> {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
         // The page names all tenants, and shows what each of them does.
-        let is_root = shared.check_root(client).await;
-        is_root.map_err(|status| format!("this page needs a user with the role root: {}", status.message()))?;
+        check_root(shared, client).await?;
         let page = Capacity::of(shared).map_err(|error| format!("cannot measure the store's file system: {error}"))?;
         serde_json::to_string(&page).map_err(|error| error.to_string())
     }
@@ -266,4 +265,9 @@ impl HealthSource for Health {
     fn metrics(&self, page: &mut Page, with_users: bool) {
         metrics::write(page, self, with_users);
     }
+}
+
+async fn check_root(shared: &Shared, client: &Credentials) -> Result<(), String> {
+    let is_root = shared.check_root(client).await;
+    is_root.map_err(|status| format!("this page needs a user with the role root: {}", status.message()))
 }

@@ -3,8 +3,8 @@
 //! of adapters.
 //!
 //! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a restart would help.
-//! `/readyz` passes if clients may be sent to this adapter. The pages change nothing. They show key prefixes only while
-//! authentication is disabled.
+//! `/readyz` passes if clients may be sent to this adapter. The pages change nothing. While authentication is enabled,
+//! they show key prefixes only to root.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ pub trait HealthSource: Send + Sync + 'static {
     /// The adapter's applied position and its state hash at that position, as JSON.
     fn hash(&self) -> String;
     /// The number and size of the keys below a prefix, grouped by their next path segment, as JSON. The error says why
-    /// the page is not shown.
-    fn usage(&self, _prefix: &str) -> Result<String, String> {
+    /// the page is not shown to this client.
+    async fn usage(&self, _client: &Credentials, _prefix: &str) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
     /// The use of the tier and of each partition, as JSON. The error says why the page is not shown to this client.
@@ -122,23 +122,21 @@ impl Pages {
         let path = request.uri().path();
         let query: Vec<(String, String)> = parse_query(request.uri().query().unwrap_or_default());
         let get = request.method() == Method::GET;
+        let (headers, extensions) = (request.headers(), request.extensions());
+        let client = || Credentials::new(headers, extensions.get().cloned().unwrap_or_default());
         match path {
             "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
             "/adapter/usage" => {
                 let prefix = query.iter().find(|(key, _)| key == "prefix").map_or("", |(_, prefix)| prefix);
-                match self.source.usage(prefix) {
+                match self.source.usage(&client(), prefix).await {
                     Ok(page) => respond(StatusCode::OK, "application/json", page),
                     Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
                 }
             }
-            "/adapter/capacity" => {
-                let connection = request.extensions().get().cloned().unwrap_or_default();
-                let client = Credentials::new(request.headers(), connection);
-                match self.source.capacity(&client).await {
-                    Ok(page) => respond(StatusCode::OK, "application/json", page),
-                    Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
-                }
-            }
+            "/adapter/capacity" => match self.source.capacity(&client()).await {
+                Ok(page) => respond(StatusCode::OK, "application/json", page),
+                Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
+            },
             "/adapter/hash" if self.alone => respond(StatusCode::OK, "application/json", self.source.hash()),
             // The hash has no key, so a client could test guesses of a value against it.
             "/adapter/hash" => text(StatusCode::FORBIDDEN, "the hash is shown only on --listen-metrics-urls\n".into()),
