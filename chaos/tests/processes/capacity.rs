@@ -70,6 +70,17 @@ async fn only_a_valid_and_current_table_replaces_the_table() {
 }
 
 #[tokio::test]
+async fn a_negative_default_quota_is_shown_as_no_limit() {
+    let deployment = Deployment::ephemeral_with(|_| vec!["--quota-backend-bytes=-1".into()]).await;
+    let adapter = &deployment.adapters[0];
+    run(adapter, "partitions put acme default /acme/").unwrap();
+    let is_shown = |line: &str| line.ends_with(" acme") && line.contains("no limit");
+    wait_until("the partition is shown", async || run(adapter, "partitions").unwrap().lines().any(is_shown)).await;
+    assert_has(&run(adapter, "tier").unwrap(), "No tier is set.");
+    deployment.stop().await;
+}
+
+#[tokio::test]
 async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
     let deployment = Deployment::on_a_journal(2).await;
     let ([first, second], mut client) = ([0, 1].map(|number| &deployment.adapters[number]), deployment.client(0));

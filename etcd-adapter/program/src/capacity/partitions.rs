@@ -172,7 +172,7 @@ async fn show(connection: &Connection) -> anyhow::Result<()> {
             let used = quota.map_or("-".into(), |quota| format!("{} %", bytes * 100 / quota.max(1)));
             let essential = if *is_essential { " (essential)" } else { "" };
             let full = if quota.is_some_and(|quota| *bytes >= quota) { " FULL" } else { "" };
-            let (bytes, quota) = (size(*bytes), quota.map_or("-".into(), size));
+            let (bytes, quota) = (size(*bytes), quota.map_or("no limit".into(), size));
             let rates = format!("{writes:>10.1} {refused:>10.1}");
             println!("{bytes:>10} {quota:>10} {used:>5} {keys:>10} {rates}  {name}{essential}{full}");
         }
