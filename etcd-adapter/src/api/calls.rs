@@ -1,4 +1,5 @@
-//! Metrics of gRPC calls: started and handled calls and their messages by method, under etcd's names.
+//! Metrics of gRPC calls: started and handled calls and their messages by method, under etcd's names. Also the
+//! number of KV calls that the service failed, from which the alerts and the dashboard compute the success rate.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -45,6 +46,10 @@ const OK: usize = 0;
 const CANCELED: usize = 1;
 const UNKNOWN: usize = 2;
 const DEADLINE_EXCEEDED: usize = 4;
+
+/// A call that its client cancels after this time counts as failed, because in an outage most clients give up before
+/// the adapter's timeout. A healthy cluster answers much sooner.
+const CANCELED_LATE: Duration = Duration::from_secs(1);
 
 /// Every method, sorted by path.
 const METHODS: [(&str, &str); 51] = [
@@ -116,6 +121,8 @@ pub struct Calls {
     counts: Vec<Counts>,
     /// Call durations by method, if `--metrics=extensive` is set.
     times: Option<Vec<Histogram>>,
+    /// Unary KV calls for which [`is_failure`] holds.
+    kv_failed: AtomicU64,
     pub clients: Clients,
 }
 
@@ -182,7 +189,8 @@ impl Calls {
         let times = timed.then(|| METHODS.iter().map(|_| Histogram::new(metrics::CALLS)).collect());
         let clients = Clients(std::array::from_fn(|_| OnceLock::new()));
         clients.0[NO_VERSION].get_or_init(|| Client::new("unknown"));
-        Calls { counts: METHODS.iter().map(|_| Counts::default()).collect(), times, clients }
+        let counts = METHODS.iter().map(|_| Counts::default()).collect();
+        Calls { counts, times, kv_failed: AtomicU64::new(0), clients }
     }
 
     /// Counts a call of this method by a client of this version.
@@ -228,6 +236,7 @@ impl Calls {
             CODES.into_iter().zip(&counts.handled).map(move |(code, count)| ([code, name, service, kind], get(count)))
         });
         page.each(grpc_server_handled_total, handled);
+        page.one(adapter_kv_calls_failed_total, get(&self.kv_failed));
         let received = counts().map(|(method, counts)| {
             (method, get(if method[2] == BIDI_STREAM { &counts.received } else { &counts.started }))
         });
@@ -317,10 +326,28 @@ impl Drop for RunningCall {
         if let Some(method) = self.method {
             let code = self.code.unwrap_or_else(|| self.abandoned());
             self.calls.counts[method].handled[code].fetch_add(1, Ordering::Relaxed);
+            if code != OK && is_unary_kv(method) && is_failure(code, self.began.elapsed()) {
+                self.calls.kv_failed.fetch_add(1, Ordering::Relaxed);
+            }
             if let Some(times) = &self.calls.times {
                 times[method].observe(self.began.elapsed());
             }
         }
+    }
+}
+
+fn is_unary_kv(method: usize) -> bool {
+    let (path, kind) = METHODS[method];
+    kind == UNARY && path.starts_with("/etcdserverpb.KV/")
+}
+
+/// Whether the service failed a call that ended with this code. The other codes are correct answers, for example to an
+/// invalid request or to a read of a compacted revision. `Unknown` is the code of etcd's `too many requests`.
+fn is_failure(code: usize, took: Duration) -> bool {
+    match CODES[code] {
+        "Unavailable" | "DeadlineExceeded" | "ResourceExhausted" | "Internal" | "Unknown" | "DataLoss" => true,
+        "Canceled" => took > CANCELED_LATE,
+        _ => false,
     }
 }
 
@@ -412,6 +439,31 @@ mod tests {
             assert!(page.contains(&format!("grpc_server_handling_seconds_count{{{labels}}} 2\n")), "{page}");
             assert!(page.contains(&format!("{{grpc_code=\"{code}\",{labels}}} 1\n")), "{page}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_kv_calls_that_the_service_fails_count_as_failed() {
+        use tonic::Code;
+        let calls = Arc::new(Calls::new(false));
+        let failed = || calls.kv_failed.load(Ordering::Relaxed);
+        let put = || calls.started("/etcdserverpb.KV/Put", None);
+        for code in [Code::Ok, Code::InvalidArgument, Code::OutOfRange, Code::NotFound, Code::PermissionDenied] {
+            put().ended(code);
+        }
+        drop(put());
+        calls.started("/etcdserverpb.KV/RangeStream", None).ended(Code::Unavailable);
+        calls.started("/v3lockpb.Lock/Lock", None).ended(Code::DeadlineExceeded);
+        assert_eq!(failed(), 0);
+
+        for code in [Code::Unavailable, Code::DeadlineExceeded, Code::ResourceExhausted, Code::Unknown] {
+            put().ended(code);
+        }
+        assert_eq!(failed(), 4);
+
+        let waiting = put();
+        tokio::time::advance(2 * CANCELED_LATE).await;
+        drop(waiting);
+        assert_eq!(failed(), 5);
     }
 
     #[test]

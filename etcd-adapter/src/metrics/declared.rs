@@ -26,6 +26,8 @@ proto::declare_metrics! {
     Counter adapter_reads_confirmed_total "Linearizable reads that requests for the tail served";
     Gauge adapter_memory_bytes(part) "Memory held for clients";
     Gauge adapter_memory_bytes_max(part) "Limit on the memory held for clients";
+    Counter adapter_kv_calls_failed_total
+        "Unary KV calls that failed on the server's side, or were cancelled after a second";
     Counter adapter_requests_refused_total "Requests refused for lack of memory";
     Gauge adapter_answers_waiting "Answers that wait for memory";
     Counter adapter_answers_lost_total
