@@ -48,6 +48,9 @@ pub const TRANSFERS: &[f64] = &doubles::<10>(0.1);
 /// The bounds of `PAUSES` and `COMPACTIONS` are in milliseconds.
 const PAUSES: &[f64] = &doubles::<13>(1.0);
 const COMPACTIONS: &[f64] = &doubles::<14>(100.0);
+/// The bounds of `DISK`, and 15 ms, because the dashboard shows the share of writes within that time.
+const REQUESTS: &[f64] =
+    &[0.001, 0.002, 0.004, 0.008, 0.015, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192];
 /// Prometheus's default buckets, which the gRPC servers of etcd use.
 pub const CALLS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 /// An apply that takes longer counts as slow, as in etcd.
@@ -220,7 +223,7 @@ impl Default for Metrics {
             apply: quick(),
             ranges_done: quick(),
             ranges_failed: quick(),
-            requests: Kind::ALL.map(|_| Requests { done: disk(), failed: disk() }),
+            requests: Kind::ALL.map(|_| Requests { done: Histogram::new(REQUESTS), failed: Histogram::new(REQUESTS) }),
             slow: Slow::new(slow_requests::TOO_LONG),
             hash: Histogram::new(HASHES),
             hash_kv: Histogram::new(HASHES),

@@ -277,4 +277,8 @@ async fn srv_3_calls_are_measured_under_etcds_metric_names() {
     ] {
         assert_eq!(page.values.get(line), Some(&value), "{line}");
     }
+    // The first two panels of the dashboard need these series.
+    assert_eq!(page.values["adapter_kv_calls_failed_total"], 0.0);
+    let within_15_ms = "etcd_server_request_duration_seconds_bucket{type=\"Put\",success=\"true\",le=\"0.015\"}";
+    assert!(page.values.contains_key(within_15_ms));
 }
