@@ -6,6 +6,51 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 30s
 tests:
+  - name: one of two adapters fails all its calls from 60m to 70m
+    interval: 1m
+    input_series:
+      - {series: 'grpc_server_started_total{job="etcd-adapter",instance="a1:2381",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+6000x80}
+      - {series: 'grpc_server_started_total{job="etcd-adapter",instance="a2:2381",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+6000x80}
+      - {series: 'adapter_kv_calls_failed_total{job="etcd-adapter",instance="a1:2381"}', values: 0x80}
+      - {series: 'adapter_kv_calls_failed_total{job="etcd-adapter",instance="a2:2381"}', values: 0x59 0+6000x10 60000x9}
+    alert_rule_test:
+      - {eval_time: 62m, alertname: EtcdRequestsFailing, exp_alerts: []}
+      - {eval_time: 66m, alertname: EtcdRequestsFailing, exp_alerts: [
+          {exp_labels: {severity: critical}, exp_annotations: {summary: "50% of reads and writes fail"}}]}
+      - {eval_time: 76m, alertname: EtcdRequestsFailing, exp_alerts: []}
+
+  - name: all calls fail for ten seconds at 60m, and events are refused from 70m on
+    interval: 1m
+    input_series:
+      - {series: 'grpc_server_started_total{job="etcd-adapter",instance="a1:2381",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+6000x90}
+      - {series: 'adapter_kv_calls_failed_total{job="etcd-adapter",instance="a1:2381"}', values: 0x59 1000x9 1000+3000x20}
+      - {series: 'adapter_partition_refusals_total{job="etcd-adapter",instance="a1:2381",partition="events"}', values: 0x69 0+3000x20}
+    alert_rule_test:
+      - {eval_time: 63m, alertname: EtcdRequestsFailing, exp_alerts: []}
+      - {eval_time: 90m, alertname: EtcdRequestsFailing, exp_alerts: []}
+
+  - name: two calls fail at 10m in a cluster that gets one call a minute
+    interval: 1m
+    input_series:
+      - {series: 'grpc_server_started_total{job="etcd-adapter",instance="a1:2381",grpc_service="etcdserverpb.KV",grpc_type="unary"}', values: 0+1x15}
+      - {series: 'adapter_kv_calls_failed_total{job="etcd-adapter",instance="a1:2381"}', values: 0x9 1 2x4}
+    alert_rule_test:
+      - {eval_time: 13m, alertname: EtcdRequestsFailing, exp_alerts: []}
+
+  - name: one adapter is stale from 5m on; the other one starts anew from 10m to 15m
+    interval: 30s
+    input_series:
+      - {series: 'up{job="etcd-adapter",instance="a1:2381"}', values: 1x40}
+      - {series: 'up{job="etcd-adapter",instance="a2:2381"}', values: 1x40}
+      - {series: 'adapter_view_age_seconds{job="etcd-adapter",instance="a1:2381"}', values: 0.9x9 28.6+30x30}
+      - {series: 'adapter_view_age_seconds{job="etcd-adapter",instance="a2:2381"}', values: 0.9x19 stale _x9 0.9x10}
+    alert_rule_test:
+      - {eval_time: 10m30s, alertname: EtcdAllAdaptersStale, exp_alerts: []}
+      - {eval_time: 11m, alertname: EtcdAllAdaptersStale, exp_alerts: [
+          {exp_labels: {severity: critical},
+           exp_annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait"}}]}
+      - {eval_time: 16m, alertname: EtcdAllAdaptersStale, exp_alerts: []}
+
   - name: the journal has no majority from 5m on
     interval: 30s
     input_series:
@@ -16,11 +61,11 @@ tests:
     alert_rule_test:
       - {eval_time: 5m30s, alertname: EtcdAdapterNoJournal, exp_alerts: []}
       - {eval_time: 6m, alertname: EtcdAdapterNoJournal, exp_alerts: [
-          {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: no-journal, severity: critical},
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: no-journal, severity: warning},
            exp_annotations: {summary: "a1:2381: the journal does not answer"}}]}
       - {eval_time: 5m30s, alertname: EtcdAdapterStale, exp_alerts: []}
       - {eval_time: 6m, alertname: EtcdAdapterStale, exp_alerts: [
-          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: serializable reads are 1m 28s old"}}]}
       - {eval_time: 20m, alertname: EtcdAdapterNoStandby, exp_alerts: []}
 
@@ -74,7 +119,7 @@ tests:
       - {eval_time: 21m, alertname: EtcdAdapterPartitionFull, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: events, severity: warning},
            exp_annotations: {summary: "a1:2381: the partition events refuses new keys"}},
-          {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: pods, severity: critical},
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: pods, severity: warning},
            exp_annotations: {summary: "a1:2381: the partition pods refuses new keys"}}]}
       - {eval_time: 15m, alertname: EtcdAdapterQuota, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", partition: events, severity: warning},
@@ -123,7 +168,7 @@ tests:
       - {eval_time: 1h10m, alertname: EtcdAdapterRestarts, exp_alerts: []}
       - {eval_time: 5m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: []}
       - {eval_time: 6m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: [
-          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: the adapter process ended 3 times at one position"}}]}
       - {eval_time: 8m, alertname: EtcdAdapterEndsAtOnePosition, exp_alerts: []}
 
@@ -168,7 +213,7 @@ tests:
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: supervisor-hangs, severity: warning},
            exp_annotations: {summary: "a1:2381: the supervisor hangs, so nothing would restart the adapter"}}]}
       - {eval_time: 6m, alertname: EtcdAdapterUpgradeNeeded, exp_alerts: [
-          {exp_labels: {job: etcd-adapter, instance: "a2:2381", trouble: upgrade-needed, severity: critical},
+          {exp_labels: {job: etcd-adapter, instance: "a2:2381", trouble: upgrade-needed, severity: warning},
            exp_annotations: {summary: "a2:2381: an entry needs a newer release"}}]}
       - {eval_time: 16m, alertname: EtcdAdapterUpgradeNeeded, exp_alerts: []}
 
@@ -180,7 +225,7 @@ tests:
     alert_rule_test:
       - {eval_time: 4m, alertname: EtcdAdapterBug, exp_alerts: []}
       - {eval_time: 5m, alertname: EtcdAdapterBug, exp_alerts: [
-          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: critical},
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
            exp_annotations: {summary: "a1:2381: a command failed because of a bug"}}]}
       - {eval_time: 5m, alertname: EtcdAdapterAnswersDropped, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
@@ -214,7 +259,7 @@ tests:
     alert_rule_test:
       - {eval_time: 4m, alertname: ArchiveRefusesJournal, exp_alerts: []}
       - {eval_time: 6m, alertname: ArchiveRefusesJournal, exp_alerts: [
-          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: critical},
+          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "backup:2384: the journal does not continue the archived cluster"}}]}
       - {eval_time: 11m, alertname: ArchiveRefusesJournal, exp_alerts: []}
 

@@ -2,12 +2,38 @@
 # They expect the scrape jobs `etcd-adapter` (--listen-metrics-urls) and, if there is an archive, `etcd-archive`
 # (--metrics-listen).
 #
+# `severity: critical` pages, and is only for outages and data at risk. `severity: warning` opens a ticket.
+#
 # `increase(x[1d]) > 0` needs a sample from before the event. A process that was down for long, or that exports a
 # counter only after its first increment, has no such sample. So some rules also have `x > 0 unless x offset 1d`: the
 # counter is new, and not 0.
 groups:
   - name: etcd-adapter
     rules:
+      - alert: EtcdRequestsFailing
+        # A burn rate: with a goal of 99.9 %, 1.44 % of an hour's calls are 2 % of the error budget of 30 days. The short
+        # window ends the alert soon after the outage. A full partition of events does not count, because Kubernetes
+        # works without new events. The last line keeps a few failures in an idle cluster from paging.
+        expr: >-
+          (sum(rate(adapter_kv_calls_failed_total[5m]))
+            - (sum(rate(adapter_partition_refusals_total{partition="events"}[5m])) or vector(0)))
+          / sum(rate(grpc_server_started_total{job="etcd-adapter", grpc_service="etcdserverpb.KV", grpc_type="unary"}[5m]))
+          > 0.0144
+          and
+          (sum(rate(adapter_kv_calls_failed_total[1h]))
+            - (sum(rate(adapter_partition_refusals_total{partition="events"}[1h])) or vector(0)))
+          / sum(rate(grpc_server_started_total{job="etcd-adapter", grpc_service="etcdserverpb.KV", grpc_type="unary"}[1h]))
+          > 0.0144
+          and sum(increase(adapter_kv_calls_failed_total[5m])) >= 10
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $value | humanizePercentage }} of reads and writes fail"}
+      - alert: EtcdAllAdaptersStale
+        # Needs no failed calls, because clients that wait send few. An adapter that is starting exports no age.
+        expr: sum(up{job="etcd-adapter"}) > 0 unless count(adapter_view_age_seconds <= 10)
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "no adapter keeps up with the journal: writes and linearizable reads wait"}
       - alert: EtcdAdapterDown
         expr: up{job="etcd-adapter"} == 0
         for: 2m
@@ -22,7 +48,7 @@ groups:
         # Uses the adapter's own metric, because etcd's metrics do not exist yet while an adapter starts.
         expr: adapter_trouble{trouble="no-journal"} > 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the journal does not answer"}
       - alert: EtcdAdapterCannotContinue
         expr: adapter_trouble{trouble="cannot-continue"} > 0
@@ -32,7 +58,7 @@ groups:
       - alert: EtcdAdapterStale
         expr: adapter_view_age_seconds > 10
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: serializable reads are {{ $value | humanizeDuration }} old"}
       - alert: EtcdAdapterQuota
         expr: >-
@@ -45,8 +71,7 @@ groups:
       - alert: EtcdAdapterPartitionFull
         expr: adapter_partition_bytes >= adapter_partition_quota_bytes
         for: 1m
-        # Kubernetes works without new events.
-        labels: {severity: '{{ if eq $labels.partition "events" }}warning{{ else }}critical{{ end }}'}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the partition {{ $labels.partition }} refuses new keys"}
       - alert: EtcdAdapterPartitionTable
         expr: adapter_trouble{trouble="partition-table"} > 0
@@ -74,7 +99,7 @@ groups:
         annotations: {summary: "{{ $labels.instance }}: the adapter process was restarted"}
       - alert: EtcdAdapterEndsAtOnePosition
         expr: adapter_ends_at_one_position > 1
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the adapter process ended {{ $value }} times at one position"}
       - alert: EtcdAdapterDisagrees
         expr: adapter_disagrees == 1 or increase(adapter_replays_total[1d]) > 0
@@ -83,7 +108,7 @@ groups:
       - alert: EtcdAdapterUpgradeNeeded
         expr: adapter_trouble{trouble="upgrade-needed"} > 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: an entry needs a newer release"}
       - alert: EtcdAdapterCertificateExpires
         expr: adapter_tls_certificate_expiry_seconds - time() < 14 * 86400
@@ -95,7 +120,7 @@ groups:
         annotations: {summary: "{{ $labels.instance }}: changed certificates cannot be used"}
       - alert: EtcdAdapterBug
         expr: increase(adapter_command_panics_total[1h]) > 0
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: a command failed because of a bug"}
       - alert: EtcdAdapterAnswersDropped
         expr: increase(adapter_answers_lost_total[10m]) > 0
@@ -120,7 +145,7 @@ groups:
       - alert: ArchiveRefusesJournal
         expr: archive_refuses_journal > 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the journal does not continue the archived cluster"}
       - alert: ArchiveTrialFailed
         expr: increase(archive_verify_failures_total[2d]) > 0

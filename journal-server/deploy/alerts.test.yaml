@@ -46,10 +46,10 @@ tests:
     alert_rule_test:
       - {eval_time: 5m30s, alertname: JournalNoLeader, exp_alerts: []}
       - {eval_time: 6m, alertname: JournalNoLeader, exp_alerts: [
-          {exp_labels: {journal: "3", severity: critical},
+          {exp_labels: {journal: "3", severity: warning},
            exp_annotations: {summary: "journal 3 has no leader: all writes wait"}}]}
       - {eval_time: 16m, alertname: JournalNoLeader, exp_alerts: [
-          {exp_labels: {severity: critical}, exp_annotations: {summary: "the journal has no leader: all writes wait"}}]}
+          {exp_labels: {severity: warning}, exp_annotations: {summary: "the journal has no leader: all writes wait"}}]}
 
   - name: a journal was deleted at 5m, and the nodes still export it
     interval: 30s
@@ -74,7 +74,7 @@ tests:
            exp_annotations: {summary: "n3:7401: less than a third of the disk is free"}}]}
       - {eval_time: 14m30s, alertname: JournalDiskLow, exp_alerts: []}
       - {eval_time: 15m, alertname: JournalDiskLow, exp_alerts: [
-          {exp_labels: {job: journal, instance: "n3:7401", severity: critical},
+          {exp_labels: {job: journal, instance: "n3:7401", severity: warning},
            exp_annotations: {summary: "n3:7401: disk space low, entries are refused there"}}]}
       - {eval_time: 26m, alertname: JournalDiskFilling, exp_alerts: []}
       - {eval_time: 26m, alertname: JournalDiskLow, exp_alerts: []}
@@ -169,11 +169,11 @@ tests:
     alert_rule_test:
       - {eval_time: 4m, alertname: JournalBug, exp_alerts: []}
       - {eval_time: 5m, alertname: JournalBug, exp_alerts: [
-          {exp_labels: {job: journal, instance: "n1:7401", severity: critical},
+          {exp_labels: {job: journal, instance: "n1:7401", severity: warning},
            exp_annotations: {summary: "n1:7401: a client's call failed because of a bug"}}]}
       - {eval_time: 70m, alertname: JournalBug, exp_alerts: []}
       - {eval_time: 91m, alertname: JournalBug, exp_alerts: [
-          {exp_labels: {job: journal, instance: "n1:7401", severity: critical},
+          {exp_labels: {job: journal, instance: "n1:7401", severity: warning},
            exp_annotations: {summary: "n1:7401: a client's call failed because of a bug"}}]}
       - {eval_time: 155m, alertname: JournalBug, exp_alerts: []}
 
@@ -189,7 +189,7 @@ tests:
     alert_rule_test:
       - {eval_time: 9m, alertname: JournalWritesRefused, exp_alerts: []}
       - {eval_time: 11m, alertname: JournalWritesRefused, exp_alerts: [
-          {exp_labels: {severity: critical},
+          {exp_labels: {severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused"}}]}
 
   - name: two nodes of five are down, then the disk of a third is nearly full
@@ -206,7 +206,7 @@ tests:
     alert_rule_test:
       - {eval_time: 9m, alertname: JournalWritesRefused, exp_alerts: []}
       - {eval_time: 11m, alertname: JournalWritesRefused, exp_alerts: [
-          {exp_labels: {severity: critical},
+          {exp_labels: {severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused"}}]}
 
   - name: a node lost acknowledged entries, and another one needs a newer release
@@ -217,9 +217,9 @@ tests:
     alert_rule_test:
       - {eval_time: 4m, alertname: JournalNodeFenced, exp_alerts: []}
       - {eval_time: 5m, alertname: JournalNodeFenced, exp_alerts: [
-          {exp_labels: {job: journal, instance: "n2:7401", trouble: node-fenced, severity: critical},
+          {exp_labels: {job: journal, instance: "n2:7401", trouble: node-fenced, severity: warning},
            exp_annotations: {summary: "n2:7401: the node lost acknowledged entries, and must be replaced"}}]}
       - {eval_time: 6m, alertname: JournalUpgradeNeeded, exp_alerts: [
-          {exp_labels: {job: journal, instance: "n3:7401", trouble: upgrade-needed, severity: critical},
+          {exp_labels: {job: journal, instance: "n3:7401", trouble: upgrade-needed, severity: warning},
            exp_annotations: {summary: "n3:7401: an entry needs a newer release"}}]}
       - {eval_time: 16m, alertname: JournalUpgradeNeeded, exp_alerts: []}

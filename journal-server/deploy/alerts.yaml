@@ -1,6 +1,8 @@
 # Alert rules for Prometheus. docs/operations/troubles.md says what each alert means and what to do.
 # They expect the scrape job `journal` (metrics-listen of journal-server).
 #
+# `severity: critical` pages, and is only for outages and data at risk. `severity: warning` opens a ticket.
+#
 # `increase(x[1d]) > 0` needs a sample from before the event. A process that was down for long, or that exports a
 # counter only after its first increment, has no such sample. So some rules also have `x > 0 unless x offset 1d`: the
 # counter is new, and not 0.
@@ -18,7 +20,7 @@ groups:
           sum by (journal) (journal_leads{job="journal"} and journal_start_position > 0) == 0
           or sum(up{job="journal"}) == 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ with $labels.journal }}journal {{ . }}{{ else }}the journal{{ end }} has no leader: all writes wait"}
       - alert: JournalDiskFilling
         expr: journal_disk_free_bytes / journal_disk_total_bytes < 0.33
@@ -27,14 +29,14 @@ groups:
         annotations: {summary: "{{ $labels.instance }}: less than a third of the disk is free"}
       - alert: JournalDiskLow
         expr: journal_space_level > 0
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: disk space low, entries are refused there"}
       - alert: JournalWritesRefused
         # Fires when a node is short of space, and the nodes that are up and have space are no majority.
         expr: >-
           sum(journal_space_level > bool 0) > 0
           and sum(journal_space_level == bool 0) * 2 <= count(up{job="journal"})
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "too few nodes have free disk space: writes are refused"}
       - alert: JournalDiskSlow
         expr: journal_disk_health > 1
@@ -54,12 +56,12 @@ groups:
         annotations: {summary: "{{ $labels.instance }}: the disk lost synced data"}
       - alert: JournalNodeFenced
         expr: journal_trouble{trouble="node-fenced"} > 0
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the node lost acknowledged entries, and must be replaced"}
       - alert: JournalUpgradeNeeded
         expr: journal_trouble{trouble="upgrade-needed"} > 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: an entry needs a newer release"}
       - alert: JournalFollowerBehind
         expr: journal_peer_lag_positions > 10000
@@ -97,5 +99,5 @@ groups:
         expr: >-
           increase(journal_request_panics_total[1h]) > 0
           or (journal_request_panics_total > 0 unless journal_request_panics_total offset 1h)
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: a client's call failed because of a bug"}

@@ -35,6 +35,7 @@ troubles! {
     NO_CHECKPOINT = "no-checkpoint",
     TRIM_WAITS = "trim-waits",
     NO_ADAPTER = "no-adapter",
+    REQUESTS_FAILING = "requests-failing",
     SEVERAL_CLUSTERS = "several-clusters",
     UNFINISHED_FILLING = "unfinished-filling",
     // Troubles of a node.

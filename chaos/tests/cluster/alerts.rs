@@ -35,6 +35,9 @@ const LASTING: [&str; 3] = ["EtcdAdapterRestarts", "JournalDiskLosesData", "Jour
 /// minutes before it fires. This test shortens that wait to one second.
 const SLOW_TO_RESOLVE: &str = "EtcdAdapterNoStandby";
 
+/// An alert that any fault may fire, because it compares the failed calls with all calls since this test began.
+const REQUESTS_FAILING: &str = "EtcdRequestsFailing";
+
 /// Logical size in bytes at which the adapters refuse writes.
 const QUOTA: usize = 2 << 20;
 
@@ -115,6 +118,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     faulty.start().unwrap();
     let without_majority = [
         "EtcdAdapterStale",
+        "EtcdAllAdaptersStale",
         "EtcdAdapterNoJournal",
         "JournalDamaged",
         "JournalDiskLosesData",
@@ -130,6 +134,13 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     client.put(put("/etcd-adapter/partitions", b"tier small\nflood 1KiB /flood/".to_vec())).await.unwrap();
     client.put(put("/flood/one", vec![7; 1024])).await.unwrap();
     prometheus.expect_firing("a partition is full", &["EtcdAdapterPartitionFull", "EtcdAdapterQuota"]).await;
+    eventually("the alert about failing requests fires", ALERT_MAX, async || {
+        for _ in 0..100 {
+            let _ = client.clone().put(put("/flood/two", vec![7; 1024])).await;
+        }
+        prometheus.firing().await.contains(REQUESTS_FAILING)
+    })
+    .await;
     // A rate needs two samples of the partitions' new series.
     sleep(Duration::from_secs(2)).await;
 
@@ -163,6 +174,17 @@ fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let untested: Vec<_> = alerts.filter(|alert| tested.get(alert).is_none_or(|cases| cases.len() < 2)).collect();
     assert!(untested.is_empty(), "these alerts lack a firing case or a quiet case: {untested:?}");
+}
+
+/// `severity: critical` wakes a person. A fault that the cluster survives must not do that.
+#[test]
+fn only_outages_and_data_at_risk_page() {
+    let rules = deployed("alerts.yaml").concat();
+    let paging = rules.split("- alert: ").skip(1).filter(|rule| rule.contains("critical"));
+    let paging: BTreeSet<_> = paging.filter_map(|rule| rule.lines().next()).collect();
+    let outages = ["EtcdRequestsFailing", "EtcdNoAdapter", "EtcdAllAdaptersStale"];
+    let data_at_risk = ["EtcdAdapterCannotContinue", "EtcdAdapterDisagrees", "JournalDamaged"];
+    assert_eq!(paging, outages.into_iter().chain(data_at_risk).collect::<BTreeSet<_>>());
 }
 
 /// The directory of prometheus and promtool.
@@ -285,8 +307,8 @@ impl Prometheus {
         alerts.map(|alert| alert["labels"]["alertname"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Waits until exactly these alerts and those in `lasting` fire. `SLOW_TO_RESOLVE` may fire as well. Prints how the
-    /// alerts change meanwhile.
+    /// Waits until exactly these alerts and those in `lasting` fire. `SLOW_TO_RESOLVE` and `REQUESTS_FAILING` may fire
+    /// as well. Prints how the alerts change meanwhile.
     async fn expect_firing(&mut self, fault: &str, alerts: &[&str]) {
         let begun = Instant::now();
         let mut expected = self.lasting.clone();
@@ -298,7 +320,8 @@ impl Prometheus {
             if last.as_ref() != Some(&firing) {
                 println!("    {:6.1} s: {firing:?}", begun.elapsed().as_secs_f64());
             }
-            if firing.is_superset(&expected) && firing.difference(&expected).all(|alert| alert == SLOW_TO_RESOLVE) {
+            let may_fire = |alert: &String| alert == SLOW_TO_RESOLVE || alert == REQUESTS_FAILING;
+            if firing.is_superset(&expected) && firing.difference(&expected).all(may_fire) {
                 break;
             }
             assert!(begun.elapsed() < ALERT_MAX, "{fault}: expected {expected:?}, but these alerts fire: {firing:?}");
