@@ -180,7 +180,7 @@ fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
 #[test]
 fn only_outages_and_data_at_risk_page() {
     let rules = deployed("alerts.yaml").concat();
-    let paging = rules.split("- alert: ").skip(1).filter(|rule| rule.contains("critical"));
+    let paging = rules.split("- alert: ").skip(1).filter(|rule| rule.contains("{severity: critical}"));
     let paging: BTreeSet<_> = paging.filter_map(|rule| rule.lines().next()).collect();
     let outages = ["EtcdRequestsFailing", "EtcdNoAdapter", "EtcdAllAdaptersStale"];
     let data_at_risk = ["EtcdAdapterCannotContinue", "EtcdAdapterDisagrees", "JournalDamaged"];
