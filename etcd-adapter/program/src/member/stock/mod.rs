@@ -57,11 +57,11 @@ pub fn beside(name: &str) -> Option<PathBuf> {
 
 /// Fails unless stock etcd serves from `data_dir` with the member's settings. That directory must be a scratch copy
 /// that lists no other member.
-pub async fn try_out(settings: &Settings, data_dir: &Path) -> anyhow::Result<()> {
-    let (program, sockets) = (beside(PROGRAM).context("stock etcd is gone")?, WorkDir::below(data_dir)?);
+pub async fn try_out(program: &Path, settings: &Settings, data_dir: &Path) -> anyhow::Result<()> {
+    let sockets = WorkDir::below(data_dir)?;
     let settings = Settings { data_dir: data_dir.to_owned(), ..settings.clone() };
     let (handle, log) = (Handle::new(sockets.path())?, sockets.path().join("log"));
-    let mut command = command(&program, &settings, sockets.path(), &NOT_IN_TRIAL)?;
+    let mut command = command(program, &settings, sockets.path(), &NOT_IN_TRIAL)?;
     let process = command.stdout(Stdio::null()).stderr(std::fs::File::create(&log)?).spawn();
     let mut process = process.with_context(|| format!("cannot start {}", program.display()))?;
     tokio::select! {

@@ -40,7 +40,7 @@ use crate::member::context;
 use crate::member::directory::{Directory, create_dir};
 use crate::member::peers::{Nodes, PLAIN, Peers};
 use crate::member::settings::Settings;
-use crate::member::stock::{self, Hash};
+use crate::member::stock::{Hash, try_out};
 
 /// The sample of a rehearsal has this many bytes, or this part of the database if that is more. The result is
 /// multiplied by at most that part, and so is its error.
@@ -73,7 +73,7 @@ pub enum Job {
     /// Returns the seconds that a switch to the journal would pause the cluster, with a database of this size.
     RehearseImport { bytes: u64 },
     /// The same for the way back.
-    RehearseExport { etcdutl: PathBuf },
+    RehearseExport { etcdutl: PathBuf, stock: PathBuf },
 }
 
 /// A job with the members of its attempt.
@@ -146,8 +146,8 @@ impl Worker<'_> {
                 json!(hash)
             }
             Job::RehearseImport { bytes } => json!((self.rehearse_import(*bytes, work).await? + RESTART).as_secs_f64()),
-            Job::RehearseExport { etcdutl } => {
-                json!((self.rehearse_export(etcdutl, work).await? + RESTART).as_secs_f64())
+            Job::RehearseExport { etcdutl, stock } => {
+                json!((self.rehearse_export(etcdutl, stock, work).await? + RESTART).as_secs_f64())
             }
         })
     }
@@ -307,13 +307,13 @@ impl Worker<'_> {
 
     /// Exports a second store, because the adapter's is in use. That also shows that `etcdutl` and stock etcd
     /// work, which would be too late to find out after the commit.
-    async fn rehearse_export(&self, etcdutl: &Path, work: &Path) -> anyhow::Result<Duration> {
+    async fn rehearse_export(&self, etcdutl: &Path, stock: &Path, work: &Path) -> anyhow::Result<Duration> {
         drop(self.replay(work).await?);
         let began = Instant::now();
         let (_, replayed) = self.export(work, etcdutl, REHEARSAL, work).await?;
         // etcd builds its index at its start, which takes about as long as the replay took to build ours.
         let pause = began.elapsed() + replayed;
-        stock::try_out(self.settings, &work.join("restored")).await?;
+        try_out(stock, self.settings, &work.join("restored")).await?;
         Ok(pause)
     }
 }

@@ -298,11 +298,10 @@ impl<'a> Validation<'a> {
                 (Job::RehearseImport { bytes }, bytes)
             }
             None => {
+                let stock = stock::beside(stock::PROGRAM).context("stock etcd is gone")?;
                 let store = std::fs::read_dir(adapter.join("store"))?.flatten();
-                (
-                    Job::RehearseExport { etcdutl: steps::etcdutl()? },
-                    store.flat_map(|file| file.metadata()).map(|file| file.len()).sum(),
-                )
+                let bytes = store.flat_map(|file| file.metadata()).map(|file| file.len()).sum();
+                (Job::RehearseExport { etcdutl: steps::etcdutl()?, stock }, bytes)
             }
         };
         check_free(&self.member.directory.member, COPIES * bytes + SPARE_BYTES)?;
