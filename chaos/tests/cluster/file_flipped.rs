@@ -164,7 +164,7 @@ pub fn find(dir: &Path, bytes: &[u8]) -> Option<(PathBuf, u64)> {
                 continue;
             }
             let content = std::fs::read(&path).unwrap_or_default();
-            if let Some(at) = content.windows(bytes.len()).position(|window| window == bytes) {
+            if let Some(at) = memchr::memmem::find(&content, bytes) {
                 return Some((path, at as u64));
             }
         }
