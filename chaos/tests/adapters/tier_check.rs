@@ -29,6 +29,7 @@ async fn journals(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "run by `make soak`"]
 async fn a_check_passes_after_a_killed_one_and_leaves_nothing() {
     let deployment = Deployment::on_a_journal(0).await;
     let (cluster, dir) = (deployment.cluster.as_ref().unwrap(), tempfile::tempdir().unwrap());

@@ -53,6 +53,7 @@ const JOURNALS: usize = 40;
 const ONE_WAY: Duration = Duration::from_millis(150);
 
 #[tokio::test]
+#[ignore = "run by `make soak`"]
 async fn a_stopping_node_transfers_many_leaderships_in_time() {
     let cluster = Cluster::start(Options { links: true, ..Options::default() }).await.unwrap();
     let mut journals = Vec::new();
