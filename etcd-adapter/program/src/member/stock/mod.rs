@@ -27,6 +27,7 @@ pub use ask::{Hash, get};
 pub use handle::Handle;
 pub use pages::Pages;
 
+use super::children::ASSIGNMENT;
 use super::context::Member;
 use super::settings::{Engine, Settings};
 use crate::work::WorkDir;
@@ -191,7 +192,7 @@ fn command(program: &Path, settings: &Settings, sockets: &Path, omitted: &[&str]
     } else {
         command.envs(rewrite.variables());
     }
-    command.env_remove("NOTIFY_SOCKET");
+    command.env_remove("NOTIFY_SOCKET").env_remove(ASSIGNMENT);
     command.current_dir(sockets).stdin(Stdio::null()).kill_on_drop(true);
     die_with_parent(&mut command);
     Ok(command)
