@@ -79,7 +79,7 @@ pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
 pub struct MemberHooks {
     /// Lines for `/readyz?verbose`.
     pub notes: watch::Receiver<String>,
-    /// Set once an adapter process accepts clients.
+    /// Set once an adapter process accepts clients, or leaves them to a standby adapter for lack of space.
     pub is_ready: watch::Sender<bool>,
     /// Whether authentication is enabled.
     pub has_users: watch::Sender<bool>,
@@ -284,6 +284,9 @@ impl Supervisor {
                     Ok(report) => {
                         if report.accepts {
                             self.accepted();
+                        } else if report.lacks_space && self.member.is_some() {
+                            // Its clients may stay at a standby adapter for as long as the disk is full.
+                            self.started();
                         }
                         if let Some(has_users) = report.has_users {
                             self.failover.standby_adapters.set_has_users(has_users);
@@ -455,6 +458,11 @@ impl Supervisor {
     /// standby adapters.
     fn accepted(&mut self) {
         self.forwarding = None;
+        self.started();
+    }
+
+    /// Reports the end of the first start.
+    fn started(&mut self) {
         if !std::mem::replace(&mut self.was_ready, true) {
             self.manager.ready();
             if let Some(member) = &self.member {
