@@ -25,6 +25,8 @@ const VERSION_BYTES: u64 = OBJECT_BYTES as u64 + 30 + 64;
 /// Puts in one Txn of the fill, and Txns in flight. Together they stay within a partition's share of the write path.
 const FILL_PUTS: u64 = 100;
 const FILL_CALLS: usize = 8;
+/// Txns in flight while history is written. Each counts as many megabytes, so a partition queues only one for certain.
+const HISTORY_CALLS: usize = 2;
 /// Attempts for each Txn of the fill, which writes much faster than the tier allows, and so may time out.
 const FILL_TRIES: u32 = 5;
 /// Calls in flight, as of a few API servers.
@@ -151,7 +153,8 @@ impl Trial<'_> {
             let success = (first..end.min(first + FILL_PUTS)).map(&put).collect();
             send(kv.clone(), TxnRequest { success, ..Default::default() })
         });
-        let (mut answers, mut last) = (futures::stream::iter(txns).buffer_unordered(FILL_CALLS), 0);
+        let calls = if end <= objects { FILL_CALLS } else { HISTORY_CALLS };
+        let (mut answers, mut last) = (futures::stream::iter(txns).buffer_unordered(calls), 0);
         while let Some(revision) = answers.next().await {
             last = last.max(revision?);
             line.show(0, self.shared.replica.view.logical_bytes());
