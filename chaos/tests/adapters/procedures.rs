@@ -1,6 +1,6 @@
 //! Runs the commands of `backup.md` and `lost-majority.md` as they are written, with TLS, access rules and Auth.
 //!
-//! The commands are the pages' `sh` blocks. The rules come from `tls.md`, and the archiver's flags from its unit. Only
+//! The commands are the pages' `sh` blocks. The rules and the archiver's flags come from `deploy/`. Only
 //! addresses, paths and the id of a closed journal are replaced. The test itself starts and stops the services.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -23,8 +23,9 @@ const KEYS: &str = "/registry/deployments/";
 async fn the_pages_on_backup_and_lost_majority_work_as_written() {
     let dir = tempfile::tempdir().unwrap();
     let rules = dir.path().join("rules.toml");
-    let page = read("docs/operations/tls.md");
-    std::fs::write(&rules, page.split("```toml").nth(1).unwrap().split("```").next().unwrap()).unwrap();
+    // The names in the certificates of this cluster are host names, which have no colons.
+    let shipped = read("journal-server/deploy/rules.toml").replace("journal:admin", "ops-admin");
+    std::fs::write(&rules, shipped.replace("journal:adapter:", "adapter-").replace("journal:", "")).unwrap();
     let options = Options {
         tls: true,
         extra_clients: ["ops-admin", "adapter-cp1", "archiver", "client"].map(String::from).into(),
@@ -170,6 +171,9 @@ impl Operator {
             ("/etc/etcd-archiver/", String::new()),
             ("/var/lib/journal", text(cluster.node(2).dir())),
             ("/run/etcd-adapter", text(adapters[0].dir())),
+            ("pki/admin/ca.crt", "ca.pem".into()),
+            ("pki/admin/tls.crt", "ops-admin.pem".into()),
+            ("pki/admin/tls.key", "ops-admin.key".into()),
             ("etcd-ca.crt", "ca.pem".into()),
             ("etcd-client.crt", "client.pem".into()),
             ("etcd-client.key", "client.key".into()),

@@ -10,6 +10,7 @@
 mod alerts;
 mod alone;
 mod catalogue_past;
+mod certificates_made;
 mod certificates_renewed;
 mod checkpoints;
 mod closed;

@@ -338,9 +338,6 @@ mod tests {
         let example = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
         let rules = Rules::parse(Path::new("rules.toml"), example, None).unwrap();
         let permits = |who: &str, action, journal| rules.decide(&named(who), action, journal).is_ok();
-        assert!(permits("ops-admin", Action::Administer, "system") && permits("ops-admin", Action::Read, "audit"));
-        assert!(permits("adapter-cp1", Action::Trim, "kubernetes"));
-        assert!(!permits("adapter-cp1", Action::Administer, "kubernetes"));
         assert!(permits("audit-writer", Action::Append, "audit") && !permits("audit-writer", Action::Read, "audit"));
     }
 

@@ -5,6 +5,7 @@
 
 mod append;
 mod bench;
+mod certificates;
 mod checkpoints;
 mod confirm;
 mod connect;
@@ -85,6 +86,8 @@ enum Command {
     /// Copy the journals of a stopped node of a lost cluster into a new cluster
     Salvage(salvage::Args),
 
+    /// Make or renew a certificate authority's files for nodes, adapters and clients
+    Certificates(certificates::Args),
     /// Measure how long a disk of this machine takes to write and sync
     Bench(bench::Args),
 }
@@ -134,6 +137,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Dump(args) => dump::run(args),
         Command::Repair(args) => repair::run(args),
         Command::Salvage(args) => salvage::run(connection, args).await,
+        Command::Certificates(args) => certificates::run(args),
         Command::Bench(args) => bench::run(args),
     }
 }

@@ -1,0 +1,306 @@
+//! `journal certificates`: keeps a certificate authority (CA) in a directory, and issues and renews its certificates.
+//!
+//! The command may be interrupted and repeated. Each change is one rename of something that is complete and synced, and
+//! no key is ever replaced. So a renewal changes only `tls.crt`, and a certificate always matches the key beside it.
+//!
+//! Access rules match every name in a certificate, also its hosts. The common names therefore contain colons, which no
+//! host name can: an adapter on a machine that is called `node-1` or `admin` must not gain rights from that.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context, bail, ensure};
+use journal_server::api::caller::Caller;
+use journal_service::values::duration;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    SerialNumber,
+};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, ServerName};
+
+use crate::exit::Usage;
+use crate::format::{Table, time};
+
+const AUTHORITY: &str = "authority";
+/// The folder in which files are written before they are renamed into place.
+const STAGING: &str = ".part";
+const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
+/// How long before its creation a certificate becomes valid, so that a machine with a late clock accepts it.
+const CLOCK_SKEW: Duration = Duration::from_secs(3600);
+/// The longest name of a node or adapter, in characters, because a common name has at most 64.
+const NAME_MAX: usize = 48;
+const RULES: &str = include_str!("../../../deploy/rules.toml");
+
+#[derive(clap::Args)]
+#[command(after_help = "\
+The first call makes DIR/authority, DIR/rules.toml, and the folders DIR/admin and DIR/archiver. Each node and adapter
+gets a folder, too. Copy a folder's ca.crt, tls.crt and tls.key to its machine, and keep DIR off the machines. Nodes
+also need rules.toml, and the setting tls-peer-names = [\"journal:node:*\"].
+
+Every call renews all certificates in DIR. It keeps the authority, the keys and rules.toml. To get a new key, delete its
+folder first.
+
+Examples:
+  journal certificates pki --node a=10.0.0.1 --node b=10.0.0.2 --node c=10.0.0.3 --adapter cp1=10.0.0.11
+  journal certificates pki --node d=10.0.0.4,d.example.org     # one more node, or new hosts for a node
+  journal certificates pki                                     # only renew")]
+pub struct Args {
+    /// The directory of the authority; at the first call it must be empty or missing
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// A node, and each host name or IP address by which others call it
+    #[arg(long = "node", value_name = "NAME=HOST,...", value_parser = holder)]
+    nodes: Vec<Holder>,
+    /// An adapter, and the host of its peer URL
+    #[arg(long = "adapter", value_name = "NAME=HOST,...", value_parser = holder)]
+    adapters: Vec<Holder>,
+    /// Lifetime of the certificates; they end with the authority at the latest, which lasts ten years
+    #[arg(long, value_name = "TIME", default_value = "365d", value_parser = lifetime)]
+    valid_for: Duration,
+}
+
+/// The names in one certificate. Without hosts, its holder can only be a client.
+#[derive(Clone)]
+struct Holder {
+    name: String,
+    hosts: Vec<String>,
+}
+
+fn holder(text: &str) -> Result<Holder, String> {
+    let (name, hosts) = text.split_once('=').ok_or("write NAME=HOST, such as a=10.0.0.1")?;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if !(1..=NAME_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {
+        return Err(format!("a name has 1 to {NAME_MAX} letters, digits, '-', '_' and '.'"));
+    }
+    if let Some(host) = hosts.split(',').find(|host| ServerName::try_from(*host).is_err()) {
+        return Err(format!("{host:?} is not a host name or an IP address; leave out the port"));
+    }
+    Ok(Holder { name: name.to_owned(), hosts: hosts.split(',').map(str::to_owned).collect() })
+}
+
+fn lifetime(text: &str) -> Result<Duration, String> {
+    Some(duration(text)?).filter(|time| *time >= Duration::from_secs(3600)).ok_or("write at least 1h".to_owned())
+}
+
+pub fn run(args: Args) -> anyhow::Result<()> {
+    let dir = &args.dir;
+    // By the name of the folder.
+    let mut holders = BTreeMap::new();
+    for (role, named) in [("node", args.nodes), ("adapter", args.adapters)] {
+        for Holder { name, hosts } in named {
+            let holder = Holder { name: format!("journal:{role}:{name}"), hosts };
+            if holders.insert(format!("{role}-{name}"), holder).is_some() {
+                bail!(Usage(format!("--{role} {name} is given twice: separate its hosts by commas")));
+            }
+        }
+    }
+    // A renewal with a mistyped directory must not report success with a new authority.
+    let is_new = !dir.join(AUTHORITY).exists();
+    ensure!(!is_new || !holders.is_empty(), "{} has no authority; to make one, name a --node", dir.display());
+    for role in ["admin", "archiver"] {
+        holders.insert(role.to_owned(), Holder { name: format!("journal:{role}"), hosts: Vec::new() });
+    }
+
+    let store = Store::open(dir).with_context(|| format!("cannot use {}", dir.display()))?;
+    let now = UNIX_EPOCH.elapsed()?;
+    let names = store.names()?;
+    if is_new {
+        // Certificates of a second authority would lock their holders out of the running cluster.
+        ensure!(names.is_empty(), "{} is not empty, but has no folder {AUTHORITY}: put it back", dir.display());
+        Authority::create(&store, now)?;
+    }
+    let authority = Authority::read(&dir.join(AUTHORITY), now)?;
+
+    // Read all folders before the first one is changed.
+    let mut keys = BTreeMap::new();
+    for name in names {
+        if holders.contains_key(&name) || name.starts_with("node-") || name.starts_with("adapter-") {
+            let (holder, key) = authority.issued(&dir.join(&name))?;
+            holders.entry(name.clone()).or_insert(holder);
+            keys.insert(name, key);
+        }
+    }
+
+    let end = now.saturating_add(args.valid_for).min(authority.end);
+    let mut table = Table::new(&["FOLDER", "NAME", "HOSTS", "DONE"]);
+    for (folder, holder) in &holders {
+        let done = if let Some(key) = keys.get(folder) {
+            store.put_file(&format!("{folder}/tls.crt"), &authority.sign(holder, key, now, end)?)?;
+            "renewed"
+        } else {
+            let key = KeyPair::generate()?;
+            let (certificate, key) = (authority.sign(holder, &key, now, end)?, key.serialize_pem());
+            store.put_folder(folder, &[("ca.crt", &authority.pem), ("tls.crt", &certificate), ("tls.key", &key)])?;
+            "created"
+        };
+        let hosts = if holder.hosts.is_empty() { "-".to_owned() } else { holder.hosts.join(",") };
+        table.row(vec![dir.join(folder).display().to_string(), holder.name.clone(), hosts, done.to_owned()]);
+    }
+    if !dir.join("rules.toml").exists() {
+        store.put_file("rules.toml", RULES)?;
+    }
+    let until = time(end.as_secs() * 1000);
+    let why = if end == authority.end { ", when the authority expires" } else { "" };
+    Ok(writeln!(std::io::stdout(), "{}\n\nvalid until {until}{why}", table.lines().join("\n"))?)
+}
+
+/// All times are durations since 1970.
+struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    pem: String,
+    end: Duration,
+}
+
+impl Authority {
+    fn create(store: &Store, now: Duration) -> anyhow::Result<()> {
+        let key = KeyPair::generate()?;
+        let certificate = Authority::params(&key, now).self_signed(&key)?;
+        store.put_folder(AUTHORITY, &[("ca.crt", &certificate.pem()), ("ca.key", &key.serialize_pem())])
+    }
+
+    /// A part of the public key is in the name, so that two authorities in one `ca-file` have different names.
+    fn name(key: &KeyPair) -> String {
+        let end = key.public_key_raw().last_chunk::<4>().copied().unwrap_or_default();
+        format!("journal authority {:08x}", u32::from_be_bytes(end))
+    }
+
+    fn params(key: &KeyPair, now: Duration) -> CertificateParams {
+        let mut params = named(CertificateParams::default(), &Authority::name(key), now, now + AUTHORITY_LIFETIME);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params
+    }
+
+    fn read(folder: &Path, now: Duration) -> anyhow::Result<Authority> {
+        let Pair { holder, key, pem, end } = Pair::read(folder, "ca")?;
+        ensure!(holder.name == Authority::name(&key), "{} was not made by this command", folder.display());
+        ensure!(end > now, "{} has expired: make a new authority in another directory", folder.display());
+        Ok(Authority { issuer: Issuer::new(Authority::params(&key, now), key), pem, end })
+    }
+
+    /// The names and the key in a folder that this authority has issued.
+    fn issued(&self, folder: &Path) -> anyhow::Result<(Holder, KeyPair)> {
+        let Pair { holder, key, .. } = Pair::read(folder, "tls")?;
+        let is_ours = read(&folder.join("ca.crt"))?.contains(&self.pem);
+        ensure!(is_ours, "{} belongs to another authority: move it away", folder.display());
+        Ok((holder, key))
+    }
+
+    fn sign(&self, holder: &Holder, key: &KeyPair, now: Duration, end: Duration) -> anyhow::Result<String> {
+        let mut params = named(CertificateParams::new(holder.hosts.clone())?, &holder.name, now, end);
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if !holder.hosts.is_empty() {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        Ok(params.signed_by(key, &self.issuer)?.pem())
+    }
+}
+
+fn named(mut params: CertificateParams, name: &str, now: Duration, end: Duration) -> CertificateParams {
+    let epoch = rcgen::date_time_ymd(1970, 1, 1);
+    params.distinguished_name.push(DnType::CommonName, name);
+    (params.not_before, params.not_after) = (epoch + now.saturating_sub(CLOCK_SKEW), epoch + end);
+    // The default is a hash of the key, which a renewal would repeat.
+    params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
+    params
+}
+
+/// A certificate and the key that belongs to it.
+struct Pair {
+    holder: Holder,
+    key: KeyPair,
+    pem: String,
+    end: Duration,
+}
+
+impl Pair {
+    fn read(folder: &Path, stem: &str) -> anyhow::Result<Pair> {
+        let path = folder.join(stem);
+        let (pem, key) = (read(&path.with_extension("crt"))?, read(&path.with_extension("key"))?);
+        Pair::parse(pem, &key).with_context(|| format!("cannot use {0}.crt and {0}.key", path.display()))
+    }
+
+    fn parse(pem: String, key: &str) -> anyhow::Result<Pair> {
+        let (der, key) = (CertificateDer::from_pem_slice(pem.as_bytes())?, KeyPair::from_pem(key)?);
+        let (_, certificate) = x509_parser::parse_x509_certificate(&der)?;
+        let public_key: &[u8] = &certificate.public_key().subject_public_key.data;
+        ensure!(public_key == key.public_key_raw(), "the key belongs to another certificate");
+        let end = Duration::from_secs(certificate.validity().not_after.timestamp().try_into()?);
+        let caller = Caller::of_certificate(&der).map_err(anyhow::Error::msg)?;
+        let holder = Holder { name: caller.to_string(), hosts: caller.names().skip(1).map(str::to_owned).collect() };
+        Ok(Pair { holder, key, pem, end })
+    }
+}
+
+fn read(path: &Path) -> anyhow::Result<String> {
+    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// The directory, locked against a second command.
+struct Store {
+    dir: PathBuf,
+    _lock: File,
+}
+
+impl Store {
+    fn open(dir: &Path) -> anyhow::Result<Store> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let lock = File::open(dir)?;
+        lock.try_lock().context("another command is using it")?;
+        Ok(Store { dir: dir.to_owned(), _lock: lock })
+    }
+
+    fn names(&self) -> anyhow::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            names.push(entry?.file_name().to_string_lossy().into_owned());
+        }
+        names.retain(|name| name != STAGING);
+        Ok(names)
+    }
+
+    /// Creates a folder with these files. A rename cannot replace a folder that has files, so nothing is overwritten.
+    fn put_folder(&self, name: &str, files: &[(&str, &String)]) -> anyhow::Result<()> {
+        self.put(name, |staging| {
+            files.iter().try_for_each(|(file, text)| write(&staging.join(file), text))?;
+            File::open(staging)?.sync_all()?;
+            fs::rename(staging, self.dir.join(name))
+        })
+    }
+
+    fn put_file(&self, name: &str, text: &str) -> anyhow::Result<()> {
+        self.put(name, |staging| {
+            write(&staging.join("file"), text)?;
+            fs::rename(staging.join("file"), self.dir.join(name))?;
+            fs::remove_dir(staging)
+        })
+    }
+
+    /// Calls `fill` with an empty staging folder, and then syncs the folder that contains `name`.
+    fn put(&self, name: &str, fill: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
+        let (staging, path) = (self.dir.join(STAGING), self.dir.join(name));
+        let put = || {
+            if staging.exists() {
+                fs::remove_dir_all(&staging)?;
+            }
+            DirBuilder::new().mode(0o700).create(&staging)?;
+            fill(&staging)?;
+            File::open(path.parent().unwrap_or(&self.dir))?.sync_all()
+        };
+        put().with_context(|| format!("cannot write {}; repeat the command to finish", path.display()))
+    }
+}
+
+fn write(path: &Path, text: &str) -> std::io::Result<()> {
+    let mode = if path.extension().is_some_and(|extension| extension == "key") { 0o600 } else { 0o644 };
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
+}
