@@ -27,7 +27,7 @@ pub trait Fs: Debug + Send + Sync + 'static {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Creates a new, empty file. An existing file is an error.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
-    /// Renames within a directory. Durable only after [`Fs::sync_dir`].
+    /// Renames a file within its directory, or moves a directory. Durable only after [`Fs::sync_dir`] of both parents.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file. Durable only after [`Fs::sync_dir`].
     fn unlink(&self, path: &Path) -> io::Result<()>;

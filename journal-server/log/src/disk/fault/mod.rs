@@ -11,6 +11,7 @@
 //! next to a torn write keep their value, and a rename is atomic. It guarantees nothing more: unsynced sectors reach
 //! the device in any order. Unsynced changes of a directory are also unordered, unless they concern the same name.
 
+mod moves;
 mod names;
 mod pages;
 
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
+use self::moves::Move;
 use self::names::{FileNumber, Names};
 use self::pages::Pages;
 use super::real::map_descriptor_limit;
@@ -126,6 +128,7 @@ impl Loss {
 #[derive(Debug)]
 struct State {
     dirs: BTreeMap<PathBuf, Dir>,
+    moves: Vec<Move>,
     files: BTreeMap<FileNumber, Inode>,
     next_file: FileNumber,
     /// Number of the process that may use the disk. Earlier processes have ended.
@@ -180,6 +183,7 @@ impl FaultDisk {
     pub fn new(seed: u64) -> FaultDisk {
         let state = State {
             dirs: BTreeMap::from([(PathBuf::from("/"), Dir::default())]),
+            moves: Vec::new(),
             files: BTreeMap::new(),
             next_file: 1,
             process: 0,
@@ -233,6 +237,7 @@ impl FaultDisk {
         for path in removed {
             state.dirs.remove(&path);
         }
+        state.crash_moves(&mut loss, rng);
         state.end_process();
     }
 
@@ -240,6 +245,7 @@ impl FaultDisk {
     pub fn wipe(&self) {
         let mut state = self.state.lock();
         state.dirs = BTreeMap::from([(PathBuf::from("/"), Dir::default())]);
+        state.moves.clear();
         state.files.clear();
         state.end_process();
     }
@@ -306,6 +312,7 @@ impl FaultDisk {
     pub fn has_unsynced(&self) -> bool {
         let state = self.state.lock();
         state.dirs.values().any(|dir| dir.removed || dir.names.has_unsynced())
+            || !state.moves.is_empty()
             || state.files.values().any(|inode| inode.pages.has_unsynced())
     }
 
@@ -315,6 +322,7 @@ impl FaultDisk {
         let state = self.state.lock();
         let mut copy = State {
             dirs: state.dirs.clone(),
+            moves: state.moves.clone(),
             files: state.files.clone(),
             next_file: state.next_file,
             process: state.process,
@@ -419,10 +427,10 @@ impl Fs for Mount {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        if from.parent() != to.parent() {
-            return Err(ErrorKind::CrossesDevices.into());
-        }
         let mut state = self.state.lock();
+        if from.parent() != to.parent() || state.dirs.contains_key(from) {
+            return state.move_dir(self.process, from, to);
+        }
         let outcome = state.begin(self.process, Op::Rename)?;
         let (_, to) = state.place(to)?;
         let (names, from_name) = state.place(from)?;
@@ -467,6 +475,7 @@ impl Fs for Mount {
         match outcome {
             Outcome::Done => {
                 names.sync();
+                state.sync_moves(dir);
                 state.dirs.retain(|path, it| !it.removed || path.parent() != Some(dir));
                 state.forget_files();
             }
