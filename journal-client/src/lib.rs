@@ -28,9 +28,10 @@ pub use journal::{
     Appender, Description, Entry, Journal, Origin, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy,
 };
 pub use memory::{Fate, MemoryJournal};
+pub use proto::journal::{NamedNode, RetiredDirectory, Superseded};
 pub use remote::{
     Admin, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling, NewJournal, NodeStatus, Published,
-    RecordedChange, RemoteJournal, RunReader, Settings, Stage, TailFrom,
+    RecordedChange, RemoteJournal, RetiredJournal, RunReader, Settings, Stage, Survey, TailFrom,
 };
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};

@@ -86,6 +86,7 @@ const MESSAGES: &[(&str, Read)] = &every_message! {
     health::{HealthCheckRequest, HealthCheckResponse},
     // New types are appended, so that the first byte of a saved input still selects the same type.
     journal::{BeginCheckpointRequest, BeginCheckpointReply, FinishCheckpointRequest, FinishCheckpointReply},
+    journal::{RetireRequest, DescribeRetiredRequest, DescribeRetiredReply, ReadRetiredRequest},
 };
 
 fn wire(data: &[u8]) -> &'static str {
@@ -246,7 +247,7 @@ fn states() -> Vec<Vec<u8>> {
         }),
         Command::Close,
         Command::BeginFilling { record: JournalRecord::default(), holder: 3 },
-        Command::Publish { id: 4, holder: 3 },
+        Command::Publish { id: 4, holder: 3, superseded: Default::default() },
         Command::AbandonFilling { id: 4 },
         Command::DeleteJournal { id: 3 },
         Command::SetQuota { id: 3, quota_bytes: 1 << 40 },

@@ -1,7 +1,8 @@
 //! The entry point: loads the configuration, sets up logging, starts the runtime and the server, and then handles
 //! signals until the process exits.
 
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
 use std::sync::Arc;
 
 use journal_client::TcpConnector;
@@ -78,7 +79,22 @@ fn main() -> ExitCode {
         }
     };
     stderr::flush();
+    if exit == ExitReason::Retired {
+        let error = restart();
+        eprintln!("journal-server: cannot restart after retiring, start this node again: {error}");
+    }
     code(exit)
+}
+
+/// Replaces this process by a new run of the program, so that a retired node needs no service manager to start again.
+/// Returns only if that fails.
+fn restart() -> std::io::Error {
+    let mut args = std::env::args_os();
+    let name = args.next().unwrap_or_default();
+    match std::env::current_exe() {
+        Ok(program) => Command::new(program).arg0(name).args(args).exec(),
+        Err(error) => error,
+    }
 }
 
 /// Raises the limit of open files, because every segment and every connection needs a file descriptor. The usual soft
@@ -117,7 +133,9 @@ async fn run(config: Config) -> ExitReason {
             _ = terminate.recv() => tracing::info!("stop requested, shutting down"),
             _ = interrupt.recv() => tracing::info!("interrupted"),
         }
-        manager.stopping();
+        if server.fatal_error().failure().is_none_or(|failure| failure.exit != ExitReason::Retired) {
+            manager.stopping();
+        }
         Ok::<_, Failure>(server)
     };
     match started.await {

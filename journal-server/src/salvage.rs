@@ -14,7 +14,7 @@
 //! can be interrupted at any point, and run again.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
@@ -32,7 +32,7 @@ use crate::identity::NodeFile;
 use crate::state::{self, Catalogue, GroupState, JournalRecord, Stage};
 
 /// Limit on bytes that are read in one step.
-const WINDOW_BYTES: usize = 1 << 20;
+pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 /// The new journal begins this many positions before the first entry to copy. Each leader that is elected before the
 /// copy starts uses up one position, and must not take the position of that entry. The spare positions that no leader
 /// uses get empty entries.
@@ -56,14 +56,7 @@ pub async fn salvage(
     now_ms: u64,
     report: Report<'_>,
 ) -> anyhow::Result<()> {
-    let file = dir.join("node");
-    let node = NodeFile::load(&*fs, &file).with_context(|| file.display().to_string())?;
-    let old_cluster = node.cluster.as_ref().context("the node never belonged to a cluster")?.id.0;
-    let survivor = Survivor { fs, dir, ids: Ids { cluster: old_cluster, node: node.node_id.0, group: 0 } };
-    let GroupState::Catalogue(catalogue) = state_of(&survivor.open(0)?, GroupState::Catalogue(Catalogue::default()))?
-    else {
-        bail!("the log of `system` holds no catalogue");
-    };
+    let (survivor, catalogue) = Survivor::with_catalogue(fs, dir)?;
     if let Some(name) = names.iter().find(|name| catalogue.by_name(name.as_str()).is_none()) {
         bail!("the node has no journal {name}");
     }
@@ -98,15 +91,28 @@ pub async fn salvage(
 }
 
 /// The data directory of the remaining node.
-struct Survivor<'a> {
+pub(crate) struct Survivor {
     fs: Arc<dyn Fs>,
-    dir: &'a Path,
-    ids: Ids,
+    dir: PathBuf,
+    pub ids: Ids,
 }
 
-impl Survivor<'_> {
-    fn open(&self, group: u64) -> anyhow::Result<Log> {
-        let options = Options { create: false, read_all: true, ..Options::default() };
+impl Survivor {
+    /// Also returns the catalogue as of the last entry that the node has.
+    pub fn with_catalogue(fs: Arc<dyn Fs>, dir: &Path) -> anyhow::Result<(Survivor, Catalogue)> {
+        let file = dir.join("node");
+        let node = NodeFile::load(&*fs, &file).with_context(|| file.display().to_string())?;
+        let cluster = node.cluster.as_ref().context("the node never belonged to a cluster")?.id.0;
+        let survivor = Survivor { fs, dir: dir.to_owned(), ids: Ids { cluster, node: node.node_id.0, group: 0 } };
+        match state_of(&survivor.open(0)?, GroupState::Catalogue(Catalogue::default()))? {
+            GroupState::Catalogue(catalogue) => Ok((survivor, catalogue)),
+            GroupState::Journal(_) => bail!("the log of `system` holds no catalogue"),
+        }
+    }
+
+    pub fn open(&self, group: u64) -> anyhow::Result<Log> {
+        // The label keeps these logs out of the metrics of a running node's journals, which may have the same ids.
+        let options = Options { create: false, read_all: true, metrics_label: Some("retired"), ..Options::default() };
         let dir = self.dir.join("groups").join(group.to_string());
         let opened = journal_log::open(self.fs.clone(), &dir, Ids { group, ..self.ids }, options);
         match opened.with_context(|| format!("cannot read {}", dir.display()))? {
@@ -117,7 +123,7 @@ impl Survivor<'_> {
 }
 
 struct Salvage<'a> {
-    survivor: Survivor<'a>,
+    survivor: Survivor,
     /// The catalogue of the lost cluster.
     catalogue: &'a Catalogue,
     cluster: &'a Cluster,
@@ -154,8 +160,7 @@ impl Salvage<'_> {
             (end_of(&log), JournalIdentity::key_of(&format!("{:032x}", self.survivor.ids.cluster), JournalId(id)));
         // Claim only the entries that this node knew to be committed. The later ones are copied, too, but they may be
         // those of a deposed leader. A reader that has other entries at these positions must then keep its own copy.
-        let committed = log.recovered_commit().max(log.purged()).map_or(0, |last| last.position + 1);
-        let from = FilledFrom { key, position: Position(committed) };
+        let from = FilledFrom { key, position: Position(committed_of(&log)) };
         let holder = self.present.iter().find(|it| it.name == record.name).map(|it| (it.id, it.filled_from));
         if let Some((holder, filled_from)) = holder {
             if filled_from == Some(from) && ends_like(&self.cluster.journal_with_id(holder), &log).await? {
@@ -341,12 +346,12 @@ async fn ends_like(journal: &RemoteJournal, log: &Log) -> anyhow::Result<bool> {
     Ok(there.unwrap_or_default() == if is_client_entry(&last) { last.body } else { Bytes::new() })
 }
 
-fn is_client_entry(entry: &LogEntry) -> bool {
+pub(crate) fn is_client_entry(entry: &LogEntry) -> bool {
     matches!(entry.kind, Kind::Entry | Kind::Urgent)
 }
 
 /// The group's state after the last entry of its log.
-fn state_of(log: &Log, genesis: GroupState) -> anyhow::Result<GroupState> {
+pub(crate) fn state_of(log: &Log, genesis: GroupState) -> anyhow::Result<GroupState> {
     let (mut state, mut at) = match log.versions().last() {
         Some(version) => (state::decode_version(&version.bytes)?.0, log.first_position().max(version.at.position + 1)),
         None => (genesis, log.first_position()),
@@ -363,7 +368,12 @@ fn state_of(log: &Log, genesis: GroupState) -> anyhow::Result<GroupState> {
     Ok(state)
 }
 
-fn end_of(log: &Log) -> u64 {
+/// The position after the last entry that the node knew to be committed.
+pub(crate) fn committed_of(log: &Log) -> u64 {
+    log.recovered_commit().max(log.purged()).map_or(0, |last| last.position + 1)
+}
+
+pub(crate) fn end_of(log: &Log) -> u64 {
     log.last().map_or(0, |last| last.position + 1)
 }
 

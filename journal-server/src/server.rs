@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use journal_client::tls::Handshakes;
 use journal_client::transport::{self, ChannelOptions};
 use journal_client::{Cluster, Connector, Settings};
+use proto::journal::retirement_server::RetirementServer;
 use proto::journal::{catalogue_server::CatalogueServer, cluster_server::ClusterServer, journal_server::JournalServer};
 use proto::peer::peer_server::PeerServer;
 use proto::{NodeId, Trouble};
@@ -24,13 +25,17 @@ use crate::api::live_view::LiveView;
 use crate::api::pages::Pages;
 use crate::api::readers::Readers;
 use crate::api::rules::Rules;
-use crate::api::{CatalogueService, ClusterService, JournalService, PeerService, ServiceContext, ServiceGate};
+use crate::api::{
+    CatalogueService, ClusterService, JournalService, PeerService, RetiredLogs, RetirementService, ServiceContext,
+    ServiceGate,
+};
 use crate::config::{Config, Start};
 use crate::identity::{DirLock, Identity};
 use crate::journal::repair::registry::Repairs;
 use crate::journal::{Admission, Limits, NODE_INFLIGHT_BYTES, Pace, RINGS_MAX, Shared};
 use crate::node::catalogue::Groups;
 use crate::node::forming::Forming;
+use crate::node::retirement::Retirement;
 use crate::node::{self, Node};
 use crate::process::disk::{self, Disk};
 use crate::process::env::{Drive, Env};
@@ -101,7 +106,9 @@ impl Server {
             let (env, data_dir) = (env.clone(), data_dir.clone());
             env.clone().blocking(move || Identity::open(env, &data_dir)).await.map_err(unusable)?
         };
-        if config.start == Start::Resume && identity.cluster().is_none() {
+        let retired = RetiredLogs::find(env.clone(), &data_dir).await.map_err(unusable)?;
+        // A node that has retired waits to be added, as with `--join`.
+        if config.start == Start::Resume && identity.cluster().is_none() && retired.listed().is_empty() {
             let why = "this data directory belongs to no cluster: use --initial-cluster or --join";
             return Err(failure(ExitReason::Config, why));
         }
@@ -146,6 +153,8 @@ impl Server {
             repairs.clone(),
         );
 
+        let retirement =
+            Retirement::new(config.clone(), identity.clone(), cluster.admin(), fatal_error.clone(), groups.clone());
         let gate = ServiceGate::new(context, node.watch_removed());
         let pages = Pages {
             rules: rules.clone(),
@@ -162,18 +171,26 @@ impl Server {
                 rules: rules.clone(),
                 node: node.clone(),
                 repairs: repairs.clone(),
+                retirement: retirement.clone(),
                 offload: Offload::of(env.drive),
             };
+            let retirement =
+                RetirementService { retirement: retirement.clone(), logs: retired.clone(), rules: rules.clone() };
             let (receive, send) = (limit, MESSAGE_BYTES_MAX);
             let journal = JournalServer::new(JournalService(gate.clone()));
             let journal = journal.max_decoding_message_size(receive).max_encoding_message_size(send);
             let catalogue = CatalogueServer::new(CatalogueService(gate.clone()));
-            let cluster = ClusterServer::new(ClusterService { context: gate.clone(), node: node.clone() });
+            let cluster = ClusterServer::new(ClusterService {
+                context: gate.clone(),
+                node: node.clone(),
+                retirement: retirement.clone(),
+            });
             let peers = PeerServer::new(peers);
             Routes::new(InterceptedService::new(journal, gate.clone()))
                 .add_service(InterceptedService::new(catalogue, gate.clone()))
                 .add_service(InterceptedService::new(cluster, gate))
                 .add_service(peers.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(send))
+                .add_service(RetirementServer::new(retirement).max_encoding_message_size(send))
                 .prepare()
         };
         let front_tls = tls.clone();
@@ -208,6 +225,8 @@ impl Server {
         until_stop(Box::pin(disk.clone().watch_space(env.clone(), health.check("space"))));
         until_stop(Box::pin(disk.clone().watch_health(health.check("disk"), fatal_error.clone())));
         until_stop(Box::pin(forming.run(health.check("cluster"))));
+        until_stop(Box::pin(retirement.run(node.clone(), dial.clone())));
+        until_stop(Box::pin(retired.watch()));
         until_stop(Box::pin(upkeep()));
         if let Some(tls) = front_tls {
             until_stop(Box::pin(reload_certificates(tls, config.reload)));

@@ -50,6 +50,8 @@ pub struct Node {
     /// The 99th percentile of the same latency.
     pub append_p99_us: u64,
     pub disk: Option<Disk>,
+    /// The paths of its retired directories.
+    pub retired: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -284,6 +286,8 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
                 node.append_p50_us = status.append_p50_us;
                 node.append_p99_us = status.append_p99_us;
                 node.disk = status.disk.as_ref().map(disk);
+                let dir = status.disk.as_ref().map_or("", |disk| &disk.path);
+                node.retired = status.retired.iter().map(|it| format!("{dir}/retired/{}", it.name)).collect();
             }
             Err(why) => node.troubles = vec![down(why)],
         }

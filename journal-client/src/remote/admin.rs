@@ -131,8 +131,8 @@ pub struct RecordedChange {
 /// Operator calls. Cheap to clone.
 #[derive(Clone)]
 pub struct Admin {
-    nodes: Arc<Nodes>,
-    settings: Settings,
+    pub(super) nodes: Arc<Nodes>,
+    pub(super) settings: Settings,
 }
 
 impl Admin {
@@ -342,7 +342,7 @@ impl Admin {
     }
 
     /// Calls the node `only`. If `only` is `None`, calls one node after another and follows their leader hints.
-    async fn ask<T, F>(
+    pub(super) async fn ask<T, F>(
         &self,
         only: Option<&str>,
         repeat: Repeat,

@@ -131,6 +131,19 @@ impl Filling {
     /// since the filling began. After [`Error::Unconfirmed`], the other journal may be closed and this one may be
     /// published.
     pub async fn publish(self) -> Result<Published, Error> {
+        self.publish_with(None).await
+    }
+
+    /// Publishes the journal of a rebuild, and records in the same command which lost clusters this cluster supersedes.
+    /// Never closes a journal: one that has the name comes from another rebuild, and may have acknowledged writes since.
+    pub async fn publish_superseding(self, superseded: wire::Superseded) -> Result<Published, Error> {
+        if let Some(holder) = &self.closes {
+            return Err(Refusal::new(Reason::Exists, format!("the journal `{}` exists", holder.name)).into());
+        }
+        self.publish_with(Some(superseded)).await
+    }
+
+    async fn publish_with(self, superseded: Option<wire::Superseded>) -> Result<Published, Error> {
         // Closing cannot be undone, so everything that can be checked is checked first.
         let tail = self.journal.check_tail().await?;
         let description = Description { start: tail.start, tail: tail.tail, ..describe(&self.journal).await? };
@@ -151,10 +164,12 @@ impl Filling {
             }
             None => None,
         };
-        let request =
-            wire::PublishRequest { journal_id: description.id.0, holder: closed.as_ref().map_or(0, |old| old.id.0) };
-        let reply =
-            self.admin.ask_catalogue(Repeat::Always, |mut catalogue| async move { catalogue.publish(request).await });
+        let holder = closed.as_ref().map_or(0, |old| old.id.0);
+        let request = wire::PublishRequest { journal_id: description.id.0, holder, superseded };
+        let reply = self.admin.ask_catalogue(Repeat::Always, |mut catalogue| {
+            let request = request.clone();
+            async move { catalogue.publish(request).await }
+        });
         let wire::PublishReply { journal, replaced } = reply.await.map_err(unconfirmed)?;
         Ok(Published {
             description: Description { name: journal_info(journal)?.name, ..description },

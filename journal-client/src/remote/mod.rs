@@ -13,8 +13,10 @@ mod latest;
 mod leader;
 mod nodes;
 mod queue;
+mod retired;
 mod run;
 mod stream;
+mod survey;
 mod tail;
 
 use std::sync::Arc;
@@ -33,7 +35,9 @@ use describe::first_to_describe;
 pub use filling::{Filling, FillingKind, NewFilling, Published};
 use leader::Leader;
 use nodes::{Backoff, Nodes};
+pub use retired::RetiredJournal;
 pub use run::RunReader;
+pub use survey::Survey;
 pub use tail::TailFrom;
 
 use crate::checkpoint::{Checkpoint, Registered};
@@ -91,6 +95,11 @@ impl Cluster {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
         let nodes = Arc::new(Nodes::new(endpoints, connector, settings.channel.clone())?);
         Ok(Cluster { nodes, settings })
+    }
+
+    /// A client of the same endpoints that is not bound to a cluster yet.
+    pub fn fresh(&self) -> Cluster {
+        Cluster { nodes: Arc::new(self.nodes.fresh()), settings: self.settings.clone() }
     }
 
     /// The journal with that name.

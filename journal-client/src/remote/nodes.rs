@@ -10,6 +10,7 @@ use proto::journal as wire;
 use proto::journal::catalogue_client::CatalogueClient;
 use proto::journal::cluster_client::ClusterClient;
 use proto::journal::journal_client::JournalClient;
+use proto::journal::retirement_client::RetirementClient;
 use tokio::time::Duration;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -144,6 +145,10 @@ impl Nodes {
 
     pub fn cluster(&self, address: &str) -> Result<ClusterClient<ClusterChannel>, Error> {
         Ok(ClusterClient::new(self.channel(address, Use::Writing)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    pub fn retirement(&self, address: &str) -> Result<RetirementClient<ClusterChannel>, Error> {
+        Ok(RetirementClient::new(self.channel(address, Use::Reading)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     fn channel(&self, address: &str, purpose: Use) -> Result<ClusterChannel, Error> {

@@ -9,9 +9,13 @@ use tonic::{Extensions, Request, Response, Status};
 
 use super::{ServiceGate, caller, journal_info, status_of};
 use crate::api::rules::Action;
+use crate::identity::ClusterId;
 use crate::node::catalogue::Groups;
 use crate::refusal::{self, Reason, Refusal};
-use crate::state::{Command, FilledFrom, JournalRecord, Registered, Stage, TrimPolicy};
+use crate::state::{Command, FilledFrom, JournalRecord, Registered, Stage, Superseded, TrimPolicy};
+
+/// Limit on the name and address of a superseded node, in bytes. The settings of a node allow less.
+const NODE_BYTES_MAX: usize = 512;
 
 #[derive(Clone)]
 pub struct CatalogueService(pub ServiceGate);
@@ -46,12 +50,19 @@ impl catalogue_server::Catalogue for CatalogueService {
     }
 
     async fn publish(&self, request: Request<wire::PublishRequest>) -> Result<Response<wire::PublishReply>, Status> {
-        let (_, extensions, wire::PublishRequest { journal_id: id, holder }) = request.into_parts();
+        let (_, extensions, wire::PublishRequest { journal_id: id, holder, superseded }) = request.into_parts();
         let context = self.0.open()?;
         for id in std::iter::once(id).chain((holder > 0).then_some(holder)) {
             context.allow(&extensions, Action::Administer, &context.name_for_rules(&extensions, id)?)?;
         }
-        context.groups.system().command(&Command::Publish { id, holder }).await.map_err(status_of)?;
+        let superseded = match superseded {
+            None => Superseded::default(),
+            Some(superseded) => {
+                context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
+                superseded_in(superseded, ClusterId(context.groups.shared().cluster()))?
+            }
+        };
+        context.groups.system().command(&Command::Publish { id, holder, superseded }).await.map_err(status_of)?;
         tracing::info!(journal = context.groups.name_of(id), id, replaces = holder, "filling published");
         let info = |id: u64| context.groups.with_catalogue(|it| Some(journal_info(id, Some(it.journals.get(&id)?))));
         Ok(Response::new(wire::PublishReply { journal: info(id), replaced: info(holder) }))
@@ -184,6 +195,21 @@ impl CatalogueService {
         let message = format!("a quota of {bytes} bytes is too small: the minimum is two segments, {least} bytes");
         Err(Refusal::new(Reason::Invalid, message))
     }
+}
+
+/// Checks what a rebuild says that the cluster `own` supersedes.
+fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<Superseded, Refusal> {
+    let wire::Superseded { clusters, nodes } = wire;
+    let is_other = |text: &String| text.parse::<ClusterId>().is_ok_and(|id| id != own && id.to_string() == *text);
+    let is_short = |node: &wire::NamedNode| node.name.len() + node.address.len() <= NODE_BYTES_MAX;
+    if !clusters.iter().all(is_other) {
+        return Err(Refusal::new(Reason::Invalid, "a superseded cluster needs a valid id, other than this cluster's"));
+    }
+    if clusters.len() > Superseded::CLUSTERS_MAX || nodes.len() > Superseded::AWAITED_MAX || !nodes.iter().all(is_short)
+    {
+        return Err(Refusal::new(Reason::Invalid, "the list of superseded clusters or of their nodes is too long"));
+    }
+    Ok(Superseded { clusters, awaited: nodes.into_iter().map(|node| (node.address, node.name)).collect() })
 }
 
 fn invalid(error: proto::InvalidName) -> Refusal {

@@ -8,7 +8,7 @@ use proto::{JournalName, NodeId};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::{ServiceContext, ServiceGate, caller, checkpoints, journal_info, show_only, status_of};
+use super::{RetirementService, ServiceContext, ServiceGate, caller, checkpoints, journal_info, show_only, status_of};
 use crate::api::rules::Action;
 use crate::identity;
 use crate::journal::{Admission, Group};
@@ -23,12 +23,14 @@ use crate::state::{Catalogue, Command, Member, MemberChange, Outcome};
 pub struct ClusterService {
     pub context: ServiceGate,
     pub node: Arc<Node>,
+    pub retirement: RetirementService,
 }
 
 #[tonic::async_trait]
 impl cluster_server::Cluster for ClusterService {
     async fn status(&self, request: Request<wire::StatusRequest>) -> Result<Response<wire::StatusReply>, Status> {
         let mut status = self.node.status();
+        self.retirement.add_to(&mut status);
         // A node that has no cluster yet answers with its own status only.
         let Ok(context) = self.context.open_to_nodes() else { return Ok(Response::new(status)) };
         let groups = &context.groups;

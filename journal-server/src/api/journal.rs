@@ -234,7 +234,7 @@ fn reply(kind: tail_reply::Kind) -> wire::TailReply {
     wire::TailReply { kind: Some(kind) }
 }
 
-fn run_out(run: Run) -> wire::TailRun {
+pub(super) fn run_out(run: Run) -> wire::TailRun {
     let mut writers = WriterTable::default();
     let entry = |entry: LogEntry| wire::TailEntry {
         position: entry.id.position,

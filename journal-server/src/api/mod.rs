@@ -11,12 +11,14 @@ pub mod live_view;
 pub mod pages;
 mod peer;
 pub mod readers;
+mod retirement;
 pub mod rules;
 
 pub use catalogue::CatalogueService;
 pub use cluster::ClusterService;
 pub use journal::JournalService;
 pub use peer::PeerService;
+pub use retirement::{RetiredLogs, RetirementService};
 
 use std::sync::Arc;
 
@@ -241,6 +243,15 @@ fn checkpoints(groups: &Groups, journal: &Group) -> Vec<wire::Checkpoint> {
         catalogue.checkpoints(journal.id()).map(|(id, checkpoint)| (id, checkpoint.clone())).collect()
     });
     let log = journal.replica().log();
+    let checkpoint = |(id, it): (u64, Checkpoint)| wire::Checkpoint {
+        disk_bytes: groups.get(id).map_or(0, |group| group.replica().log().written_bytes()),
+        ..checkpoint_out(id, &it, log)
+    };
+    checkpoints.into_iter().map(checkpoint).collect()
+}
+
+/// `log` is that of the journal that the checkpoint belongs to.
+fn checkpoint_out(id: u64, checkpoint: &Checkpoint, log: &journal_log::Log) -> wire::Checkpoint {
     let registered = |it: Registered| wire::RegisteredCheckpoint {
         position: it.position,
         end: it.end,
@@ -249,12 +260,11 @@ fn checkpoints(groups: &Groups, journal: &Group) -> Vec<wire::Checkpoint> {
         registered_ms: it.time_ms,
         tail_bytes: log.bytes_above(it.position),
     };
-    let checkpoint = |(id, it): (u64, Checkpoint)| wire::Checkpoint {
+    wire::Checkpoint {
         id,
-        bytes_max: it.bytes_max,
-        begun_ms: it.begun_ms,
-        registered: it.registered.map(registered),
-        disk_bytes: groups.get(id).map_or(0, |group| group.replica().log().written_bytes()),
-    };
-    checkpoints.into_iter().map(checkpoint).collect()
+        bytes_max: checkpoint.bytes_max,
+        begun_ms: checkpoint.begun_ms,
+        registered: checkpoint.registered.map(registered),
+        disk_bytes: 0,
+    }
 }

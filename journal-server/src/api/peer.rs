@@ -18,6 +18,7 @@ use crate::identity::Identity;
 use crate::identity::handshake::Handshake;
 use crate::journal::repair::registry::{Answer, Repairs};
 use crate::node::Node;
+use crate::node::retirement::Retirement;
 use crate::process::disk::DiskHealth;
 use crate::process::offload::Offload;
 use crate::raft::{log_entry_out, writers_out};
@@ -42,6 +43,7 @@ pub struct PeerService {
     pub rules: Rules,
     pub node: Arc<Node>,
     pub repairs: Arc<Repairs>,
+    pub retirement: Arc<Retirement>,
     pub offload: Offload,
 }
 
@@ -128,7 +130,8 @@ impl peer_server::Peer for PeerService {
 
     async fn probe(&self, request: Request<wire::ProbeRequest>) -> Result<Response<wire::ProbeReply>, Status> {
         self.admit_node(request.extensions())?;
-        Ok(Response::new(self.node.forming.probe()))
+        self.retirement.on_superseded(&request.get_ref().superseded).await;
+        Ok(Response::new(wire::ProbeReply { superseded: self.retirement.superseded(), ..self.node.forming.probe() }))
     }
 
     async fn offer(&self, request: Request<wire::OfferRequest>) -> Result<Response<wire::OfferReply>, Status> {

@@ -4,11 +4,12 @@
 //! Raft needs this, because a node with a wiped disk has forgotten its votes, and could vote twice in one term if it
 //! kept its old id. [`Identity`] owns the node file, which stores the identity; nothing else writes that file.
 //! [`forming`] decides how a cluster is formed, `crate::node::forming` sends the messages for that, and [`handshake`]
-//! is the metadata of every call between nodes.
+//! is the metadata of every call between nodes. [`retired`] sets the data of a lost cluster aside.
 
 pub mod forming;
 pub mod handshake;
 mod node_file;
+pub mod retired;
 
 use std::fmt;
 use std::fs::{File, TryLockError};
@@ -48,6 +49,12 @@ pub enum IdentityError {
     #[error("cannot use the data directory {dir}: {error}")]
     Unusable {
         dir: PathBuf,
+        #[source]
+        error: io::Error,
+    },
+    #[error("this node has retired, but cannot move its data to {to}: {error}")]
+    Retiring {
+        to: PathBuf,
         #[source]
         error: io::Error,
     },
@@ -110,7 +117,7 @@ impl Identity {
         env.fs.create_dir(dir).map_err(unusable)?;
         let path = dir.join("node");
         let file = match NodeFile::load_and_repair(&*env.fs, &path) {
-            Ok(file) => file,
+            Ok(file) => retired::finish(&env, dir, file)?,
             Err(NodeFileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
                 if holds(&env, &dir.join("groups"), |_| true).map_err(unusable)? {
                     return Err(IdentityError::NoNodeFile { dir: dir.to_owned() });

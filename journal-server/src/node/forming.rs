@@ -57,6 +57,7 @@ impl Forming {
             address: self.0.address.clone(),
             cluster_id: cluster.map(|id| id.to_string()).unwrap_or_default(),
             list_hash: self.list_hash(),
+            ..wire::ProbeReply::default()
         }
     }
 
@@ -207,7 +208,7 @@ impl Forming {
     }
 
     async fn ask(&self, address: &str) -> Result<ProbeAnswer, String> {
-        let request = self.stamped(wire::ProbeRequest { list_hash: self.list_hash() });
+        let request = self.stamped(wire::ProbeRequest { list_hash: self.list_hash(), superseded: Vec::new() });
         let mut client = PeerClient::new(self.0.dial.channel(address));
         let reply = tokio::time::timeout(ASK_TIMEOUT, client.probe(request)).await;
         let reply = reply.map_err(|_| "no answer in time".to_owned())?.map_err(text)?.into_inner();

@@ -11,6 +11,7 @@ pub mod maintenance;
 pub mod membership;
 pub(crate) mod peer_disks;
 mod readiness;
+pub mod retirement;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -44,6 +44,8 @@ pub enum ExitReason {
     HungDisk = 5,
     /// An invariant was violated.
     Bug = 6,
+    /// The node has retired, and must start again.
+    Retired = 7,
 }
 
 impl ExitReason {
@@ -104,7 +106,9 @@ impl FatalError {
         }
         self.0.set.cancel();
         // Log last, because writing the log may block, and that must not delay the steps above.
-        tracing::error!(code = exit as u8, why, "this node stops for good");
+        if exit != ExitReason::Retired {
+            tracing::error!(code = exit as u8, why, "this node stops for good");
+        }
     }
 
     pub fn is_set(&self) -> bool {

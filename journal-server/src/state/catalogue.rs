@@ -7,7 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Checkpoint, Command, FilledFrom, Member, MemberChange, Outcome, Refused, Stage, TrimPolicy, stem};
+use super::{
+    Checkpoint, Command, FilledFrom, Member, MemberChange, Outcome, Refused, Stage, Superseded, TrimPolicy, stem,
+};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Catalogue {
@@ -26,6 +28,7 @@ pub struct Catalogue {
     /// The feature level in force: every member supports it, and no command of a higher level is proposed. It never
     /// decreases.
     pub level: u32,
+    pub superseded: Superseded,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -87,6 +90,7 @@ impl Default for Catalogue {
             removed: BTreeSet::new(),
             start: 1,
             level: 1,
+            superseded: Superseded::default(),
         }
     }
 }
@@ -136,7 +140,7 @@ impl Catalogue {
             Command::CreateJournal(record) => self.create(position, record),
             Command::DeleteJournal { id } => self.delete(*id),
             Command::BeginFilling { record, holder } => self.begin_filling(position, record, *holder),
-            Command::Publish { id, holder } => self.publish(*id, *holder),
+            Command::Publish { id, holder, superseded } => self.publish(*id, *holder, superseded),
             Command::AbandonFilling { id } => self.abandon_filling(*id),
             Command::Close => Outcome::Refused(Refused::Invalid("the catalogue cannot be closed".into())),
             Command::SetQuota { id, quota_bytes } => match self.journals.get_mut(id) {
@@ -315,6 +319,7 @@ impl Catalogue {
                 None => return invalid("that node is not a member"),
             },
         }
+        self.await_no_member();
         let groups = self.journals.keys().copied().chain([0]).collect();
         self.change = Some(PendingChange { id: position, what, groups, leaving });
         Ok(())

@@ -9,7 +9,7 @@ use proto::{peer, state as wire};
 
 use super::{
     BeginCheckpoint, Catalogue, Checkpoint, Command, FilledFrom, GroupState, Journal, JournalRecord, Member,
-    MemberChange, MemberRecord, PendingChange, Registered, Stage, TrimPolicy,
+    MemberChange, MemberRecord, PendingChange, Registered, Stage, Superseded, TrimPolicy,
 };
 
 /// The highest feature level that this build understands.
@@ -46,7 +46,9 @@ pub fn encode_command(command: &Command) -> Bytes {
         Command::BeginFilling { record, holder } => {
             Wire::BeginFilling(wire::BeginFilling { record: Some(record_out(0, record)), holder: *holder })
         }
-        Command::Publish { id, holder } => Wire::Publish(wire::Publish { id: *id, holder: *holder }),
+        Command::Publish { id, holder, superseded } => {
+            Wire::Publish(wire::Publish { id: *id, holder: *holder, superseded: superseded_out(superseded) })
+        }
         Command::AbandonFilling { id } => Wire::AbandonFilling(wire::DeleteJournal { id: *id }),
         Command::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota { id: *id, quota_bytes: *quota_bytes }),
         Command::ChangeMembers(change) => Wire::Change(change_out(change)),
@@ -91,7 +93,9 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
             let record = record_in(begin.record.ok_or_else(|| missing("the filling"))?)?;
             Command::BeginFilling { record, holder: begin.holder }
         }
-        Wire::Publish(publish) => Command::Publish { id: publish.id, holder: publish.holder },
+        Wire::Publish(publish) => {
+            Command::Publish { id: publish.id, holder: publish.holder, superseded: superseded_in(publish.superseded) }
+        }
         Wire::AbandonFilling(abandon) => Command::AbandonFilling { id: abandon.id },
         Wire::Quota(quota) => Command::SetQuota { id: quota.id, quota_bytes: quota.quota_bytes },
         Wire::Change(change) => Command::ChangeMembers(change_in(change)?),
@@ -231,6 +235,19 @@ fn change_in(change: wire::ChangeMembers) -> Result<MemberChange, BadState> {
     })
 }
 
+fn superseded_out(superseded: &Superseded) -> Option<wire::Superseded> {
+    let node = |(address, name)| peer::Member { name, address, ..peer::Member::default() };
+    let Superseded { clusters, awaited } = superseded.clone();
+    (!clusters.is_empty()).then(|| wire::Superseded { clusters, awaited: awaited.into_iter().map(node).collect() })
+}
+
+fn superseded_in(wire: Option<wire::Superseded>) -> Superseded {
+    let Some(wire::Superseded { clusters, awaited }) = wire.filter(|it| !it.clusters.is_empty()) else {
+        return Superseded::default();
+    };
+    Superseded { clusters, awaited: awaited.into_iter().map(|node| (node.address, node.name)).collect() }
+}
+
 fn registered_out(registered: &Registered) -> wire::Registered {
     let Registered { position, end, bytes, hash, time_ms } = *registered;
     wire::Registered { position, end, bytes, hash: Bytes::copy_from_slice(&hash), time_ms }
@@ -309,6 +326,7 @@ fn catalogue_out(catalogue: &Catalogue) -> wire::CatalogueState {
         removed: catalogue.removed.iter().copied().collect(),
         start: catalogue.start,
         level: catalogue.level,
+        superseded: superseded_out(&catalogue.superseded),
     }
 }
 
@@ -328,6 +346,7 @@ fn catalogue_in(wire: wire::CatalogueState) -> Result<Catalogue, BadState> {
     }
     catalogue.fenced = wire.fenced.into_iter().collect();
     catalogue.removed = wire.removed.into_iter().collect();
+    catalogue.superseded = superseded_in(wire.superseded);
     Ok(catalogue)
 }
 
@@ -421,7 +440,10 @@ mod tests {
             record().prop_map(Command::CreateJournal),
             Just(Command::Close),
             (record(), 0..3u64).prop_map(|(record, holder)| Command::BeginFilling { record, holder }),
-            (0..30u64, 0..3u64).prop_map(|(id, holder)| Command::Publish { id, holder }),
+            (0..30u64, 0..3u64, prop::collection::vec("[a-c]", 0..3)).prop_map(|(id, holder, clusters)| {
+                let awaited = clusters.iter().map(|it: &String| (format!("{it}:1"), it.clone())).collect();
+                Command::Publish { id, holder, superseded: Superseded { clusters, awaited } }
+            }),
             (0..30u64).prop_map(|id| Command::AbandonFilling { id }),
             any::<u64>().prop_map(|id| Command::DeleteJournal { id }),
             (any::<u64>(), any::<u64>()).prop_map(|(id, quota_bytes)| Command::SetQuota { id, quota_bytes }),

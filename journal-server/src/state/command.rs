@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BeginCheckpoint, JournalRecord, Member, Registered};
+use super::{BeginCheckpoint, JournalRecord, Member, Registered, Superseded};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
@@ -28,10 +28,11 @@ pub enum Command {
         record: JournalRecord,
         holder: u64,
     },
-    /// Gives a filling its name, on the same condition.
+    /// Gives a filling its name, on the same condition. A rebuild also records the clusters that it supersedes.
     Publish {
         id: u64,
         holder: u64,
+        superseded: Superseded,
     },
     /// Deletes a filling, unless it was published meanwhile.
     AbandonFilling {

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use proto::JournalName;
 
-use super::{Catalogue, JournalRecord, Outcome, Refused};
+use super::{Catalogue, JournalRecord, Outcome, Refused, Superseded};
 
 /// How a journal relates to its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -72,7 +72,7 @@ impl Catalogue {
     }
 
     /// Idempotent by id: a repeated request changes nothing.
-    pub(super) fn publish(&mut self, id: u64, holder: u64) -> Outcome {
+    pub(super) fn publish(&mut self, id: u64, holder: u64, superseded: &Superseded) -> Outcome {
         let Some(filling) = self.journals.get(&id) else { return Outcome::Refused(Refused::NoSuchJournal) };
         if filling.stage != Stage::Filling {
             return Outcome::Done;
@@ -94,6 +94,7 @@ impl Catalogue {
                 filling.quota_bytes = inherited;
             }
         }
+        self.supersede(superseded);
         Outcome::Done
     }
 
@@ -124,6 +125,10 @@ mod tests {
         Command::BeginFilling { record: record("a"), holder }
     }
 
+    fn publish(id: u64, holder: u64) -> Command {
+        Command::Publish { id, holder, superseded: Superseded::default() }
+    }
+
     fn listed(catalogue: &Catalogue) -> Vec<String> {
         catalogue.journals.iter().map(|(id, record)| record.listed_name(*id).into_owned()).collect()
     }
@@ -138,12 +143,9 @@ mod tests {
         assert_eq!(listed(&catalogue), ["a", "a.filling-8"]);
         assert_eq!((catalogue.holder("a"), catalogue.by_name("a.filling-8")), (5, None));
         assert_eq!(catalogue.name_for_rules(8), Some("a"));
-        assert_eq!(
-            catalogue.apply(9, &Command::Publish { id: 7, holder: 5 }),
-            Outcome::Refused(Refused::NoSuchJournal)
-        );
+        assert_eq!(catalogue.apply(9, &publish(7, 5)), Outcome::Refused(Refused::NoSuchJournal));
         for _ in 0..2 {
-            assert_eq!(catalogue.apply(10, &Command::Publish { id: 8, holder: 5 }), Outcome::Done);
+            assert_eq!(catalogue.apply(10, &publish(8, 5)), Outcome::Done);
         }
         assert_eq!(catalogue.apply(11, &Command::AbandonFilling { id: 8 }), Outcome::Refused(Refused::NoSuchJournal));
         assert_eq!(listed(&catalogue), ["a.closed-5", "a"]);
@@ -155,7 +157,7 @@ mod tests {
         let mut catalogue = catalogue();
         catalogue.apply(5, &begin(0));
         catalogue.apply(6, &Command::CreateJournal(record("a")));
-        assert_eq!(catalogue.apply(7, &Command::Publish { id: 5, holder: 0 }), Outcome::Refused(Refused::OtherHolder));
+        assert_eq!(catalogue.apply(7, &publish(5, 0)), Outcome::Refused(Refused::OtherHolder));
         assert_eq!(listed(&catalogue), ["a.filling-5", "a"]);
     }
 

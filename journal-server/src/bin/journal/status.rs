@@ -59,6 +59,11 @@ pub fn lines(view: &View) -> Vec<String> {
         lines.push(String::new());
         lines.extend(checkpoints);
     }
+    for node in view.nodes.iter().filter(|node| !node.retired.is_empty()) {
+        lines.push(String::new());
+        lines
+            .extend(node.retired.iter().map(|path| format!("retired data of a lost cluster on {}: {path}", node.name)));
+    }
     if let Some(change) = &view.change {
         lines.extend([String::new(), format!("in progress: {change}")]);
     }

@@ -1,0 +1,165 @@
+//! Retires the nodes of a cluster that has lost its majority, and reads the journals that they have set aside.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::{StreamExt, future, stream};
+use proto::journal::{self as wire, tail_reply};
+use proto::{JournalId, JournalName, Position};
+
+use super::admin::Repeat;
+use super::{Admin, RunReader, Settings, description};
+use crate::checkpoint::Registered;
+use crate::error::{AppendError, Error, Reason, Refusal, TailError};
+use crate::journal::{Appender, Description, Entry, Journal, Run, Tail, TailStream};
+
+/// Longest wait for an answer about a retired journal. It is long, because the node may first have to read and verify
+/// the whole log. Keep-alives detect a dead node much earlier.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
+
+impl Admin {
+    /// Makes the node at this address set its data of this cluster aside, and waits until it has restarted empty. May
+    /// be repeated. The node refuses with [`Reason::NotReady`] unless its own [`Survey`](super::Survey) shows that the
+    /// majority is lost. Takes about [`Settings::admin_timeout`] at most.
+    pub async fn retire(&self, address: &str, cluster_id: &str) -> Result<(), Error> {
+        let settings = Settings { leader_timeout: self.settings.admin_timeout, ..self.settings.clone() };
+        let retire = |address: &str| {
+            let mut node = self.nodes.retirement(address)?;
+            let request = wire::RetireRequest { cluster_id: cluster_id.to_owned() };
+            Ok(async move { node.retire(request).await })
+        };
+        Admin::new(self.nodes.clone(), settings).ask(Some(address), Repeat::Always, retire).await.map(drop)
+    }
+
+    /// Opens a journal in a retired directory of the node at this address. Refused with [`Reason::NoSuchJournal`] if the
+    /// directory has no such journal, and with [`Reason::Invalid`] if the log is damaged or missing.
+    pub async fn retired_journal(
+        &self,
+        address: &str,
+        directory: &str,
+        name: &JournalName,
+    ) -> Result<RetiredJournal, Error> {
+        let admin = Admin::new(self.nodes.clone(), Settings { admin_timeout: OPEN_TIMEOUT, ..self.settings.clone() });
+        let describe = |address: &str| {
+            let mut node = self.nodes.retirement(address)?;
+            let request = wire::DescribeRetiredRequest { directory: directory.to_owned(), name: name.to_string() };
+            Ok(async move { node.describe_retired(request).await })
+        };
+        let reply = admin.ask(Some(address), Repeat::Always, describe).await?;
+        let described = reply.description.unwrap_or_default();
+        Ok(RetiredJournal {
+            admin,
+            address: address.to_owned(),
+            directory: directory.to_owned(),
+            quota_bytes: described.journal.as_ref().map_or(0, |journal| journal.quota_bytes),
+            description: description(described)?,
+            committed: Position(reply.committed),
+            others: reply.others,
+        })
+    }
+}
+
+/// A read-only journal in a retired directory. Unlike a running journal, it includes the entries that were not known to
+/// be committed, because the lost nodes may have acknowledged them.
+#[derive(Clone)]
+pub struct RetiredJournal {
+    admin: Admin,
+    address: String,
+    directory: String,
+    description: Description,
+    committed: Position,
+    others: Vec<String>,
+    quota_bytes: u64,
+}
+
+impl RetiredJournal {
+    /// Has the ids of the old cluster, the term of the last entry, and only the checkpoints that can be read.
+    pub fn description(&self) -> &Description {
+        &self.description
+    }
+
+    /// The entries below this position were committed. Later ones may be those of a deposed leader.
+    pub fn committed(&self) -> Position {
+        self.committed
+    }
+
+    /// The names of the other journals in the directory.
+    pub fn others(&self) -> &[String] {
+        &self.others
+    }
+
+    pub fn quota_bytes(&self) -> u64 {
+        self.quota_bytes
+    }
+
+    async fn read(&self, reader: &mut RunReader) -> Result<Run, TailError> {
+        let (journal_id, from) = (self.description.id.0, reader.next.0);
+        let read = |address: &str| {
+            let mut node = self.admin.nodes.retirement(address)?;
+            let request = wire::ReadRetiredRequest { directory: self.directory.clone(), journal_id, from };
+            Ok(async move { node.read_retired(request).await })
+        };
+        match self.admin.ask(Some(&self.address), Repeat::Always, read).await?.kind {
+            Some(tail_reply::Kind::Run(run)) if run.to > from => reader.take(run),
+            Some(tail_reply::Kind::Gap(gap)) => Err(TailError::Gap { start: Position(gap.start) }),
+            _ => Err(TailError::Broken { at: reader.next, why: "the retired log ends too early".into() }),
+        }
+    }
+}
+
+fn read_only() -> Refusal {
+    Refusal::new(Reason::Forbidden, "a retired journal is read-only")
+}
+
+#[async_trait]
+impl Journal for RetiredJournal {
+    async fn append(&self, _: Entry) -> Result<Position, AppendError> {
+        Err(AppendError::Rejected(read_only()))
+    }
+
+    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        Err(read_only().into())
+    }
+
+    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
+        let runs = stream::try_unfold((self.clone(), RunReader::new(from)), |(journal, mut reader)| async move {
+            if reader.next >= journal.description.tail {
+                // Readers expect a tail stream to wait after the last entry.
+                future::pending::<()>().await;
+            }
+            let run = journal.read(&mut reader).await?;
+            Ok::<_, TailError>(Some((run, (journal, reader))))
+        });
+        Ok(runs.boxed())
+    }
+
+    async fn check_tail(&self) -> Result<Tail, Error> {
+        let Description { start, tail, term, .. } = self.description;
+        Ok(Tail { start, tail, term })
+    }
+
+    async fn trim(&self, _: Position) -> Result<Position, Error> {
+        Err(read_only().into())
+    }
+
+    async fn describe(&self) -> Result<Description, Error> {
+        Ok(self.description.clone())
+    }
+
+    async fn begin_checkpoint(&self, _: Option<JournalId>, _: u64) -> Result<JournalId, Error> {
+        Err(read_only().into())
+    }
+
+    async fn finish_checkpoint(&self, _: JournalId, _: Registered) -> Result<(), Error> {
+        Err(read_only().into())
+    }
+
+    fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
+        let registered = self.description.checkpoints.iter().find(|it| it.id == id).and_then(|it| it.registered);
+        // For an unknown id, let the node answer the first read with an error.
+        let tail = registered.map_or(Position(u64::MAX), |it| it.end);
+        let description = Description { id, start: Position(1), tail, checkpoints: vec![], ..self.description.clone() };
+        Arc::new(RetiredJournal { description, ..self.clone() })
+    }
+}

@@ -1,0 +1,280 @@
+//! The evidence that a cluster has lost its majority for good. A rebuild and each node that it retires judge by the same
+//! functions, each from a survey of its own.
+//!
+//! Silence is never evidence. A voter counts as lost only if a node of its name answers at its address with another
+//! node id, which means that the voter's data directory is not there any more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use proto::journal::{Members, NamedNode, RetiredDirectory};
+
+use super::{Admin, NodeStatus};
+use crate::error::Error;
+
+/// Limit on the addresses that one survey asks, because answers may name any number of them.
+const ADDRESSES_MAX: usize = 256;
+
+/// The answers of all nodes by address, whatever cluster they belong to.
+#[derive(Debug, Clone, Default)]
+pub struct Survey {
+    pub nodes: BTreeMap<String, Result<NodeStatus, Error>>,
+}
+
+impl Admin {
+    /// Asks the nodes that this client knows, and then every address that an answer names.
+    pub async fn survey(&self) -> Survey {
+        let admin = self.cluster().fresh().admin();
+        let mut survey = Survey::default();
+        let mut to_ask = self.nodes.addresses();
+        while !to_ask.is_empty() {
+            let replies = join_all(to_ask.iter().map(|address| admin.status(address))).await;
+            survey.nodes.extend(to_ask.into_iter().zip(replies));
+            to_ask = survey.unasked();
+        }
+        survey
+    }
+}
+
+impl Survey {
+    /// The clusters that answering nodes belong to.
+    pub fn clusters(&self) -> BTreeSet<&str> {
+        self.answers().map(|(_, node)| node.cluster_id.as_str()).filter(|id| !id.is_empty()).collect()
+    }
+
+    /// The retired directories, each with the address of its node.
+    pub fn retired(&self) -> Vec<(&str, &RetiredDirectory)> {
+        self.answers().flat_map(|(address, node)| node.retired.iter().map(move |it| (address, it))).collect()
+    }
+
+    /// The nodes that form a new cluster once they are all empty. Fails unless each answers, and all have one list.
+    pub fn initial_cluster(&self) -> Result<Vec<NamedNode>, String> {
+        let mut listing = self.answers().map(|(_, node)| node).filter(|node| !node.initial_cluster.is_empty());
+        let first = listing.next().ok_or("no node that was started with initial-cluster answers")?;
+        let differs = |node: &NodeStatus| {
+            format!("{} and {} were not started with the same initial-cluster and cluster-token", first.name, node.name)
+        };
+        if let Some(other) = listing.find(|node| node.list_hash != first.list_hash) {
+            return Err(differs(other));
+        }
+        let present = |listed: &NamedNode| match self.at(listed)? {
+            node if node.list_hash == first.list_hash => Ok(NamedNode { node_id: node.node_id, ..listed.clone() }),
+            node => Err(differs(node)),
+        };
+        first.initial_cluster.iter().map(present).collect()
+    }
+
+    /// The voters and spares of a cluster. Empty if no node remembers it.
+    pub fn members(&self, cluster_id: &str) -> Vec<NamedNode> {
+        self.membership(cluster_id).map(|members| members.nodes.clone()).unwrap_or_default()
+    }
+
+    /// The voters whose data is gone, if the cluster can never have a majority without that data, and a new cluster can
+    /// be formed. Otherwise says what is missing. Voters that have retired count against the majority, but are not
+    /// returned, because their data is accounted for.
+    pub fn lost_voters(&self, cluster_id: &str) -> Result<Vec<NamedNode>, String> {
+        let members = self.membership(cluster_id).ok_or(format!("no node that answers knows cluster {cluster_id}"))?;
+        if let Some(node) = members.nodes.iter().find(|node| Survey::is_etcd_member(&node.name)) {
+            return Err(format!("{} belongs to a member of the program `etcd`, which is never retired", node.name));
+        }
+        let lost = self.lost_of(members)?;
+        self.initial_cluster()?;
+        Ok(lost)
+    }
+
+    /// Whether a node of this name belongs to a member of the drop-in `etcd`. Only these are named after an address.
+    pub fn is_etcd_member(node_name: &str) -> bool {
+        node_name.contains(':')
+    }
+
+    /// For how long no answering node of the cluster has seen a working leader, in any journal. At most the uptime of
+    /// these nodes, because they know nothing of the time before. `None` if no node of the cluster answers.
+    pub fn without_leader(&self, cluster_id: &str) -> Option<Duration> {
+        // A leader without a majority still contacts its followers, so only the leader knows whether it works. The
+        // report of a follower counts if the leader cannot be asked.
+        let ago_ms = |node: &NodeStatus| {
+            let leaders = node.leaders.iter();
+            let counted = leaders.filter(|it| {
+                it.node_id == node.node_id || !(self.has_answered(it.node_id) || self.has_retired(it.node_id))
+            });
+            counted.map(|it| it.ago_ms).fold(node.uptime_ms, u64::min)
+        };
+        self.of(cluster_id).into_iter().map(|(_, node)| ago_ms(node)).min().map(Duration::from_millis)
+    }
+
+    /// The addresses of the nodes that belong to the cluster, in the order in which to retire them. The node with the
+    /// newest membership comes last, because the others need it to judge.
+    pub fn survivors(&self, cluster_id: &str) -> Vec<&str> {
+        self.of(cluster_id).into_iter().map(|(address, _)| address).collect()
+    }
+
+    fn answers(&self) -> impl Iterator<Item = (&str, &NodeStatus)> {
+        self.nodes.iter().filter_map(|(address, answer)| Some((address.as_str(), answer.as_ref().ok()?)))
+    }
+
+    /// The answering nodes of a cluster, sorted by how new their membership is.
+    fn of(&self, cluster_id: &str) -> Vec<(&str, &NodeStatus)> {
+        let mut nodes: Vec<_> = self.answers().filter(|(_, node)| node.cluster_id == cluster_id).collect();
+        nodes.sort_by_key(|(_, node)| node.membership.as_ref().map(|it| (it.term, it.end)));
+        nodes
+    }
+
+    fn has_answered(&self, node_id: u64) -> bool {
+        self.answers().any(|(_, node)| node.node_id == node_id)
+    }
+
+    fn has_retired(&self, node_id: u64) -> bool {
+        self.retired().iter().any(|(_, directory)| directory.node_id == node_id)
+    }
+
+    /// The answer of the node that has this name and address now.
+    fn at(&self, wanted: &NamedNode) -> Result<&NodeStatus, String> {
+        let NamedNode { name, address, .. } = wanted;
+        match self.nodes.get(address) {
+            Some(Ok(node)) if node.name == *name => Ok(node),
+            Some(Ok(node)) => Err(format!("{address} should be {name}, but calls itself {}", node.name)),
+            Some(Err(_)) | None => Err(format!("{name} ({address}) does not answer")),
+        }
+    }
+
+    /// The newest membership that a node of the cluster reports. An older one proves nothing, because its lost voters
+    /// may have been replaced. For the same reason, retired directories count only if no node of the cluster answers.
+    fn membership(&self, cluster_id: &str) -> Option<&Members> {
+        if let Some((_, newest)) = self.of(cluster_id).pop() {
+            return newest.membership.as_ref();
+        }
+        let retired = self.retired().into_iter().filter(|(_, directory)| directory.cluster_id == cluster_id);
+        retired.filter_map(|(_, directory)| directory.members.as_ref()).max_by_key(|it| self.lost_of(it).is_ok())
+    }
+
+    fn lost_of(&self, members: &Members) -> Result<Vec<NamedNode>, String> {
+        let votes = |node: &&NamedNode| members.voters.iter().any(|set| set.node_ids.contains(&node.node_id));
+        let (mut gone, mut silent, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        for voter in members.nodes.iter().filter(votes) {
+            match self.at(voter) {
+                _ if self.has_answered(voter.node_id) => others.push(format!("{} has its data", voter.name)),
+                Ok(_) => gone.push(voter),
+                Err(why) => {
+                    silent.push(voter);
+                    others.push(why);
+                }
+            }
+        }
+        let twice = |nodes: &[&NamedNode], set: &[u64]| 2 * nodes.iter().filter(|it| set.contains(&it.node_id)).count();
+        let sets = || members.voters.iter().map(|set| set.node_ids.as_slice());
+        // During a change, a leader needs a majority of both sets. But silent nodes may have finished the change.
+        let is_lost = sets().any(|set| !set.is_empty() && twice(&gone, set) >= set.len())
+            && sets().all(|set| twice(&silent, set) <= set.len());
+        if !is_lost {
+            return Err(format!("a majority of the voters may still have its data: {}", others.join("; ")));
+        }
+        Ok(gone.into_iter().filter(|voter| !self.has_retired(voter.node_id)).cloned().collect())
+    }
+
+    fn unasked(&self) -> Vec<String> {
+        let mut named = BTreeSet::new();
+        for (_, node) in self.answers() {
+            let retired = node.retired.iter().filter_map(|directory| directory.members.as_ref());
+            let members = node.membership.iter().chain(retired).flat_map(|members| &members.nodes);
+            named.extend(node.initial_cluster.iter().chain(members).map(|it| &it.address));
+        }
+        let unasked = named.into_iter().filter(|address| !self.nodes.contains_key(*address));
+        unasked.take(ADDRESSES_MAX.saturating_sub(self.nodes.len())).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::journal::{SeenLeader, Voters};
+
+    use super::*;
+
+    /// Node 1 and node 11 are both `n1`, before and after the loss of its disk.
+    fn named(node_id: u64) -> NamedNode {
+        NamedNode { node_id, name: format!("n{}", node_id % 10), address: format!("h:{}", node_id % 10) }
+    }
+
+    fn empty(node_id: u64) -> NodeStatus {
+        let (NamedNode { name, address, .. }, initial_cluster) = (named(node_id), [1, 2, 3].map(named).to_vec());
+        NodeStatus { node_id, name, address, initial_cluster, list_hash: 7, uptime_ms: 9000, ..Default::default() }
+    }
+
+    fn old(node_id: u64, end: u64, sets: &[&[u64]]) -> NodeStatus {
+        let nodes = sets.concat().into_iter().collect::<BTreeSet<_>>().into_iter().map(named).collect();
+        let voters = sets.iter().map(|set| Voters { node_ids: set.to_vec() }).collect();
+        let membership = Some(Members { nodes, voters, term: 1, end });
+        NodeStatus { cluster_id: "old".into(), membership, ..empty(node_id) }
+    }
+
+    fn retired(node: NodeStatus) -> NodeStatus {
+        let NodeStatus { cluster_id, node_id, membership: members, .. } = node;
+        let retired = vec![RetiredDirectory { name: String::new(), cluster_id, node_id, members }];
+        NodeStatus { retired, ..empty(node_id + 10) }
+    }
+
+    fn survey(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
+        Survey { nodes: nodes.into_iter().map(|node| (node.address.clone(), Ok(node))).collect() }
+    }
+
+    fn lost(nodes: impl IntoIterator<Item = NodeStatus>) -> Result<Vec<u64>, String> {
+        Ok(survey(nodes).lost_voters("old")?.iter().map(|voter| voter.node_id).collect())
+    }
+
+    fn survivor() -> NodeStatus {
+        old(3, 1, &[&[1, 2, 3]])
+    }
+
+    #[test]
+    fn a_majority_is_lost_before_and_after_the_survivor_retires() {
+        assert_eq!(lost([empty(11), empty(12), survivor()]), Ok(vec![1, 2]));
+        assert_eq!(lost([empty(11), empty(12), retired(survivor())]), Ok(vec![1, 2]));
+        assert_eq!(lost([old(11, 0, &[&[1, 2, 3]]), empty(12), survivor()]), Ok(vec![1, 2]), "11 was admitted");
+        assert_eq!(lost([empty(11), empty(12), old(3, 2, &[&[1, 2, 3], &[1, 3, 4]])]), Ok(vec![1, 2]));
+    }
+
+    #[test]
+    fn only_an_answer_without_the_data_is_evidence() {
+        let stranger = NodeStatus { name: "x".into(), ..empty(12) };
+        let moved = NodeStatus { address: "h:9".into(), ..old(2, 1, &[&[1, 2, 3]]) };
+        let other_list = NodeStatus { list_hash: 8, ..empty(12) };
+        let table = [
+            (vec![empty(11), survivor()], "n2 (h:2) does not answer"),
+            (vec![empty(11), stranger, survivor()], "calls itself x"),
+            (vec![empty(11), empty(12), moved, survivor()], "n2 has its data"),
+            (vec![empty(11), other_list, survivor()], "the same initial-cluster"),
+            (vec![empty(11), empty(14), old(3, 1, &[&[1, 3, 4]])], "n2 (h:2) does not answer"),
+            (vec![empty(11), empty(12), old(3, 2, &[&[1, 2, 3], &[3, 4, 5]])], "n5 (h:5) does not answer"),
+        ];
+        for (nodes, why) in table {
+            let refused = lost(nodes).unwrap_err();
+            assert!(refused.contains(why), "{refused}");
+        }
+    }
+
+    #[test]
+    fn voters_that_were_replaced_are_no_evidence() {
+        let replaced = |node_id| old(node_id, 9, &[&[11, 12, 3]]);
+        assert!(lost([replaced(11), replaced(12), survivor()]).is_err());
+        assert!(lost([replaced(11), replaced(12), retired(survivor())]).is_err());
+        assert_eq!(survey([replaced(11), empty(12), survivor()]).survivors("old"), ["h:3", "h:1"]);
+    }
+
+    #[test]
+    fn the_cluster_of_etcd_members_is_never_lost() {
+        let mut survivor = survivor();
+        survivor.membership.as_mut().unwrap().nodes[2].name = "h:3".into();
+        assert!(lost([empty(11), empty(12), survivor]).unwrap_err().contains("`etcd`"));
+    }
+
+    #[test]
+    fn a_leader_that_answers_says_itself_whether_it_works() {
+        let seeing = |node, ago_ms| NodeStatus { leaders: vec![SeenLeader { node_id: 3, ago_ms }], ..node };
+        let spare = || seeing(old(4, 1, &[&[1, 2, 3]]), 100);
+        let without = |nodes: Vec<NodeStatus>| survey(nodes).without_leader("old").map(|time| time.as_millis());
+        assert_eq!(without(vec![spare()]), Some(100));
+        assert_eq!(without(vec![spare(), seeing(survivor(), 5000)]), Some(5000));
+        assert_eq!(without(vec![spare(), retired(survivor())]), Some(9000));
+        assert_eq!(without(vec![empty(11)]), None);
+    }
+}

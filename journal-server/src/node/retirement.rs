@@ -1,0 +1,234 @@
+//! The node's part in a rebuild after a lost majority. A node retires (see [`crate::identity::retired`]) for one of two
+//! reasons:
+//!
+//! - **An administrator asks**, and the node's own [`Survey`] shows that the majority is lost. The check does not rely
+//!   on the caller, because a mistaken or slow caller must not end a cluster that works, or that has recovered.
+//! - **Its cluster is superseded.** Probes carry the superseded clusters in both directions, because either side may be
+//!   unable to reach the other. The node then retires even if it has a leader, because the rebuilt journal has the
+//!   higher generation, and adapters have left the old one.
+//!
+//! The catalogue's leader adds the nodes of a superseded cluster as spares, once they answer with an empty directory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use journal_client::{Admin, Survey};
+use parking_lot::Mutex;
+use proto::peer::{ProbeReply, ProbeRequest, peer_client::PeerClient};
+use proto::{NodeId, Trouble, journal as wire};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::config::{Config, Start};
+use crate::identity::forming::list_hash;
+use crate::identity::{self, Identity, retired};
+use crate::journal::{Group, Leadership};
+use crate::node::Node;
+use crate::node::catalogue::Groups;
+use crate::process::fatal::{ExitReason, FatalError};
+use crate::raft::{Dial, Role};
+use crate::refusal::{Reason, Refusal};
+use crate::state::{Catalogue, Command, MemberChange};
+
+/// A node retires on request only after this many election timeouts without a leader, so never during an election.
+const ELECTIONS: u32 = 3;
+/// Interval at which the node notes its leaders.
+const NOTE_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause between two rounds of probes, and the longest wait for an answer. An old majority that returns works for about
+/// this long.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Limit on the leaders that a node remembers. More nodes than this never lead at the same time.
+const LEADERS_MAX: usize = 16;
+
+pub struct Retirement {
+    config: Config,
+    identity: Identity,
+    /// A client whose endpoint is this node.
+    admin: Admin,
+    fatal_error: FatalError,
+    groups: watch::Receiver<Option<Arc<Groups>>>,
+    /// When this node last saw each node lead: see `SeenLeader` in `journal.proto`.
+    leaders: Mutex<BTreeMap<u64, Instant>>,
+}
+
+impl Retirement {
+    pub fn new(
+        config: Config,
+        identity: Identity,
+        admin: Admin,
+        fatal_error: FatalError,
+        groups: watch::Receiver<Option<Arc<Groups>>>,
+    ) -> Arc<Retirement> {
+        Arc::new(Retirement { config, identity, admin, fatal_error, groups, leaders: Mutex::default() })
+    }
+
+    fn groups(&self) -> Option<Arc<Groups>> {
+        self.groups.borrow().clone()
+    }
+
+    pub fn belongs_to(&self, cluster_id: &str) -> bool {
+        self.identity.cluster_id().is_some_and(|own| own.to_string() == cluster_id)
+    }
+
+    /// Adds what a [`Survey`] needs to this node's status.
+    pub fn describe(&self, status: &mut wire::StatusReply) {
+        if let Start::Form(list) = &self.config.start {
+            let named = |(name, address)| wire::NamedNode { node_id: 0, name, address };
+            status.initial_cluster = list.members.clone().into_iter().map(named).collect();
+            status.list_hash = list_hash(list);
+        }
+        let running = self.groups().and_then(|groups| members(groups.system()));
+        status.membership = running.or_else(|| retired::members(&self.identity.file()));
+        self.note_leaders();
+        let seen =
+            |(node, at): (&u64, &Instant)| wire::SeenLeader { node_id: *node, ago_ms: at.elapsed().as_millis() as u64 };
+        status.leaders = self.leaders.lock().iter().map(seen).collect();
+    }
+
+    fn note_leaders(&self) {
+        let Some(groups) = self.groups() else { return };
+        let quorum_age_ms_max = self.config.raft.election_max.as_millis() as u64;
+        let leader = |group: Arc<Group>| {
+            let status = group.status();
+            let is_seen = match status.role {
+                Role::Leader => status.quorum_age_ms.is_some_and(|age| age <= quorum_age_ms_max),
+                _ => group.replica().follower_trouble(status.term).is_none_or(|(it, _)| it != Trouble::NO_LEADER),
+            };
+            status.leader.filter(|_| is_seen).map(|(node, _)| (node, Instant::now()))
+        };
+        let seen: Vec<_> = groups.all().into_iter().filter_map(leader).collect();
+        let mut leaders = self.leaders.lock();
+        leaders.extend(seen);
+        if leaders.len() > LEADERS_MAX {
+            let oldest = leaders.iter().min_by_key(|(_, at)| **at).map(|(node, _)| *node);
+            leaders.retain(|node, _| Some(*node) != oldest);
+        }
+    }
+
+    /// Retires if the cluster of this node has lost its majority. On success, the process is ending.
+    pub async fn on_request(&self, cluster_id: &str) -> Result<(), Refusal> {
+        if Survey::is_etcd_member(&self.config.name) {
+            return Err(Refusal::new(Reason::Invalid, "the node of a member of the program `etcd` never retires"));
+        }
+        let survey = self.admin.survey().await;
+        let not_ready = |why: String| Refusal::new(Reason::NotReady, format!("this node does not retire: {why}"));
+        if !survey.nodes.values().flatten().any(|node| node.node_id == self.identity.node_id().0) {
+            return Err(not_ready("it does not reach itself at its advertised address".to_owned()));
+        }
+        survey.lost_voters(cluster_id).map_err(not_ready)?;
+        let without_leader = survey.without_leader(cluster_id).unwrap_or_default();
+        if without_leader < ELECTIONS * self.config.raft.election_max {
+            return Err(not_ready(format!("the cluster may have had a leader {without_leader:.1?} ago")));
+        }
+        self.retire("it has lost its majority").await;
+        Ok(())
+    }
+
+    /// The clusters that this node's cluster has superseded.
+    pub fn superseded(&self) -> Vec<String> {
+        self.groups().map(|groups| groups.with_catalogue(|it| it.superseded.clusters.clone())).unwrap_or_default()
+    }
+
+    /// Retires if another node reports that it has superseded the cluster of this node.
+    pub async fn on_superseded(&self, clusters: &[String]) {
+        if clusters.iter().any(|cluster| self.belongs_to(cluster)) && !Survey::is_etcd_member(&self.config.name) {
+            self.retire("a rebuild has superseded it").await;
+        }
+    }
+
+    async fn retire(&self, why: &'static str) {
+        let (fatal_error, cluster) = (self.fatal_error.clone(), self.identity.cluster_id());
+        tracing::warn!(cluster = cluster.map(|id| id.to_string()), why, "retiring from the cluster");
+        let end = move |stored: std::io::Result<()>| match stored {
+            Ok(()) => fatal_error.fail(ExitReason::Retired, format!("this node retires from its cluster: {why}")),
+            Err(error) => fatal_error.fail(ExitReason::Start, format!("this node cannot retire: {error}")),
+        };
+        self.identity.retire(end).await;
+    }
+
+    /// Notes the leaders, and probes the addresses at which old or new nodes may be. Runs until the node stops.
+    pub async fn run(self: Arc<Self>, node: Arc<Node>, dial: Arc<dyn Dial>) {
+        if Survey::is_etcd_member(&self.config.name) {
+            return;
+        }
+        let mut opened = self.groups.clone();
+        let Some(groups) = opened.wait_for(Option::is_some).await.ok().and_then(|groups| groups.clone()) else {
+            return;
+        };
+        let note = async {
+            loop {
+                self.note_leaders();
+                sleep(NOTE_INTERVAL).await;
+            }
+        };
+        let probe = async {
+            loop {
+                self.probe(&node, &groups, &*dial).await;
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        futures::future::join(note, probe).await;
+    }
+
+    /// Probes the awaited nodes, and the members that do not answer, because a node of another cluster may have the
+    /// address of such a member.
+    async fn probe(&self, node: &Node, groups: &Groups, dial: &dyn Dial) {
+        let awaited = groups.with_catalogue(|catalogue| catalogue.superseded.awaited.clone());
+        let members = groups.system().status().nodes.into_iter();
+        let silent = members.filter(|(id, _)| *id != groups.shared().node() && !node.reachable(NodeId(*id)));
+        let addresses: Vec<String> = silent.map(|(_, member)| member.address).chain(awaited.keys().cloned()).collect();
+        let replies = join_all(addresses.iter().map(|address| self.probe_one(dial, address))).await;
+        for (address, reply) in addresses.iter().zip(replies) {
+            let Some(reply) = reply else { continue };
+            self.on_superseded(&reply.superseded).await;
+            // A node of this cluster is still awaited if an earlier leader admitted it, but did not record that.
+            let is_free = reply.cluster_id.is_empty() || self.belongs_to(&reply.cluster_id);
+            if is_free && awaited.get(address) == Some(&reply.name) {
+                match add_spare(node, groups, address, &reply.name).await {
+                    Ok(()) => {
+                        tracing::info!(name = reply.name, address, "node of a superseded cluster added as a spare")
+                    }
+                    Err(why) => tracing::debug!(address, "spare not added yet: {why}"),
+                }
+            }
+        }
+    }
+
+    async fn probe_one(&self, dial: &dyn Dial, address: &str) -> Option<ProbeReply> {
+        let request = ProbeRequest { superseded: self.superseded(), ..ProbeRequest::default() };
+        let mut peer = PeerClient::new(dial.channel(address));
+        Some(timeout(PROBE_INTERVAL, peer.probe(request)).await.ok()?.ok()?.into_inner())
+    }
+}
+
+async fn add_spare(node: &Node, groups: &Groups, address: &str, name: &str) -> anyhow::Result<()> {
+    anyhow::ensure!(matches!(groups.system().leadership(), Leadership::Leading { .. }), "this node does not lead");
+    let catalogue = groups.with_catalogue(Catalogue::clone);
+    anyhow::ensure!(catalogue.change.is_none(), "another change is under way");
+    anyhow::ensure!(catalogue.members.values().all(|it| it.member.name != name), "a member has its name");
+    let members = catalogue.members.iter().map(|(id, it)| identity::Member {
+        node_id: NodeId(*id),
+        name: it.member.name.clone(),
+        address: it.member.address.clone(),
+        voter: it.voter,
+    });
+    let (id, member) = node.admit_joining(address, members.collect(), catalogue.level).await?;
+    let add = Command::ChangeMembers(MemberChange::AddLearner { node: id, member });
+    // A leader that loses its majority may never learn the outcome, and must go on probing.
+    timeout(PROBE_INTERVAL, groups.system().command(&add)).await??;
+    Ok(())
+}
+
+/// The membership in force in this group, committed or not. `None` on a node that has received none yet.
+fn members(system: &Group) -> Option<wire::Members> {
+    let (status, log) = (system.status(), system.replica().log());
+    let at = status.members_at?;
+    // For a trimmed membership, the term of the trim point keeps the order, because a newer one lies above that point.
+    let term = log.log_id_at(at).or(log.purged()).map_or(0, |id| id.term);
+    let nodes = status.nodes.into_iter();
+    let nodes = nodes.map(|(node_id, it)| wire::NamedNode { node_id, name: it.name, address: it.address }).collect();
+    let voters = status.configs.into_iter().map(|set| wire::Voters { node_ids: set.into_iter().collect() }).collect();
+    Some(wire::Members { nodes, voters, term, end: at + 1 })
+}
