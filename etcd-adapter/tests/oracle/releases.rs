@@ -1,23 +1,25 @@
 //! Moves a cluster from each supported release of etcd into a journal, and back, with the commands that an operator
 //! uses.
 
-use std::collections::BTreeMap;
-use std::net::TcpListener;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::config::Config;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{PutRequest, RangeRequest};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::files::{compact, content, hashes_and_leases, put, run, write_all};
 use crate::{peer, program, skipped};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+const ATTEMPT: Duration = Duration::from_secs(3);
 
 struct Process(Child);
 
@@ -28,8 +30,16 @@ impl Drop for Process {
     }
 }
 
+/// An address that no other call returns. The kernel alone may name a port twice before its process listens on it. Two
+/// members would then share a port, and one would answer for both.
 fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    static GIVEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
+    loop {
+        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        if GIVEN.lock().unwrap().insert(address) {
+            return address.to_string();
+        }
+    }
 }
 
 fn connect(address: &str) -> Channel {
@@ -212,9 +222,16 @@ async fn the_furthest_member_has_every_write(release: &str) {
             members.pop();
         }
         let request = PutRequest { key: format!("/{number}").into(), ..Default::default() };
-        // A put fails if the member that died was the leader.
-        let acknowledged = async { while client.put(request.clone()).await.is_err() {} };
-        timeout(TIMEOUT, acknowledged).await.expect("the put succeeds");
+        // A put fails, or gets no answer, if the member that died was the leader.
+        let began = Instant::now();
+        loop {
+            let answer = timeout(ATTEMPT, client.put(request.clone())).await;
+            if matches!(answer, Ok(Ok(_))) {
+                break;
+            }
+            assert!(began.elapsed() < TIMEOUT, "{release} does not take put {number}: {answer:?}");
+            sleep(Duration::from_millis(50)).await;
+        }
     }
     drop(members);
 
