@@ -209,6 +209,18 @@ tests:
           {exp_labels: {severity: warning},
            exp_annotations: {summary: "too few nodes have free disk space: writes are refused"}}]}
 
+  - name: a spare takes the vote of a failed node
+    interval: 1m
+    input_series:
+      - {series: 'journal_replacement_step_seconds{job="journal",instance="n1:7401"}', values: 0x9 600x70}
+      - {series: 'journal_replacement_step_seconds{job="journal",instance="n2:7401"}', values: 0x9 600x70}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: JournalNodeReplaced, exp_alerts: []}
+      - {eval_time: 11m, alertname: JournalNodeReplaced, exp_alerts: [
+          {exp_labels: {severity: warning},
+           exp_annotations: {summary: "a journal node is replaced automatically: see journal status"}}]}
+      - {eval_time: 71m, alertname: JournalNodeReplaced, exp_alerts: []}
+
   - name: a node lost acknowledged entries, and another one needs a newer release
     interval: 30s
     input_series:

@@ -58,6 +58,10 @@ groups:
         expr: journal_trouble{trouble="node-fenced"} > 0
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the node lost acknowledged entries, and must be replaced"}
+      - alert: JournalNodeReplaced
+        expr: time() - max(journal_replacement_step_seconds > 0) < 3600
+        labels: {severity: warning}
+        annotations: {summary: "a journal node is replaced automatically: see journal status"}
       - alert: JournalUpgradeNeeded
         expr: journal_trouble{trouble="upgrade-needed"} > 0
         for: 1m

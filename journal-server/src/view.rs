@@ -11,6 +11,8 @@ use proto::journal::Stage;
 use proto::{JournalId, Lineage, NodeId, Trouble};
 use serde::Serialize;
 
+use crate::state::ReplacementStep;
+
 /// The cluster as `status` prints it and the live page draws it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct View {
@@ -21,6 +23,8 @@ pub struct View {
     pub journals: Vec<Journal>,
     /// The membership change in progress.
     pub change: Option<String>,
+    /// The latest steps of automatic replacement, the newest last.
+    pub steps: Vec<ReplacementStep>,
     /// What needs an operator's attention, most urgent first.
     pub problems: Vec<String>,
 }
@@ -31,6 +35,7 @@ pub struct Node {
     pub name: String,
     pub address: String,
     pub role: String,
+    pub zone: String,
     /// Whether the node answered the status request.
     pub answers: bool,
     pub live: bool,
@@ -199,6 +204,9 @@ impl View {
             change: member_reports.iter().map(|status| status.change.clone()).find(|change| !change.is_empty()),
             ..View::default()
         };
+        let steps = member_reports.iter().map(|status| &status.steps).max_by_key(|it| it.last().map(|it| it.time_ms));
+        let steps = steps.into_iter().flatten();
+        view.steps = steps.map(|step| ReplacementStep { time_ms: step.time_ms, text: step.text.clone() }).collect();
         view.journals = journals(&statuses, &names);
         view.nodes = nodes(&answers, &member_reports, &view.journals);
         view.problems = problems(&view, &statuses);
@@ -268,6 +276,7 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
             address: address.clone(),
             role: member.map_or(NOT_A_MEMBER.into(), |member| member.role.clone()),
             name: member.map_or_else(|| address.clone(), |member| member.name.clone()),
+            zone: member.map(|member| member.zone.clone()).unwrap_or_default(),
             id: member.map(|member| NodeId(member.node_id).to_string()),
             ..Node::default()
         };
@@ -323,7 +332,7 @@ fn unreachable_member(
         None => "its address is unknown".to_owned(),
     };
     let (name, address, role) = (member.name.clone(), member.address.clone(), member.role.clone());
-    Node { id, name, address, role, troubles: vec![down(&why)], ..Node::default() }
+    Node { id, name, address, role, zone: member.zone.clone(), troubles: vec![down(&why)], ..Node::default() }
 }
 
 fn disk(disk: &proto::journal::DiskStatus) -> Disk {
@@ -519,7 +528,7 @@ mod tests {
             address: format!("h{id}:1"),
             role: "voter".into(),
             reachable: true,
-            fenced: false,
+            ..MemberStatus::default()
         }
     }
 

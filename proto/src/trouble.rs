@@ -48,6 +48,7 @@ troubles! {
     JOURNAL_STOPPED = "journal-stopped",
     NODE_FENCED = "node-fenced",
     NODE_REMOVED = "node-removed",
+    NODE_REPLACED = "node-replaced",
     NO_CLUSTER = "no-cluster",
     // Troubles of a node or an adapter.
     STARTING = "starting",

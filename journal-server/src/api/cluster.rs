@@ -10,7 +10,6 @@ use tonic::{Request, Response, Status};
 
 use super::{RetirementService, ServiceContext, ServiceGate, caller, checkpoints, journal_info, show_only, status_of};
 use crate::api::rules::Action;
-use crate::identity;
 use crate::journal::{Admission, Group};
 use crate::node::Node;
 use crate::node::catalogue::Groups;
@@ -66,9 +65,12 @@ impl cluster_server::Cluster for ClusterService {
                     role: if record.voter { "voter" } else { "learner" }.to_owned(),
                     reachable: own || self.node.reachable(NodeId(*node)),
                     fenced: catalogue.fenced.contains(node),
+                    zone: record.zone.clone(),
                 }
             })
             .collect();
+        let steps = catalogue.steps.into_iter();
+        status.steps = steps.map(|step| wire::ReplacementStep { time_ms: step.time_ms, text: step.text }).collect();
         if let Some(change) = catalogue.change.filter(|_| status.follows_changes()) {
             status.change = describe(&change);
             status.change_position = change.id;
@@ -210,24 +212,9 @@ impl ClusterService {
     ) -> Result<MemberChange, Refusal> {
         use change_members_request::Change;
         let invalid = |text: &str| Refusal::new(Reason::Invalid, text);
-        let level = context.groups.with_catalogue(|catalogue| catalogue.level);
-        let members = || {
-            context.groups.with_catalogue(|catalogue| {
-                catalogue
-                    .members
-                    .iter()
-                    .map(|(node, record)| identity::Member {
-                        node_id: NodeId(*node),
-                        name: record.member.name.clone(),
-                        address: record.member.address.clone(),
-                        voter: record.voter,
-                    })
-                    .collect()
-            })
-        };
         Ok(match request.change.ok_or_else(|| invalid("the request names no change"))? {
             Change::AddLearner(address) => {
-                let (node, member) = self.node.admit_joining(&address, members(), level).await?;
+                let (node, member) = self.node.admit_joining(&address, &context.groups).await?;
                 MemberChange::AddLearner { node, member }
             }
             Change::Promote(node) => MemberChange::Promote { node },
@@ -237,7 +224,7 @@ impl ClusterService {
                 MemberChange::Remove { node }
             }
             Change::Replace(replace) => {
-                let (new, member) = self.node.admit_joining(&replace.new_address, members(), level).await?;
+                let (new, member) = self.node.admit_joining(&replace.new_address, &context.groups).await?;
                 MemberChange::Replace { old: replace.old_node, new, member }
             }
             Change::SetAddress(set) => {
@@ -269,6 +256,7 @@ fn describe(change: &crate::state::PendingChange) -> String {
         MemberChange::Remove { node } => format!("removing {}", NodeId(*node)),
         MemberChange::Replace { old, member, .. } => format!("replacing {} by {member}", NodeId(*old)),
         MemberChange::SetAddress { member, .. } => format!("moving a member to {member}"),
+        MemberChange::Exchange { old, new } => format!("moving the vote of {} to {}", NodeId(*old), NodeId(*new)),
     };
     format!("{what} (asked for at position {}; {} groups to go)", change.id, change.groups.len())
 }

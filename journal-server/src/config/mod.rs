@@ -35,6 +35,8 @@ pub const TICK: Duration = Duration::from_millis(200);
 pub struct Config {
     /// The node's display name. It also selects this node's entry in `--initial-cluster`.
     pub name: String,
+    /// The failure domain of this machine. Empty if it shares none with another node.
+    pub zone: String,
     pub data_dir: PathBuf,
     pub listen: Vec<SocketAddr>,
     /// Where other nodes and clients reach this node: `host:port`. Port 0 stands for the port that the listener was
@@ -55,6 +57,9 @@ pub struct Config {
     pub slow_disk: SlowDisk,
     pub scrub: Scrub,
     pub raft: Raft,
+    /// How long a member may be unready before this node, as the catalogue's leader, replaces it. Zero turns automatic
+    /// replacement off.
+    pub replace_after: Duration,
     /// How long a graceful shutdown may take. After that, the process exits without finishing it.
     pub drain: Duration,
     /// Time between two checks of files that may change (certificates, rules).
@@ -226,6 +231,8 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
             outputs: Vec::new(),
         },
         disk_quota: given.get("disk-quota", values::size::<u64>).filter(|quota| *quota > 0),
+        zone: given.get("zone", values::node_name).unwrap_or_default(),
+        replace_after: given.get("replace-after", values::replace_after).unwrap_or_default(),
         drain: given.get("drain-timeout", values::duration).unwrap_or_default(),
         notify_socket: environment.get("NOTIFY_SOCKET").cloned(),
         name,
@@ -445,6 +452,7 @@ mod tests {
         assert_eq!(config.advertise, "127.0.0.1:7400");
         assert_eq!(config.start, Start::Resume);
         assert_eq!(config.tls, None);
+        assert_eq!(config.replace_after, Duration::from_secs(30));
         assert_eq!(config.log.level, "info,openraft=off,info");
         assert_eq!(config.limits.entry_bytes, 4 << 20);
         assert_eq!(config.limits.message_bytes(), (4 << 20) + (64 << 10));
@@ -530,6 +538,7 @@ mod tests {
             (&["--election-max", "600ms"], "election-max: it must be at least 200ms above election-min"),
             (&["--heartbeat", "200500us"], "heartbeat: it must be a multiple of 200ms"),
             (&["--reload-interval", "0s"], "reload-interval: 0 would cause a busy loop"),
+            (&["--replace-after", "30ms"], "replace-after: `30ms` (flag --replace-after): write 2s to 1h"),
             (&["--heartbeat", "fast"], "heartbeat: `fast` (flag --heartbeat): write a time"),
             (&["--ca-file", "x"], "cert-file, key-file: TLS needs ca-file, cert-file and key-file together"),
             (&tls, "tls-peer-names: name the certificates"),

@@ -20,6 +20,7 @@ const TIMES: &str = "Times";
 pub const SETTINGS: &[Flag] = &[
     flag(NODE, "config", "FILE", "", "A TOML file of settings; each key is a flag without the leading --"),
     flag(NODE, "name", "NAME", "", "Display name of this node"),
+    flag(NODE, "zone", "NAME", "", "Failure domain of this machine; no zone automatically gains a majority of votes"),
     flag(NODE, "data-dir", "DIR", "", "Directory for all durable data; two nodes must not share it"),
     flag(NODE, "listen", "IP:PORT,...", "127.0.0.1:7400", "Addresses to listen on for clients and other nodes"),
     flag(
@@ -111,6 +112,7 @@ pub const SETTINGS: &[Flag] = &[
     flag(TIMES, "heartbeat", "TIME", "200ms", "Interval of a leader's heartbeats; a multiple of 200ms"),
     flag(TIMES, "election-min", "TIME", "500ms", "Lower bound of the random election timeout"),
     flag(TIMES, "election-max", "TIME", "1s", "Upper bound of the random election timeout"),
+    flag(TIMES, "replace-after", "TIME", "30s", "Time after which an unready member is replaced; 0 turns it off"),
     flag(TIMES, "drain-timeout", "TIME", "10s", "How long a stop may take before connections are cut"),
     flag(TIMES, "reload-interval", "TIME", "5s", "Interval of checks for changed rules and certificates"),
 ];

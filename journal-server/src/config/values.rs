@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use journal_service::values::size_text;
 pub use journal_service::values::{boolean, duration, size};
@@ -56,6 +57,13 @@ pub fn threshold(text: &str) -> Result<SpaceThreshold, String> {
             Ok(_) | Err(_) => Err(advice()),
         },
     }
+}
+
+/// The lower limit keeps an election from counting as a failure. The upper limit bounds the memory for checks.
+pub fn replace_after(text: &str) -> Result<Duration, String> {
+    let allowed = Duration::from_secs(2)..=Duration::from_secs(3600);
+    let time = duration(text).ok().filter(|time| time.is_zero() || allowed.contains(time));
+    time.ok_or_else(|| "write 2s to 1h, or 0 to turn it off".into())
 }
 
 pub fn text(text: &str) -> Result<String, String> {

@@ -160,8 +160,8 @@ impl Forming {
         if let Some(cluster) = probed.cluster {
             return Some(format!(
                 "{name} ({address}) belongs to cluster {cluster} already, and this data directory is new. If this \
-                 node's disk was wiped or lost, let it take its old place: journal members replace. To form a new \
-                 cluster, empty the data directories of all nodes"
+                 node's disk was wiped or lost, that cluster takes it in by itself, or by: journal members replace. \
+                 To form a new cluster, empty the data directories of all nodes"
             ));
         }
         if probed.name != name {

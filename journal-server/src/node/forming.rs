@@ -207,7 +207,7 @@ impl Forming {
         }
     }
 
-    async fn ask(&self, address: &str) -> Result<ProbeAnswer, String> {
+    pub(super) async fn ask(&self, address: &str) -> Result<ProbeAnswer, String> {
         let request = self.stamped(wire::ProbeRequest { list_hash: self.list_hash(), superseded: Vec::new() });
         let mut client = PeerClient::new(self.0.dial.channel(address));
         let reply = tokio::time::timeout(ASK_TIMEOUT, client.probe(request)).await;

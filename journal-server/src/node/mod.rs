@@ -11,6 +11,7 @@ pub mod maintenance;
 pub mod membership;
 pub(crate) mod peer_disks;
 mod readiness;
+pub mod replacement;
 pub mod retirement;
 
 use std::collections::BTreeSet;
@@ -31,14 +32,16 @@ use crate::node::catalogue::Groups;
 use crate::node::forming::Forming;
 use crate::node::history::History;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
+use crate::node::replacement::Checks;
 use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::health::{Check, Health};
 use crate::process::metrics::{self, Counter};
 use crate::refusal::{self, Reason, Refusal};
-use crate::state::Command;
+use crate::state::{Catalogue, Command};
 
 pub struct Node {
     name: String,
+    zone: String,
     address: String,
     identity: Identity,
     pub disk: Disk,
@@ -47,6 +50,7 @@ pub struct Node {
     repairs: Arc<Repairs>,
     started: Instant,
     peer_disks: Mutex<PeerDisks>,
+    checks: Mutex<Checks>,
     pub history: Mutex<History>,
     removal: RemovalStatus,
     urgent: Urgent,
@@ -122,6 +126,7 @@ impl Node {
     ) -> Arc<Node> {
         Arc::new(Node {
             name: config.name.clone(),
+            zone: config.zone.clone(),
             address: address.to_owned(),
             identity,
             disk,
@@ -130,6 +135,7 @@ impl Node {
             repairs,
             started: Instant::now(),
             peer_disks: Mutex::default(),
+            checks: Mutex::new(Checks::new(config.replace_after)),
             history: Mutex::default(),
             removal: RemovalStatus::default(),
             urgent: Urgent::new(),
@@ -154,6 +160,8 @@ impl Node {
             sync_p99_us: self.disk.sync_times().p99.as_micros() as u64,
             level: self.identity.level(),
             checkpoints_held: groups.checkpoints_held(),
+            ready: self.health.ready(),
+            zone: self.zone.clone(),
             ..NodeHealth::default()
         }
     }
@@ -179,6 +187,7 @@ impl Node {
     }
 
     pub fn on_report(&self, from: NodeId, health: NodeHealth) {
+        self.checks.lock().on_report(from.0, &health, Instant::now());
         let (space_level, disk) = (SpaceLevel::from_wire(health.space_level), DiskHealth::from_wire(health.disk));
         let NodeHealth { level, checkpoints_held, .. } = health;
         self.peer_disks
@@ -206,10 +215,17 @@ impl Node {
         let Leadership::Leading { .. } = groups.system().leadership() else { return None };
         groups.with_catalogue(|catalogue| {
             let others = catalogue.members.keys().copied().filter(|node| *node != self.identity.node_id().0);
+            let others = others.filter(|node| !self.is_failed_spare(catalogue, *node));
             let level = self.peer_disks.lock().common_level(self.identity.level(), others)?;
             let members = catalogue.members.keys().copied().collect();
             (level > catalogue.level).then_some(Command::RaiseLevel { level, members })
         })
+    }
+
+    /// The feature level does not wait for such a member. If it returns with an older release, it stays unready, and so
+    /// gets no vote.
+    fn is_failed_spare(&self, catalogue: &Catalogue, node: u64) -> bool {
+        catalogue.members.get(&node).is_some_and(|record| !record.voter) && self.checks.lock().has_failed(node)
     }
 
     pub fn reachable(&self, node: NodeId) -> bool {
@@ -276,12 +292,17 @@ impl Node {
         }
     }
 
-    pub async fn admit_joining(
-        &self,
-        address: &str,
-        members: Vec<Member>,
-        level: u32,
-    ) -> Result<(u64, crate::state::Member), Refusal> {
+    /// Makes the node at `address` join this cluster. It becomes a member only by a later command.
+    pub async fn admit_joining(&self, address: &str, groups: &Groups) -> Result<(u64, crate::state::Member), Refusal> {
+        let (members, level) = groups.with_catalogue(|catalogue| {
+            let members = catalogue.members.iter().map(|(node, record)| Member {
+                node_id: NodeId(*node),
+                name: record.member.name.clone(),
+                address: record.member.address.clone(),
+                voter: record.voter,
+            });
+            (members.collect(), catalogue.level)
+        });
         let (node, name) = self.forming.admit(address, members, level).await?;
         Ok((node, crate::state::Member { name, address: address.to_owned() }))
     }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{Config, Start};
 use crate::identity::forming::list_hash;
-use crate::identity::{self, Identity, retired};
+use crate::identity::{Identity, retired};
 use crate::journal::{Group, Leadership};
 use crate::node::Node;
 use crate::node::catalogue::Groups;
@@ -208,13 +208,7 @@ async fn add_spare(node: &Node, groups: &Groups, address: &str, name: &str) -> a
     let catalogue = groups.with_catalogue(Catalogue::clone);
     anyhow::ensure!(catalogue.change.is_none(), "another change is under way");
     anyhow::ensure!(catalogue.members.values().all(|it| it.member.name != name), "a member has its name");
-    let members = catalogue.members.iter().map(|(id, it)| identity::Member {
-        node_id: NodeId(*id),
-        name: it.member.name.clone(),
-        address: it.member.address.clone(),
-        voter: it.voter,
-    });
-    let (id, member) = node.admit_joining(address, members.collect(), catalogue.level).await?;
+    let (id, member) = node.admit_joining(address, groups).await?;
     let add = Command::ChangeMembers(MemberChange::AddLearner { node: id, member });
     // A leader that loses its majority may never learn the outcome, and must go on probing.
     timeout(PROBE_INTERVAL, groups.system().command(&add)).await??;

@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Checkpoint, Command, FilledFrom, Member, MemberChange, Outcome, Refused, Stage, Superseded, TrimPolicy, stem,
+    Checkpoint, Command, FilledFrom, Member, MemberChange, Outcome, Refused, ReplacementStep, Stage, Superseded,
+    TrimPolicy, stem,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,6 +18,10 @@ pub struct Catalogue {
     pub journals: BTreeMap<u64, JournalRecord>,
     pub members: BTreeMap<u64, MemberRecord>,
     pub change: Option<PendingChange>,
+    /// The position of the last entry that changed `members`.
+    pub changed_at: u64,
+    /// The latest steps of automatic replacement, the newest last.
+    pub steps: Vec<ReplacementStep>,
     /// Nodes that are fenced because they lost entries that they had acknowledged. They stay in this set until they are
     /// removed from the cluster.
     pub fenced: BTreeSet<u64>,
@@ -65,6 +70,14 @@ pub struct JournalRecord {
 pub struct MemberRecord {
     pub member: Member,
     pub voter: bool,
+    /// The failure domain that the member last reported. Empty if it has reported none.
+    pub zone: String,
+}
+
+impl MemberRecord {
+    pub fn new(member: Member, voter: bool) -> MemberRecord {
+        MemberRecord { member, voter, zone: String::new() }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,6 +99,8 @@ impl Default for Catalogue {
             journals: BTreeMap::new(),
             members: BTreeMap::new(),
             change: None,
+            changed_at: 0,
+            steps: Vec::new(),
             fenced: BTreeSet::new(),
             removed: BTreeSet::new(),
             start: 1,
@@ -154,6 +169,17 @@ impl Catalogue {
                 Ok(()) => Outcome::ChangeRecorded { id: position },
                 Err(refused) => Outcome::Refused(refused),
             },
+            Command::Replacement { change, after, step } => match self.take_step(position, change, *after, step) {
+                Ok(()) => Outcome::ChangeRecorded { id: position },
+                Err(refused) => Outcome::Refused(refused),
+            },
+            Command::SetZone { node, zone } => {
+                if let Some(record) = self.members.get_mut(node) {
+                    record.zone.clone_from(zone);
+                    self.changed_at = position;
+                }
+                Outcome::Done
+            }
             Command::ChangeReconciled { change_id, group_id } => {
                 self.reconciled(*change_id, *group_id);
                 Outcome::Done
@@ -183,7 +209,7 @@ impl Catalogue {
 
     fn found(&mut self, members: &BTreeMap<u64, Member>) -> Outcome {
         if self.members.is_empty() {
-            let record = |member: &Member| MemberRecord { member: member.clone(), voter: true };
+            let record = |member: &Member| MemberRecord::new(member.clone(), true);
             self.members = members.iter().map(|(node, member)| (*node, record(member))).collect();
         }
         Outcome::Done
@@ -278,8 +304,7 @@ impl Catalogue {
                 if self.members.values().any(|record| record.member.name == member.name) {
                     return invalid("a member of that name exists; replace or remove it");
                 }
-                let record = MemberRecord { member: member.clone(), voter: false };
-                self.members.insert(*node, record);
+                self.members.insert(*node, MemberRecord::new(member.clone(), false));
                 self.removed.remove(node);
             }
             MemberChange::Promote { node } => match self.members.get_mut(node) {
@@ -297,6 +322,13 @@ impl Catalogue {
                 if record.voter && self.voters().count() == 1 {
                     return invalid("that node is the last voter");
                 }
+                // An operator who removes the new voter of an unfinished exchange may still take it for a spare. So the
+                // old voter gets its vote back, and the number of voters stays the same.
+                if let Some(PendingChange { what: MemberChange::Exchange { old, .. }, .. }) = &self.change
+                    && let Some(old) = self.members.get_mut(old)
+                {
+                    old.voter = true;
+                }
                 self.members.remove(node);
                 leaving.insert(*node);
             }
@@ -304,25 +336,36 @@ impl Catalogue {
                 let Some(record) = self.members.get(old) else {
                     return invalid("the node to be replaced is not a member");
                 };
-                if self.members.contains_key(new) {
-                    return invalid("the new node is a member already");
+                let learner = self.members.get(new);
+                if old == new || learner.is_some_and(|it| it.voter) {
+                    return invalid("the new node is the old one, or votes already");
                 }
-                let voter = record.voter;
+                if learner.is_some() && self.fenced.contains(new) {
+                    return invalid("the new node lost what it had acknowledged");
+                }
+                let (voter, zone) = (record.voter, learner.map(|it| it.zone.clone()).unwrap_or_default());
                 self.members.remove(old);
                 leaving.insert(*old);
                 leaving.remove(new);
                 self.removed.remove(new);
-                self.members.insert(*new, MemberRecord { member: member.clone(), voter });
+                self.members.insert(*new, MemberRecord { member: member.clone(), voter, zone });
             }
             MemberChange::SetAddress { node, member } => match self.members.get_mut(node) {
                 Some(record) => record.member = member.clone(),
                 None => return invalid("that node is not a member"),
             },
+            MemberChange::Exchange { .. } => return invalid("only automatic replacement exchanges members"),
         }
+        self.begin_change(position, what, leaving);
+        Ok(())
+    }
+
+    /// Makes every group follow `members`, which the entry at `position` has changed.
+    pub(super) fn begin_change(&mut self, position: u64, what: MemberChange, leaving: BTreeSet<u64>) {
         self.await_no_member();
         let groups = self.journals.keys().copied().chain([0]).collect();
         self.change = Some(PendingChange { id: position, what, groups, leaving });
-        Ok(())
+        self.changed_at = position;
     }
 
     fn reconciled(&mut self, change_id: u64, group_id: u64) {
@@ -342,16 +385,16 @@ impl Catalogue {
 
 /// Whether `change` may take the place of `pending`, the change that is under way. An operator may remove or replace a
 /// node that `pending` waits for, or change that node's address, because `pending` would never end if the node is dead.
-/// A promotion or a replacement waits for its new voter. A removal waits for a majority of the remaining voters, so it
-/// may be waiting for any node. Displacing a change is safe because the membership reconciler brings a group to the
-/// catalogue's members from any state.
+/// A promotion, a replacement or an exchange waits for its new voter. A removal waits for a majority of the remaining
+/// voters, so it may be waiting for any node. Displacing a change is safe because the membership reconciler brings a
+/// group to the catalogue's members from any state.
 fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
-    use MemberChange::{AddLearner, Promote, Remove, Replace, SetAddress};
+    use MemberChange::{AddLearner, Exchange, Promote, Remove, Replace, SetAddress};
     let (Remove { node: about } | SetAddress { node: about, .. } | Replace { old: about, .. }) = change else {
         return false;
     };
     match pending {
-        Promote { node } | Replace { new: node, .. } => node == about,
+        Promote { node } | Replace { new: node, .. } | Exchange { new: node, .. } => node == about,
         Remove { .. } => true,
         AddLearner { .. } | SetAddress { .. } => false,
     }

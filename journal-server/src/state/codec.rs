@@ -9,7 +9,7 @@ use proto::{peer, state as wire};
 
 use super::{
     BeginCheckpoint, Catalogue, Checkpoint, Command, FilledFrom, GroupState, Journal, JournalRecord, Member,
-    MemberChange, MemberRecord, PendingChange, Registered, Stage, Superseded, TrimPolicy,
+    MemberChange, MemberRecord, PendingChange, Registered, ReplacementStep, Stage, Superseded, TrimPolicy,
 };
 
 /// The highest feature level that this build understands.
@@ -52,6 +52,12 @@ pub fn encode_command(command: &Command) -> Bytes {
         Command::AbandonFilling { id } => Wire::AbandonFilling(wire::DeleteJournal { id: *id }),
         Command::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota { id: *id, quota_bytes: *quota_bytes }),
         Command::ChangeMembers(change) => Wire::Change(change_out(change)),
+        Command::Replacement { change, after, step } => Wire::Replacement(wire::Replacement {
+            change: Some(change_out(change)),
+            after: *after,
+            step: Some(step_out(step)),
+        }),
+        Command::SetZone { node, zone } => Wire::SetZone(wire::SetZone { node_id: *node, zone: zone.clone() }),
         Command::ChangeReconciled { change_id, group_id } => {
             Wire::Reconciled(wire::ChangeReconciled { change_id: *change_id, group_id: *group_id })
         }
@@ -99,6 +105,12 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
         Wire::AbandonFilling(abandon) => Command::AbandonFilling { id: abandon.id },
         Wire::Quota(quota) => Command::SetQuota { id: quota.id, quota_bytes: quota.quota_bytes },
         Wire::Change(change) => Command::ChangeMembers(change_in(change)?),
+        Wire::Replacement(wire::Replacement { change, after, step }) => Command::Replacement {
+            change: change_in(change.ok_or_else(|| missing("the change of members"))?)?,
+            after,
+            step: step_in(step.unwrap_or_default()),
+        },
+        Wire::SetZone(set) => Command::SetZone { node: set.node_id, zone: set.zone },
         Wire::Reconciled(reconciled) => {
             Command::ChangeReconciled { change_id: reconciled.change_id, group_id: reconciled.group_id }
         }
@@ -211,6 +223,7 @@ fn change_out(change: &MemberChange) -> wire::ChangeMembers {
             Wire::Replace(wire::Replace { old_node: *old, new_member: Some(member_out(*new, member)) })
         }
         MemberChange::SetAddress { node, member } => Wire::SetAddress(member_out(*node, member)),
+        MemberChange::Exchange { old, new } => Wire::Exchange(wire::Exchange { old_node: *old, new_node: *new }),
     };
     wire::ChangeMembers { change: Some(change) }
 }
@@ -232,6 +245,7 @@ fn change_in(change: wire::ChangeMembers) -> Result<MemberChange, BadState> {
             let (node, member) = member_in(member);
             MemberChange::SetAddress { node, member }
         }
+        Wire::Exchange(exchange) => MemberChange::Exchange { old: exchange.old_node, new: exchange.new_node },
     })
 }
 
@@ -246,6 +260,14 @@ fn superseded_in(wire: Option<wire::Superseded>) -> Superseded {
         return Superseded::default();
     };
     Superseded { clusters, awaited: awaited.into_iter().map(|node| (node.address, node.name)).collect() }
+}
+
+fn step_out(step: &ReplacementStep) -> wire::ReplacementStep {
+    wire::ReplacementStep { time_ms: step.time_ms, text: step.text.clone() }
+}
+
+fn step_in(step: wire::ReplacementStep) -> ReplacementStep {
+    ReplacementStep { time_ms: step.time_ms, text: step.text }
 }
 
 fn registered_out(registered: &Registered) -> wire::Registered {
@@ -311,6 +333,7 @@ fn catalogue_out(catalogue: &Catalogue) -> wire::CatalogueState {
     let member = |(node, record): (&u64, &MemberRecord)| wire::MemberRecord {
         member: Some(member_out(*node, &record.member)),
         voter: record.voter,
+        zone: record.zone.clone(),
     };
     let change = |change: &PendingChange| wire::PendingChange {
         id: change.id,
@@ -327,6 +350,8 @@ fn catalogue_out(catalogue: &Catalogue) -> wire::CatalogueState {
         start: catalogue.start,
         level: catalogue.level,
         superseded: superseded_out(&catalogue.superseded),
+        changed_at: catalogue.changed_at,
+        steps: catalogue.steps.iter().map(step_out).collect(),
     }
 }
 
@@ -337,13 +362,15 @@ fn catalogue_in(wire: wire::CatalogueState) -> Result<Catalogue, BadState> {
     }
     for record in wire.members {
         let (node, member) = member_in(record.member.ok_or_else(|| missing("a member"))?);
-        catalogue.members.insert(node, MemberRecord { member, voter: record.voter });
+        catalogue.members.insert(node, MemberRecord { member, voter: record.voter, zone: record.zone });
     }
     if let Some(change) = wire.change {
         let what = change_in(change.what.ok_or_else(|| missing("the pending change"))?)?;
         let (groups, leaving) = (change.groups.into_iter().collect(), change.leaving.into_iter().collect());
         catalogue.change = Some(PendingChange { id: change.id, what, groups, leaving });
     }
+    catalogue.changed_at = wire.changed_at;
+    catalogue.steps = wire.steps.into_iter().map(step_in).collect();
     catalogue.fenced = wire.fenced.into_iter().collect();
     catalogue.removed = wire.removed.into_iter().collect();
     catalogue.superseded = superseded_in(wire.superseded);
@@ -371,6 +398,7 @@ mod tests {
                 member
             }),
             (any::<u64>(), member()).prop_map(|(node, member)| MemberChange::SetAddress { node, member }),
+            any::<[u64; 2]>().prop_map(|[old, new]| MemberChange::Exchange { old, new }),
         ]
     }
 
@@ -448,6 +476,10 @@ mod tests {
             any::<u64>().prop_map(|id| Command::DeleteJournal { id }),
             (any::<u64>(), any::<u64>()).prop_map(|(id, quota_bytes)| Command::SetQuota { id, quota_bytes }),
             change().prop_map(Command::ChangeMembers),
+            (change(), 0..2u64, any::<u64>(), "[a-z]{0,9}").prop_map(|(change, after, time_ms, text)| {
+                Command::Replacement { change, after, step: ReplacementStep { time_ms, text } }
+            }),
+            (any::<u64>(), "[a-z]{0,9}").prop_map(|(node, zone)| Command::SetZone { node, zone }),
             (any::<u64>(), any::<u64>())
                 .prop_map(|(change_id, group_id)| Command::ChangeReconciled { change_id, group_id }),
             any::<u64>().prop_map(|node| Command::Fence { node }),

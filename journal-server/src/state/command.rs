@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BeginCheckpoint, JournalRecord, Member, Registered, Superseded};
+use super::{BeginCheckpoint, JournalRecord, Member, Registered, ReplacementStep, Superseded};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
@@ -43,6 +43,18 @@ pub enum Command {
         quota_bytes: u64,
     },
     ChangeMembers(MemberChange),
+    /// A change of members that the catalogue's leader has decided by itself. It has no effect unless `after` is
+    /// [`super::Catalogue::changed_at`].
+    Replacement {
+        change: MemberChange,
+        after: u64,
+        step: ReplacementStep,
+    },
+    /// Records the zone that a member reports.
+    SetZone {
+        node: u64,
+        zone: String,
+    },
     /// Records that one group has completed the pending change of members.
     ChangeReconciled {
         change_id: u64,
@@ -79,7 +91,8 @@ impl Command {
     }
 }
 
-/// One change of members. At most one is under way at a time.
+/// One change of members. At most one is under way at a time. `Replace` removes the old node, whereas `Exchange` keeps
+/// it as a learner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
     AddLearner { node: u64, member: Member },
@@ -87,6 +100,7 @@ pub enum MemberChange {
     Remove { node: u64 },
     Replace { old: u64, new: u64, member: Member },
     SetAddress { node: u64, member: Member },
+    Exchange { old: u64, new: u64 },
 }
 
 impl MemberChange {
@@ -97,7 +111,7 @@ impl MemberChange {
             | MemberChange::Promote { node }
             | MemberChange::Remove { node }
             | MemberChange::SetAddress { node, .. } => *node,
-            MemberChange::Replace { new, .. } => *new,
+            MemberChange::Replace { new, .. } | MemberChange::Exchange { new, .. } => *new,
         }
     }
 }

@@ -10,6 +10,7 @@ mod codec;
 mod command;
 mod fillings;
 mod members;
+mod replacement;
 mod superseded;
 mod types;
 
@@ -19,6 +20,7 @@ pub use codec::{BadState, LEVEL, decode_command, decode_version, encode_command,
 pub use command::{Command, MemberChange, Outcome, Refused};
 pub use fillings::{FilledFrom, Stage, stem};
 pub use members::{GroupView, MemberStep, next_step};
+pub use replacement::ReplacementStep;
 pub use superseded::Superseded;
 pub use types::{Member, TrimPolicy};
 

@@ -139,6 +139,8 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     config.name.clone_from(&plan.address);
     config.advertise.clone_from(&settings.address);
     config.data_dir = Directory::of(settings).node;
+    // The member list alone decides which nodes vote, as in etcd.
+    config.replace_after = std::time::Duration::ZERO;
     config.start = if plan.forms_with.is_empty() {
         Start::Join
     } else {

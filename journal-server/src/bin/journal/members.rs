@@ -22,12 +22,14 @@ use journal_server::view::View;
 #[command(after_help = "\
 A node is given by its name, its address or its id (or a unique prefix of the id).
 
+A failed voter is exchanged with a learner automatically, and a node that returns with an empty
+data directory under its old name and address is taken in.
+
 To grow a cluster, start the new node with --join, then
   journal members add 10.0.0.4:7400 --wait
   journal members promote n4 --wait
-To replace a node whose disk is lost, start the new node with --join, then
-  journal members replace n2 10.0.0.5:7400 --wait
-Or restart the old node with an empty data directory, and pass its old address to `replace`")]
+To replace a node by one at another address, start the new node with --join, then
+  journal members replace n2 10.0.0.5:7400 --wait")]
 pub enum Command {
     /// List the members
     #[command(after_help = "Example:\n  journal members list --json")]
@@ -118,7 +120,7 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
             (Change::Remove { node: id }, Some(wait))
         }
         Command::Replace { old, new, wait } => {
-            (Change::Replace { old: find(&admin, &old).await?, new_address: new }, Some(wait))
+            (Change::Replace { old: find_old(&admin, &old).await?, new_address: new }, Some(wait))
         }
         Command::SetAddress { node, address } => {
             (Change::SetAddress { node: find(&admin, &node).await?, address }, None)
@@ -177,6 +179,17 @@ pub async fn find(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
     Err(Usage(format!("there is no node `{query}`, or several match (then use the id); known nodes: {names}")).into())
 }
 
+/// Finds the node to be replaced. Once the cluster has admitted a node's successor, two members have its name, and the
+/// name means the one that does not answer.
+async fn find_old(admin: &Admin, query: &str) -> anyhow::Result<NodeId> {
+    let view = View::take(admin).await?;
+    let silent = view.nodes.iter().filter(|node| node.name == query && !node.answers);
+    match silent.filter_map(|node| node.node_id()).collect::<Vec<_>>()[..] {
+        [id] => Ok(id),
+        _ => find(admin, query).await,
+    }
+}
+
 async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
     let view = View::take(admin).await?;
     let mut out = std::io::stdout().lock();
@@ -187,14 +200,14 @@ async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
             .map(|node| {
                 serde_json::json!({
                     "id": node.id, "name": node.name, "address": node.address, "role": node.role,
-                    "answers": node.answers, "ready": node.ready,
+                    "zone": node.zone, "answers": node.answers, "ready": node.ready,
                 })
             })
             .collect();
         writeln!(out, "{}", serde_json::to_string_pretty(&list)?)?;
         return Ok(());
     }
-    let mut table = Table::new(&["NODE", "ID", "ADDRESS", "ROLE", "STATE"]);
+    let mut table = Table::new(&["NODE", "ID", "ADDRESS", "ZONE", "ROLE", "STATE"]);
     for node in &view.nodes {
         let state = match (node.answers, node.ready) {
             _ if node.removed => "removed",
@@ -206,6 +219,7 @@ async fn list(admin: &Admin, json: bool) -> anyhow::Result<()> {
             node.name.clone(),
             node.id.clone().unwrap_or_else(|| "-".into()),
             node.address.clone(),
+            if node.zone.is_empty() { "-".into() } else { node.zone.clone() },
             node.role.clone(),
             state.into(),
         ]);

@@ -1,6 +1,7 @@
 //! `journal status`: the cluster at a glance.
 
 use std::io::Write;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::bail;
 
@@ -8,6 +9,9 @@ use crate::checkpoints;
 use crate::connect::Connection;
 use crate::format::{Table, age, bytes, count, generation, millis, plural};
 use journal_server::view::{Journal, Node, View};
+
+/// How long a step of automatic replacement is shown. A week leaves time to look at its ticket.
+const STEP_SHOWN: Duration = Duration::from_secs(7 * 86_400);
 
 #[derive(clap::Args)]
 #[command(after_help = "\
@@ -63,6 +67,12 @@ pub fn lines(view: &View) -> Vec<String> {
         lines.push(String::new());
         lines
             .extend(node.retired.iter().map(|path| format!("retired data of a lost cluster on {}: {path}", node.name)));
+    }
+    let since_ms = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(STEP_SHOWN).as_millis() as u64;
+    let mut steps = view.steps.iter().filter(|step| step.time_ms >= since_ms).peekable();
+    if steps.peek().is_some() {
+        lines.push(String::new());
+        lines.extend(steps.map(|step| format!("{} {}", generation(step.time_ms), step.text)));
     }
     if let Some(change) = &view.change {
         lines.extend([String::new(), format!("in progress: {change}")]);
