@@ -37,12 +37,12 @@ mod planned_stop;
 mod promoted_dead;
 mod quota;
 mod removed;
+mod replacement;
 mod rules;
 mod sizes;
 mod slow_disk;
 mod stale;
 mod stalled;
-#[expect(dead_code, reason = "the program `processes` uses the rest")]
 #[path = "../support/nodes.rs"]
 mod support;
 mod trimmed_beyond;

@@ -1,0 +1,195 @@
+//! The cluster replaces failed nodes by itself, under load. The tests shorten `replace-after`, and all other times
+//! with it. They allow for further exchanges, which a busy machine may cause.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use chaos::check::traffic::Load;
+use journal_client::Change;
+use journal_server::view::View;
+use local_cluster::{Node, Options};
+use proto::NodeId;
+use tokio::time::{Instant, sleep};
+
+use crate::first_session::Tool;
+use crate::support::{ClusterTest, eventually, wait_for_change};
+
+const REPLACE_AFTER: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Three voters, and `spares` spares in the zone `z`.
+async fn begin(spares: usize, replace_after: Duration) -> ClusterTest {
+    let flags = vec![format!("--replace-after={}s", replace_after.as_secs())];
+    let load = Load { appenders: 2, streamers: 1, think_time: Duration::from_millis(20), ..Load::default() };
+    let test = ClusterTest::begin_with_load(Options { extra_nodes: spares, flags, ..Options::default() }, load).await;
+    let admin = test.cluster.client().unwrap().admin();
+    for spare in 3..3 + spares {
+        let node = test.cluster.node(spare);
+        node.set_flags(["--zone=z"]);
+        start(&test, spare).await;
+        let added = admin.change_members(Change::AddLearner { address: node.endpoint().to_string() }).await.unwrap();
+        wait_for_change(&admin, &added).await;
+    }
+    test
+}
+
+/// Starts a node, and returns its id.
+async fn start(test: &ClusterTest, number: usize) -> NodeId {
+    test.cluster.node(number).start().unwrap();
+    eventually("the node listens", TIMEOUT, async || test.cluster.status(number).await.is_ok()).await;
+    id_of(test, number).await
+}
+
+async fn id_of(test: &ClusterTest, number: usize) -> NodeId {
+    NodeId(test.cluster.status(number).await.unwrap().node_id)
+}
+
+/// Waits until no change is in progress and the cluster is as expected.
+async fn wait_until(test: &ClusterTest, what: &str, is_expected: impl Fn(&View) -> bool) -> View {
+    let (admin, begun) = (test.cluster.client().unwrap().admin(), Instant::now());
+    loop {
+        match View::take(&admin).await {
+            Ok(view) if view.change.is_none() && is_expected(&view) => return view,
+            view => assert!(begun.elapsed() < TIMEOUT, "timed out waiting until {what}: {view:#?}"),
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn has_role(view: &View, id: NodeId, role: &str) -> bool {
+    view.nodes.iter().any(|node| node.node_id() == Some(id) && node.role == role)
+}
+
+fn is_whole(view: &View, nodes: usize) -> bool {
+    let learners = nodes - 3;
+    view.problems.is_empty()
+        && view.nodes.len() == nodes
+        && view.journals.iter().all(|journal| (journal.voters.len(), journal.learners.len()) == (3, learners))
+}
+
+fn steps(view: &View) -> Vec<&str> {
+    view.steps.iter().map(|step| step.text.split(':').next().unwrap()).collect()
+}
+
+fn tool(test: &ClusterTest) -> Tool {
+    Tool { endpoints: test.cluster.endpoints().join(",") }
+}
+
+/// Restarts a node with an empty data directory. Returns its new id, and where the old directory is.
+async fn unmount(test: &ClusterTest, number: usize) -> (NodeId, PathBuf) {
+    let node = test.cluster.node(number);
+    let volume = node.home().join("volume");
+    node.kill9();
+    std::fs::rename(node.dir(), &volume).unwrap();
+    (start(test, number).await, volume)
+}
+
+#[tokio::test]
+async fn a_spare_takes_the_vote_of_a_killed_leader() {
+    let mut test = begin(1, REPLACE_AFTER).await;
+    let killed = test.leader().await;
+    let (old, spare) = (id_of(&test, killed).await, id_of(&test, 3).await);
+    test.cluster.node(killed).kill9();
+    let view = wait_until(&test, "the spare votes", |view| has_role(view, spare, "voter")).await;
+    assert!(has_role(&view, old, "learner"), "{view:#?}");
+    assert_eq!(view.node("n4").unwrap().zone, "z");
+
+    // The spare's vote counts: the journal survives the loss of a second voter.
+    let (second, _) = test.cluster.others(killed).next().unwrap();
+    test.cluster.node(second).kill9();
+    test.wait_for_appends().await;
+    start(&test, second).await;
+    assert_eq!(start(&test, killed).await, old);
+    let view = wait_until(&test, "the old voter is back", |view| is_whole(view, 4)).await;
+    assert!(steps(&view).iter().all(|step| *step == "exchange"), "{view:#?}");
+
+    let step = &view.steps[0].text;
+    assert!(tool(&test).stdout(&["status"]).contains(step));
+    let logs = test.cluster.nodes().iter().map(|node| std::fs::read_to_string(node.log()).unwrap());
+    assert!(logs.collect::<String>().contains(step));
+    let metrics = test.cluster.node(3).page("/metrics").await.unwrap().body;
+    let time = metrics.lines().find_map(|line| line.strip_prefix("journal_replacement_step_seconds "));
+    assert!(time.unwrap().parse::<f64>().unwrap() > 0.0);
+    test.end().await;
+    test.assert_same_entries_on(3).await;
+    test.assert_same_entries_on(killed).await;
+}
+
+#[tokio::test]
+async fn a_node_is_taken_in_without_its_volume_and_again_with_it() {
+    let mut test = begin(0, REPLACE_AFTER).await;
+    let number = test.leader().await;
+    let (node, old) = (test.cluster.node(number), id_of(&test, number).await);
+    let (new, volume) = unmount(&test, number).await;
+    let view = wait_until(&test, "the empty node votes", |it| has_role(it, new, "voter") && is_whole(it, 3)).await;
+    assert_eq!(steps(&view), ["admit", "exchange", "remove"]);
+
+    node.kill9();
+    node.wipe().unwrap();
+    std::fs::rename(volume, node.dir()).unwrap();
+    assert_eq!(start(&test, number).await, old);
+    let view = wait_until(&test, "the old node votes", |it| has_role(it, old, "voter") && is_whole(it, 3)).await;
+    assert_eq!(steps(&view)[3..], ["admit", "exchange", "remove"]);
+    test.end().await;
+    test.assert_same_entries_on(number).await;
+}
+
+/// The first segment of each group, with its inode.
+fn first_segments(node: &Node) -> BTreeSet<(PathBuf, u64)> {
+    let list = |dir: PathBuf| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let first = |group| list(group).filter(|path| journal_log::is_segment(path)).min().unwrap();
+    let segments = list(node.dir().join("groups")).map(first);
+    segments.map(|path| (path.clone(), path.metadata().unwrap().ino())).collect()
+}
+
+/// Each reboot takes four times `replace-after`, as two minutes do by default.
+#[tokio::test]
+#[ignore = "takes a minute: make soak runs it"]
+async fn a_rolling_reboot_copies_no_data_anew() {
+    let mut test = begin(1, REPLACE_AFTER).await;
+    wait_until(&test, "the spare has caught up", |view| is_whole(view, 4)).await;
+    for number in 0..4 {
+        let node = test.cluster.node(number);
+        let before = (id_of(&test, number).await, first_segments(node));
+        node.terminate();
+        node.wait_end(TIMEOUT).await.unwrap();
+        sleep(4 * REPLACE_AFTER).await;
+        wait_until(&test, "the node is a spare", |view| has_role(view, before.0, "learner")).await;
+        let id = start(&test, number).await;
+        let view = wait_until(&test, "the node is back", |view| is_whole(view, 4)).await;
+        assert_eq!((id, first_segments(node)), before);
+        assert!(steps(&view).iter().all(|step| *step == "exchange"), "{view:#?}");
+    }
+    test.end().await;
+    for number in 0..4 {
+        test.assert_same_entries_on(number).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "takes half a minute: make soak runs it"]
+async fn an_operator_may_finish_what_the_cluster_has_begun() {
+    let mut test = begin(0, 4 * REPLACE_AFTER).await;
+    let (new, _) = unmount(&test, 1).await;
+    wait_until(&test, "the empty node is admitted", |view| has_role(view, new, "learner")).await;
+    // The tool refuses the name with code 2 if the new node answers too late, because both members are then silent.
+    let (tool, address) = (tool(&test), test.cluster.node(1).endpoint().to_string());
+    let replace = async || tool.code(&["members", "replace", "n2", &address]) == 0;
+    eventually("the tool has recorded the change", TIMEOUT, replace).await;
+    let view = wait_until(&test, "it votes", |view| has_role(view, new, "voter") && is_whole(view, 3)).await;
+    assert_eq!(steps(&view), ["admit"]);
+    test.end().await;
+    test.assert_same_entries_on(1).await;
+}
+
+#[tokio::test]
+#[ignore = "takes over a minute: make soak runs it"]
+async fn no_step_is_taken_if_replacement_is_off() {
+    let test = begin(1, Duration::ZERO).await;
+    unmount(&test, 1).await;
+    // With the default setting, the first step would come after 55 s.
+    sleep(Duration::from_secs(70)).await;
+    assert_eq!(steps(&wait_until(&test, "the nodes answer", |_| true).await), [""; 0]);
+}
