@@ -11,6 +11,7 @@ mod idle;
 mod large;
 mod members;
 mod plan;
+mod replacement;
 mod restart;
 mod samples;
 mod table;
@@ -41,6 +42,7 @@ pub async fn measure(plan: &Plan) -> Table {
         let result = failover::measure(plan, &mut table).await;
         table.record_part("failover", result);
     }
+    replacement::measure(plan, &mut table).await;
     if plan.wants(&disks::NAMES) {
         let result = disks::measure(plan, &mut table).await;
         table.record_part("disks", result);

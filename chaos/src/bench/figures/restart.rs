@@ -78,7 +78,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn fill(journal: &RemoteJournal, bytes: u64) -> anyhow::Result<()> {
+pub(super) async fn fill(journal: &RemoteJournal, bytes: u64) -> anyhow::Result<()> {
     let stream = journal.appender().await?;
     let payload = bytes::Bytes::from(vec![0x5a; ENTRY_BYTES]);
     for _ in 0..bytes / (ENTRY_BYTES * IN_FLIGHT) as u64 {

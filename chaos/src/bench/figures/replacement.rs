@@ -1,0 +1,166 @@
+//! How long automatic replacement takes with the default settings, and what the clients of an adapter notice. The node
+//! that fails is the leader of the adapter's journal.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use journal_client::Change;
+use journal_server::view::View;
+use local_cluster::{Adapter, AdapterOptions, Cluster, Options};
+use proto::NodeId;
+use proto::etcd::kv_client::KvClient;
+use proto::etcd::{PutRequest, RangeRequest};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{Channel, Endpoint};
+
+use super::{Comparison, Figure, Plan, Table, print_step, restart};
+
+const CLIENTS: usize = 8;
+/// Pause between two puts of one client.
+const PAUSE: Duration = Duration::from_millis(20);
+/// How long the load runs before the fault. A member is fit only after 55 s.
+const WARM_UP: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+struct Case {
+    name: &'static str,
+    what: &'static str,
+    /// Whether the node returns empty. Otherwise it stays down, and the cluster has a spare.
+    wiped: bool,
+    target_s: f64,
+}
+
+const CASES: [Case; 2] = [
+    Case { name: "replace_killed", what: "voter killed", wiped: false, target_s: 40.0 },
+    Case { name: "replace_wiped", what: "voter with 1 GB wiped", wiped: true, target_s: 150.0 },
+];
+
+pub async fn measure(plan: &Plan, table: &mut Table) {
+    for case in CASES.iter().filter(|case| plan.wants(&[case.name])) {
+        let result = measure_case(plan, case, table).await;
+        table.record_part(case.name, result);
+    }
+}
+
+async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Result<()> {
+    print_step(format!("{}, under the puts of {CLIENTS} clients", case.what));
+    let dir = plan.fresh("replacement")?;
+    let cluster =
+        Cluster::start(Options { dir: Some(dir.path().into()), extra_nodes: 1, ..Options::default() }).await?;
+    cluster.create_adapters_journal().await?;
+    if case.wiped {
+        restart::fill(&cluster.journal("figures").await?, plan.restart_bytes).await?;
+    } else {
+        start(&cluster, 3).await?;
+        let address = cluster.node(3).endpoint().to_string();
+        cluster.client()?.admin().change_members(Change::AddLearner { address }).await?;
+    }
+    let adapter = Adapter::prepare(AdapterOptions {
+        name: "a1".into(),
+        home: cluster.dir().join("a1"),
+        store: None,
+        client_port: cluster.adapter_port(0, 0),
+        journal: cluster.endpoints(),
+        program: None,
+        flags: Vec::new(),
+    })?;
+    adapter.start()?;
+    adapter.wait_ready(TIMEOUT).await?;
+    let kv = KvClient::new(Endpoint::from_shared(format!("http://{}", adapter.endpoint()))?.connect().await?);
+    let stop = CancellationToken::new();
+    let clients: JoinSet<_> = (0..CLIENTS).map(|client| put(kv.clone(), client, stop.clone())).collect();
+    sleep(WARM_UP).await;
+
+    let leader = cluster.leader_of(cluster.journal("kubernetes").await?.id()).await?;
+    let failed = Instant::now();
+    cluster.node(leader).kill9();
+    let successor = if case.wiped {
+        cluster.node(leader).wipe()?;
+        start(&cluster, leader).await?
+    } else {
+        NodeId(cluster.status(3).await?.node_id)
+    };
+    wait_for_vote(&cluster, successor).await?;
+    let seconds = failed.elapsed().as_secs_f64();
+    // The load goes on while the predecessor is removed.
+    sleep(Duration::from_secs(3)).await;
+    stop.cancel();
+    let puts = timeout(TIMEOUT, clients.join_all()).await.context("a put is never acknowledged")?.concat();
+    let wait = puts.iter().map(|(_, wait)| *wait).max().context("no put was acknowledged")?;
+
+    // Read from a store that is built anew from the journal, because the old store would hide a loss in the journal.
+    ensure!(!adapter.stop(TIMEOUT).await, "the adapter did not stop");
+    std::fs::remove_dir_all(adapter.dir())?;
+    adapter.start()?;
+    adapter.wait_ready(TIMEOUT).await?;
+    let all = RangeRequest { key: "/".into(), range_end: "0".into(), keys_only: true, ..Default::default() };
+    let kv = KvClient::new(Endpoint::from_shared(format!("http://{}", adapter.endpoint()))?.connect().await?);
+    let stored = kv.max_decoding_message_size(usize::MAX).range(all).await?.into_inner().kvs;
+    let stored: BTreeSet<Bytes> = stored.into_iter().map(|it| it.key).collect();
+    let lost = puts.iter().filter(|(key, _)| !stored.contains(key)).count();
+
+    let figures = [
+        ("", "until its successor votes", "s", case.target_s, seconds),
+        // The target is that of `failover_gap`.
+        ("_wait", "longest wait of a put", "s", 3.0, wait.as_secs_f64()),
+        ("_lost", "acknowledged puts that are lost", "", 0.0, lost as f64),
+    ];
+    for (suffix, what, unit, target, value) in figures {
+        table.push(Figure {
+            name: format!("{}{suffix}", case.name).into(),
+            what: format!("{}: {what}", case.what).into(),
+            unit,
+            comparison: Comparison::AtMost,
+            target,
+            value: Some(value),
+            note: format!("{} puts", puts.len()),
+        });
+    }
+    Ok(())
+}
+
+/// Starts a node, and returns its id.
+async fn start(cluster: &Cluster, number: usize) -> anyhow::Result<NodeId> {
+    cluster.node(number).start()?;
+    let begun = Instant::now();
+    loop {
+        match cluster.status(number).await {
+            Ok(status) => return Ok(NodeId(status.node_id)),
+            Err(error) => ensure!(begun.elapsed() < TIMEOUT, "the node does not start: {error}"),
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Waits until the node votes in every group.
+async fn wait_for_vote(cluster: &Cluster, id: NodeId) -> anyhow::Result<()> {
+    let (admin, begun) = (cluster.client()?.admin(), Instant::now());
+    loop {
+        let view = View::take(&admin).await?;
+        if view.change.is_none() && view.nodes.iter().any(|node| node.node_id() == Some(id) && node.role == "voter") {
+            return Ok(());
+        }
+        ensure!(begun.elapsed() < TIMEOUT, "{id} does not vote: {:?}, {:?}", view.steps, view.problems);
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Puts new keys until `stop`, and repeats each put until it is acknowledged. Returns the keys, each with the time from
+/// its first attempt to the acknowledgement.
+async fn put(mut kv: KvClient<Channel>, client: usize, stop: CancellationToken) -> Vec<(Bytes, Duration)> {
+    let mut puts = Vec::new();
+    while !stop.is_cancelled() {
+        let (key, begun) = (Bytes::from(format!("/{client}/{}", puts.len())), Instant::now());
+        let request = PutRequest { key: key.clone(), value: vec![7; 256].into(), ..Default::default() };
+        while kv.put(request.clone()).await.is_err() {
+            sleep(PAUSE).await;
+        }
+        puts.push((key, begun.elapsed()));
+        sleep(PAUSE).await;
+    }
+    puts
+}
