@@ -150,6 +150,11 @@ pub struct Process {
     start_time_seconds: f64,
     virtual_bytes: u64,
     pub resident_bytes: u64,
+    /// The highest resident size so far.
+    pub peak_bytes: u64,
+    /// The resident size without mapped files, such as those of a store. If the kernel does not tell them apart, this
+    /// is the resident size.
+    pub own_bytes: u64,
     pub open_fds: usize,
     pub max_fds: u64,
 }
@@ -168,11 +173,14 @@ impl Process {
         // its closing parenthesis. That drops two fields, so field N of proc_pid_stat(5) is at index N - 3.
         let (_, fields) = stat.rsplit_once(") ")?;
         let ticks = |field: usize| fields.split(' ').nth(field - 3)?.parse::<f64>().ok();
+        let resident_kib = number_after(&status, "VmRSS:")?;
         Some(Process {
             cpu_seconds: (ticks(14)? + ticks(15)?) / TICKS,
             start_time_seconds: number_after(&read("/proc/stat")?, "btime ")? as f64 + ticks(22)? / TICKS,
             virtual_bytes: number_after(&status, "VmSize:")? << 10,
-            resident_bytes: number_after(&status, "VmRSS:")? << 10,
+            resident_bytes: resident_kib << 10,
+            peak_bytes: number_after(&status, "VmHWM:").unwrap_or(resident_kib) << 10,
+            own_bytes: number_after(&status, "RssAnon:").unwrap_or(resident_kib) << 10,
             open_fds: std::fs::read_dir("/proc/self/fd").ok()?.count(),
             max_fds: number_after(&read("/proc/self/limits")?, "Max open files")?,
         })
@@ -211,6 +219,13 @@ mod tests {
             "t_count{a=\"b\"} 4",
         ];
         assert_eq!(page.into_text().lines().collect::<Vec<_>>(), lines);
+    }
+
+    /// This program's own code is a mapped file.
+    #[test]
+    fn mapped_files_are_not_own_memory() {
+        let Process { own_bytes, resident_bytes, peak_bytes, .. } = Process::read().unwrap();
+        assert!(0 < own_bytes && own_bytes < resident_bytes && resident_bytes <= peak_bytes);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use etcd_adapter::replica::partitions::{TABLE_KEY, Tier};
 use etcd_adapter::transfer::Line;
 use etcd_load::{API_SERVERS, LoadPlan, Outcome, Profile};
 use futures::StreamExt;
+use journal_service::metrics::Process;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{CompactionRequest, PutRequest, RequestOp, TxnRequest, request_op};
 use tokio::time::{Instant, sleep, timeout};
@@ -225,7 +226,8 @@ impl Trial<'_> {
     async fn sample_memory(&self, measured: &mut Measured) {
         loop {
             let store = bytes_below(self.dir);
-            let process = std::fs::read_to_string("/proc/self/status").map_or(0, |status| own_bytes(&status));
+            // The resident size would count the store a second time, because its files are read through mmap.
+            let process = Process::read().map_or(0, |process| process.own_bytes);
             measured.store_bytes = measured.store_bytes.max(store);
             measured.memory_bytes = measured.memory_bytes.max(store + process);
             sleep(Duration::from_secs(1)).await;
@@ -257,16 +259,6 @@ async fn wait(mut line: Line, max: Duration, progress: impl Fn() -> Option<u64>)
     };
     ensure!(timeout(max, done).await.is_ok(), "it has not ended after {} s", max.as_secs());
     Ok(began.elapsed())
-}
-
-/// The memory of a process without the files that it maps, from its `/proc/PID/status`. The resident size would count
-/// the store a second time, because the store's files are read through mmap. It is used only if the kernel shows no
-/// other.
-fn own_bytes(status: &str) -> u64 {
-    let kib = |name: &str| -> Option<u64> {
-        status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
-    };
-    kib("RssAnon:").or_else(|| kib("VmRSS:")).unwrap_or(0) << 10
 }
 
 /// The size of all files below a directory. Errors are ignored, because the store deletes files meanwhile.
@@ -310,12 +302,6 @@ mod tests {
     use etcd_adapter::replica::partitions::TIERS;
 
     use super::*;
-
-    #[test]
-    fn the_mapped_store_is_not_counted_twice() {
-        assert_eq!(own_bytes("VmRSS:\t 4000 kB\nRssAnon:\t 1000 kB\nRssShmem:\t 3000 kB\n"), 1000 << 10);
-        assert_eq!(own_bytes("VmRSS:\t 4000 kB\n"), 4000 << 10);
-    }
 
     #[test]
     fn any_one_missed_limit_fails_the_tier() {
